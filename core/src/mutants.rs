@@ -148,6 +148,16 @@ mutants! {
     FrozenShardsMove = "frozen-shards-move",
     /// Shards move for every difference that is measured (rule M16).
     EveryLoadMovesShards = "every-load-moves-shards",
+    /// A non-voter that gets a vote has its next heartbeat only when its pause is over (rule L8).
+    NewVoterWaitsForHeartbeat = "new-voter-waits-for-heartbeat",
+    /// A slow answer counts until gossip happens to probe that node again (rule L7).
+    SlowAnswersKept = "slow-answers-kept",
+    /// A proposal names only the members that change although some node cannot read that (rule V1).
+    ShortDeltaTooEarly = "short-delta-too-early",
+    /// A call is given up as soon as its owner has said goodbye, although the answer is on its way (rule C7).
+    GoodbyeEndsCalls = "goodbye-ends-calls",
+    /// A call is sent although its owner has gone while the connection was made (rule C7).
+    SentToFormerOwner = "sent-to-former-owner",
     /// A request that was sent and not answered is taken for one that was not sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
 }
