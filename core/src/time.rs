@@ -14,6 +14,12 @@ use serde::{Deserialize, Serialize};
 pub struct Time(pub u64);
 
 impl Time {
+    /// The first later time that is a whole number of intervals from the clock's origin. Timers that are set this way fire together.
+    pub(crate) fn next_multiple_of(self, interval: Duration) -> Self {
+        let interval = (interval.as_nanos() as u64).max(1);
+        Self((self.0 - self.0 % interval).saturating_add(interval))
+    }
+
     /// The time that has passed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))

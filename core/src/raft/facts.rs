@@ -53,11 +53,13 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::type_config::TypeConfigExt;
 
 use super::Device;
-use super::types::{Fatal, LogId, Metrics, StoredMembership};
+use super::types::{Fatal, LogId, Metrics, StoredMembership, TypeConfig};
 use crate::engine::{Input, Leadership, RaftMembers};
 use crate::ids::{ClusterId, LogIndex, RaftId, Term};
+use crate::runtime::raft::RaftInstant;
 use crate::time::Time;
 
 /// What the engine was told last.
@@ -78,39 +80,47 @@ struct Reported {
 
 /// Runs for the life of the device.
 ///
-/// Raft flushes its metrics hundreds of times a second, mostly to say what it said before: `metrics` is notified each time,
-/// its two parts only when something has changed (on a leader that is the time since a quorum's last answer, so nearly always).
-/// They are sent first, so a look may come too early to see what woke it; that, and what time alone changes, is seen with
-/// the next heartbeat at the latest.
+/// Raft flushes its metrics after every message, mostly to say what it said before: `metrics` is notified each time, its two
+/// parts only when something has changed. They are sent first, so a look may come too early to see what woke it: another look
+/// follows within a heartbeat. [`keep_time`](Device::keep_time) says when time alone may change something.
 pub(super) async fn run(device: Arc<Device>) {
     let metrics = device.raft.metrics();
     let (mut data, mut server) = (device.raft.data_metrics(), device.raft.server_metrics());
     let mut reported = Reported::default();
-    let again = || device.environment.sleep(device.heartbeat());
-    let mut heartbeat = pin!(again());
+    let sleep_until = |at| TypeConfig::sleep_until(RaftInstant(at));
+    let mut due = device.keep_time().await;
+    let mut timer = pin!(sleep_until(due));
     loop {
-        data.borrow_and_update();
-        server.borrow_and_update();
         let sole = reported.asks_itself(&device, &metrics.borrow_watched());
         let answer = match sole {
             Some(term) => sole_voter_now(&device, term).await,
             None => None,
         };
         reported.tell(&device, &metrics.borrow_watched(), answer);
-        let has_ended = tokio::select! {
+        let soon = || device.environment.now() + device.heartbeat();
+        let next = tokio::select! {
             biased;
-            changed = server.changed() => changed.is_err(),
-            changed = data.changed() => changed.is_err(),
-            () = &mut heartbeat => {
-                heartbeat.set(again());
-                false
+            // First, or a busy log would keep heartbeats from being sent.
+            () = &mut timer => {
+                due = device.keep_time().await;
+                timer.set(sleep_until(due));
+                continue;
             }
+            changed = server.changed() => match changed {
+                Ok(()) => device.keep_time().await.min(soon()),
+                Err(_) => break,
+            },
+            changed = data.changed() => match changed {
+                Ok(()) => due.min(soon()),
+                Err(_) => break,
+            },
         };
-        if has_ended {
-            let state = metrics.borrow_watched().running_state.clone();
-            return device.note_fatal(&state.err().unwrap_or(Fatal::Panicked));
+        if std::mem::replace(&mut due, next) != next {
+            timer.set(sleep_until(due));
         }
     }
+    let state = metrics.borrow_watched().running_state.clone();
+    device.note_fatal(&state.err().unwrap_or(Fatal::Panicked));
 }
 
 /// The cluster of the log, and whether it holds nothing but this node's own initialisation; `None`: it is empty.
@@ -171,8 +181,10 @@ impl Reported {
             Some((_, since)) => quorum.map_or(since, |(_, sent_at)| sent_at.max(since)),
             None => device.heard(term),
         };
-        // A follower has begun to campaign by then.
-        let patience = device.election_max() * if is_leader { 1 } else { 2 };
+        let patience = match is_leader {
+            true => device.election_max(),
+            false => device.patience(seen.state != ServerState::Learner),
+        };
         let leader = seen
             .current_leader
             .clone()
@@ -202,14 +214,16 @@ impl Reported {
         if is_sole_voter(&seen.membership_config, &device.me) {
             return answer.or(self.quorum).filter(|(of, _)| *of == term);
         }
-        seen.last_quorum_acked.map(|at| (term, at.into_inner().0))
+        // It goes back for a moment when a non-voter gets a vote, whose last heartbeat is older than those of the others.
+        let latest = seen.last_quorum_acked.map(|at| (term, at.into_inner().0));
+        latest.max(self.quorum.filter(|(of, _)| *of == term))
     }
 
     /// The term in which this node leads as the only voter, if it is time to ask its core for `q`.
     fn asks_itself(&self, device: &Device, seen: &Metrics) -> Option<Term> {
         let term = Term(seen.current_term);
         let is_fresh = |(of, at): (Term, Time)| {
-            of == term && device.environment.now() < at + device.heartbeat()
+            of == term && device.environment.now() < at + device.heartbeat() / 2
         };
         let asks = leads(device, seen)
             && is_sole_voter(&seen.membership_config, &device.me)
@@ -225,8 +239,9 @@ impl Reported {
             self.membership = seen.membership_config.clone();
             self.members = members_of(&self.membership);
             device.addresses.replace(&self.members.members);
+            device.non_voters.replace(&self.members);
         }
-        if !changed && now < self.members_at + device.heartbeat() {
+        if !changed && now < self.members_at.next_multiple_of(device.heartbeat()) {
             return;
         }
         self.members_at = now;

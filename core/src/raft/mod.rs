@@ -16,6 +16,7 @@
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | their encoding, which are let in, and what is done with them |
 //! | [`recall`] | what a store has forgotten that is an older copy of itself |
 //! | [`facts`] | openraft's metrics as inputs of the engine |
+//! | [`timers`] | when heartbeats are sent, and when openraft ticks |
 //! | [`change`] | changes of the configuration |
 //! | [`compaction`] | keeps the log small |
 
@@ -33,7 +34,7 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
 use crate::engine::replicated::StaleEpoch;
-use crate::engine::{Input, MemberChange};
+use crate::engine::{Input, MemberChange, RaftMembers};
 use crate::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId, Term};
 use crate::limits::{
     MAX_APP_ENTRY_BYTES, MAX_LOG_BYTES, MAX_LOG_MESSAGE_BYTES, MAX_STATE_BYTES, MAX_UNAPPLIED_BYTES,
@@ -64,6 +65,7 @@ mod saving;
 mod serve;
 mod snapshot;
 mod state_machine;
+mod timers;
 mod types;
 
 #[cfg(test)]
@@ -84,6 +86,7 @@ use network::{Addresses, Network};
 use recall::Recall;
 use serve::IncomingSnapshot;
 use state_machine::StateMachine;
+use timers::NonVoters;
 use types::{Entry, Fatal, MemberAddr, Response, TypeConfig};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -200,6 +203,7 @@ struct Device {
     accepted: AcceptedCluster,
     stores: Stores,
     addresses: Addresses,
+    non_voters: NonVoters,
     receivers: Receivers,
     /// There is a snapshot that was not there before.
     new_snapshot: Notify,
@@ -218,6 +222,8 @@ struct Device {
     entries: tokio::sync::Mutex<()>,
     /// Term and time (in nanoseconds) of the last message of a leader.
     heard: [AtomicU64; 2],
+    /// The last term whose leader has begun to hand over.
+    transferred: AtomicU64,
     tasks: Mutex<Vec<Task<()>>>,
 }
 
@@ -247,6 +253,7 @@ impl RaftDevice {
             peers,
             accepted: accepted.clone(),
             addresses: addresses.clone(),
+            non_voters: NonVoters::default(),
             receivers: receivers.clone(),
             stores: stores.clone(),
             timing: timing.clone(),
@@ -281,6 +288,7 @@ impl RaftDevice {
             accepted,
             stores: stores.clone(),
             addresses,
+            non_voters: network.non_voters.clone(),
             receivers,
             new_snapshot: Notify::new(),
             facts,
@@ -294,6 +302,7 @@ impl RaftDevice {
             looks_for: config.looks_for,
             entries: tokio::sync::Mutex::new(()),
             heard: [AtomicU64::new(0), AtomicU64::new(0)],
+            transferred: AtomicU64::new(0),
             tasks: Mutex::new(Vec::new()),
         });
         let facts = environment.spawn(facts::run(device.clone()));
@@ -455,6 +464,8 @@ impl RaftDevice {
             task.abort();
         }
         self.0.recall.finish();
+        // Ends the pauses between heartbeats, whose tasks hold the stores.
+        self.0.non_voters.replace(&RaftMembers::default());
         if self.0.raft.shutdown().await.is_err() {
             tracing::error!("a task of raft panicked");
         }
@@ -608,6 +619,8 @@ fn settings(config: &RaftConfig, asks: bool) -> Result<openraft::Config, String>
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         enable_elect: !asks,
+        // See `timers`.
+        enable_heartbeat: false,
         // Rule P6: what a follower has lost is sent to it again. Until it has that, it gives no votes.
         allow_log_reversion: Some(!mutated(Mutant::LostEntriesNotResent)),
         removed_leader_step_down: openraft::StepDownPolicy::After(ms(timing.election_max)),

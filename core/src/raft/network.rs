@@ -30,9 +30,11 @@ use super::log_store::{KeptSnapshot, Stores};
 use super::rpc::Knowledge;
 use super::rpc::{Call, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
+use super::timers::NonVoters;
 use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
 use crate::ids::{PeerAddr, RaftId};
 use crate::runtime::Environment;
+use crate::runtime::raft::untimed;
 use crate::timing::Timing;
 use crate::transport::BoxFuture;
 
@@ -94,6 +96,7 @@ pub(super) struct Network {
     pub(super) peers: Arc<dyn RaftPeers>,
     pub(super) accepted: AcceptedCluster,
     pub(super) addresses: Addresses,
+    pub(super) non_voters: NonVoters,
     pub(super) receivers: Receivers,
     pub(super) stores: Stores,
     pub(super) timing: Arc<Timing>,
@@ -105,6 +108,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, target: RaftId, node: &MemberAddr) -> Client {
         self.client(target, node)
     }
+
+    async fn new_heartbeat_client(&mut self, target: RaftId, node: &MemberAddr) -> Client {
+        Client {
+            is_for_heartbeats: true,
+            ..self.client(target, node)
+        }
+    }
 }
 
 impl Network {
@@ -113,6 +123,7 @@ impl Network {
             network: self.clone(),
             target,
             addr: node.0,
+            is_for_heartbeats: false,
         }
     }
 }
@@ -122,6 +133,8 @@ pub(super) struct Client {
     network: Network,
     target: RaftId,
     addr: SocketAddr,
+    /// Entries and news of commits go through another client.
+    is_for_heartbeats: bool,
 }
 
 /// What came of asking a member what it knows.
@@ -243,18 +256,26 @@ impl RaftNetworkV2<TypeConfig> for Client {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let heartbeat = request.entries.is_empty();
         let from_start = request.prev_log_id.is_none();
-        let ttl = if heartbeat {
+        let ttl = if self.is_for_heartbeats {
+            // An answer that a busy machine sends late still renews the leader's own lease, which lasts three heartbeats and more.
+            self.network.timing.heartbeat * 2
+        } else if heartbeat {
             option.soft_ttl()
         } else {
             // No timer of openraft's hangs on these; heartbeats have a client of their own.
             self.network.timing.election_max
         };
-        match self
-            .call(Call::Append(request), RPCTypes::AppendEntries, ttl)
-            .await?
-        {
+        match untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await? {
             // Nothing can conflict with the start of the log; openraft relies on that.
             Reply::Append(AppendEntriesResponse::Conflict) if from_start => Err(other_reply()),
+            Reply::Append(AppendEntriesResponse::Success) if self.is_for_heartbeats => {
+                // Openraft sends the next heartbeat only when it has this answer (rule L8).
+                let Network {
+                    non_voters, timing, ..
+                } = &self.network;
+                non_voters.pause_after_heartbeat(&self.target, timing).await;
+                Ok(AppendEntriesResponse::Success)
+            }
             Reply::Append(response) => Ok(response),
             _ => Err(other_reply()),
         }

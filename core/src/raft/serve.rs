@@ -135,6 +135,7 @@ impl Device {
                 Ok(Reply::Vote(response))
             }
             Call::TransferLeader(transfer) => {
+                self.note_transfer(Term(transfer.from_leader().leader_id.term));
                 let response = self
                     .raft
                     .handle_transfer_leader(transfer)

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use tokio::sync::mpsc;
@@ -38,7 +40,9 @@ pub(super) fn simulate<F: Future>(test: F) -> F::Output {
     };
     // What is done outside of the nodes has no threads either: the clock would not stand still for them.
     let outside = Environment::simulated(1, 1.0, Duration::ZERO);
-    runtime.block_on(outside.scope(guarded))
+    // A simulated environment would keep a panic to itself, and the nodes would run for ever.
+    let ended = runtime.block_on(outside.scope(AssertUnwindSafe(guarded).catch_unwind()));
+    ended.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 pub(super) fn name(n: u64) -> NodeId {

@@ -1,9 +1,10 @@
 //! Openraft's view of the seam: its tasks, timers, clock and chance are the node's.
 
-use std::future::Future;
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -129,6 +130,44 @@ impl Future for PacedSleep {
     }
 }
 
+thread_local! {
+    /// Whether the future that a [`Timeout`] has just polled waits in [`untimed`].
+    static IS_UNTIMED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Waits without being cut off by a timeout of openraft's around the caller. Openraft has one interval of heartbeats for all members,
+/// and gives up on each heartbeat after it: this is how some members get fewer, and how an answer that is a little late still counts.
+pub(crate) async fn untimed<F: Future>(wait: F) -> F::Output {
+    let mut wait = pin!(wait);
+    poll_fn(|cx| {
+        let polled = wait.as_mut().poll(cx);
+        IS_UNTIMED.set(polled.is_pending());
+        polled
+    })
+    .await
+}
+
+pin_project! {
+    /// A timeout that respects [`untimed`].
+    pub(crate) struct Timeout<F> {
+        #[pin]
+        timed: tokio::time::Timeout<F>,
+    }
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, tokio::time::error::Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        IS_UNTIMED.set(false);
+        match self.project().timed.poll(cx) {
+            // Tokio polls the future before the timer, also once that has fired.
+            Poll::Ready(Err(_)) if IS_UNTIMED.get() => Poll::Pending,
+            polled => polled,
+        }
+    }
+}
+
 /// Implements openraft's runtime by the environment of the running task.
 #[derive(Debug)]
 pub(crate) struct Seam;
@@ -140,7 +179,7 @@ impl AsyncRuntime for Seam {
     type Sleep = PacedSleep;
     type Instant = RaftInstant;
     type TimeoutError = tokio::time::error::Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = TokioMpsc;
     type Watch = TokioWatch;
@@ -171,7 +210,8 @@ impl AsyncRuntime for Seam {
         future: F,
     ) -> Self::Timeout<R, F> {
         let span = |current: &Environment| current.true_span(current.raft_timeout(duration));
-        tokio::time::timeout(Environment::with_current(span), future)
+        let timed = tokio::time::timeout(Environment::with_current(span), future);
+        Timeout { timed }
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
@@ -179,7 +219,8 @@ impl AsyncRuntime for Seam {
         future: F,
     ) -> Self::Timeout<R, F> {
         let left = |current: &Environment| current.true_span(deadline.0.since(current.now()));
-        tokio::time::timeout(Environment::with_current(left), future)
+        let timed = tokio::time::timeout(Environment::with_current(left), future);
+        Timeout { timed }
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

@@ -19,6 +19,7 @@ use crate::state::ReplicatedState;
 
 mod durable;
 mod forgotten;
+mod heartbeats;
 mod keeping;
 mod leading;
 mod members;

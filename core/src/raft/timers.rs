@@ -1,0 +1,118 @@
+//! When raft needs to be woken (rule L8).
+//!
+//! Left to itself, openraft ticks five times per heartbeat on every member, which is most of what an idle node does. A tick can only
+//! send a heartbeat or start an election. So heartbeats are sent from here, and ticks run only while an election may be due.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use super::Device;
+use crate::engine::RaftMembers;
+use crate::ids::{RaftId, Term};
+use crate::mutants::{Mutant, mutated};
+use crate::runtime::Environment;
+use crate::runtime::raft::untimed;
+use crate::time::Time;
+use crate::timing::Timing;
+
+/// No pause makes a silence longer than this, however slow the leader's own times are: a non-voter with the times of `lan` takes its
+/// leader for lost after twice as long, and those of the first release do not follow the pace.
+const LONGEST_SILENCE: Duration = Duration::from_millis(120);
+
+impl Device {
+    /// The leader of this term hands over. Should that fail, voters campaign without waiting for its lease.
+    pub(super) fn note_transfer(&self, term: Term) {
+        self.transferred.store(term.0, Ordering::Relaxed);
+        self.raft.runtime_config().tick(true);
+    }
+
+    /// Sends a heartbeat if this member leads, and switches openraft's ticks on or off. Returns when to do so again, unless the
+    /// member's role changes earlier.
+    pub(super) async fn keep_time(&self) -> Time {
+        let (leads, may_campaign, term) = {
+            let server = self.raft.server_metrics();
+            let seen = server.borrow_watched();
+            let configurations = [&seen.membership_config, &seen.committed_membership_config];
+            let mut voters = configurations.into_iter().flat_map(|c| c.voter_ids());
+            (
+                seen.state == ServerState::Leader,
+                voters.any(|id| id == self.me),
+                Term(seen.vote.leader_id.term),
+            )
+        };
+        let now = self.environment.now();
+        if leads {
+            self.raft.runtime_config().tick(false);
+            // It fails only if raft has stopped, which its metrics say as well.
+            let _ = self.raft.trigger().heartbeat().await;
+            // The engine's pings keep the same beat, so that each node wakes once for both.
+            return now.next_multiple_of(self.heartbeat());
+        }
+        let quiet_until = match may_campaign {
+            // Openraft waits this long for the leader's lease, and an election timeout after that.
+            true => self.heard(term) + self.election_max(),
+            false => self.heard(term) + self.patience(false),
+        };
+        let is_quiet = now < quiet_until && self.transferred.load(Ordering::Relaxed) != term.0;
+        self.raft.runtime_config().tick(may_campaign && !is_quiet);
+        match is_quiet {
+            true => quiet_until,
+            false => now + self.heartbeat(),
+        }
+    }
+
+    /// After how long a silence a member takes its leader for lost. Voters have begun to campaign by then.
+    pub(super) fn patience(&self, is_voter: bool) -> Duration {
+        let pause = match is_voter {
+            true => Duration::ZERO,
+            false => pause(&self.environment, &self.timing),
+        };
+        self.election_max() * 2 + pause
+    }
+}
+
+/// The pause between heartbeats to a non-voter, at the present pace. One that has missed a commit must hear of it well within
+/// `ack_timeout`.
+fn pause(environment: &Environment, timing: &Timing) -> Duration {
+    let longest = environment.raft_span(timing.election_max.min(timing.ack_timeout / 2));
+    let heartbeat = environment.raft_span(timing.heartbeat);
+    longest.min(LONGEST_SILENCE).saturating_sub(heartbeat)
+}
+
+/// The members without a vote, who need few heartbeats. Clones share the list.
+#[derive(Clone, Default)]
+pub(super) struct NonVoters(watch::Sender<BTreeSet<RaftId>>);
+
+impl NonVoters {
+    pub(super) fn replace(&self, group: &RaftMembers) {
+        let votes = |id: &RaftId| group.voters.iter().any(|voters| voters.contains(id));
+        let others = group.members.keys().filter(|id| !votes(id));
+        self.0.send_replace(others.cloned().collect());
+    }
+
+    /// Waits until the member is due another heartbeat: not at all for a voter, and no longer than until it becomes one.
+    pub(super) async fn pause_after_heartbeat(&self, member: &RaftId, timing: &Timing) {
+        let environment = Environment::current();
+        let pause = pause(&environment, timing);
+        if pause.is_zero() || !self.0.borrow().contains(member) {
+            return;
+        }
+        let mut list = self.0.subscribe();
+        let votes = |list: &BTreeSet<RaftId>| {
+            !list.contains(member) && !mutated(Mutant::NewVoterWaitsForHeartbeat)
+        };
+        let paused = async {
+            tokio::select! {
+                biased;
+                _ = list.wait_for(votes) => {}
+                () = environment.sleep(pause) => {}
+            }
+        };
+        untimed(paused).await;
+    }
+}
