@@ -7,6 +7,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::engine::cordons::Cordon;
+use crate::engine::map_encoding;
 use crate::engine::orders::StandingOrder;
 use crate::ids::{Epoch, Instance, LogIndex, NodeId, ShardId, Term};
 use crate::limits::{MAX_APP_ENTRY_BYTES, MAX_LOG_MESSAGE_BYTES};
@@ -148,11 +149,11 @@ impl LogMessage {
     pub fn version(&self) -> u8 {
         match self {
             Self::LeaderOpened { .. }
-            | Self::ProposedShardMap { .. }
             | Self::ShardMapCommitted { .. }
             | Self::App { .. }
             | Self::NodeCordoned { .. }
             | Self::EarlierLeasesLapsed { .. } => FIRST,
+            Self::ProposedShardMap { assignment, .. } => map_encoding::version_of(assignment),
             Self::EpochsBegin { .. } | Self::Ordered(_) => SECOND,
             Self::VersionRaised { version } => *version,
         }
@@ -214,6 +215,12 @@ impl LogMessage {
         }
         Ok(match body {
             Body::LeaderOpened(leader, spans) => Self::LeaderOpened { leader, spans },
+            Body::ProposedShardMap(_, assignment, _)
+                if map_encoding::version_of(&assignment) > version =>
+            {
+                let reason = format!("version {version} has no such form of proposals");
+                return Err(LogMessageError::Malformed(reason));
+            }
             Body::ProposedShardMap(base, assignment, reason) => Self::ProposedShardMap {
                 base,
                 assignment,

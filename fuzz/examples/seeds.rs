@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use funk::engine::Message;
-use funk::engine::map_encoding::{encode_assignment, encode_map};
+use funk::engine::map_encoding::{encode_assignment, encode_assignment_in, encode_map};
 use funk::engine::placement::place;
 use funk::engine::shard_map::ShardMap;
 use funk::ids::{LogIndex, NodeId};
@@ -206,6 +206,8 @@ fn put_maps(put: Put<'_>) -> Result<(), Failure> {
         let next = place(base(), 0, &candidates(nodes), &BTreeSet::new());
         let delta = encode_assignment(&next, Some(base()));
         put("shard_map_delta", &format!("delta-{nodes}"), &delta)?;
+        let short = encode_assignment_in(funk::versions::NEWEST, &next, Some(base()));
+        put("shard_map_delta", &format!("short-{nodes}"), &short)?;
         let map = base().apply_assignment(LogIndex(9), &next)?;
         put("shard_map", &format!("moved-{nodes}"), &encode_map(&map))?;
     }

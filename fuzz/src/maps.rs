@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use funk::engine::map_encoding::{decode_assignment, decode_map, encode_assignment, encode_map};
+use funk::engine::map_encoding::{decode_assignment, decode_map, encode_assignment, encode_assignment_in, encode_map};
 use funk::engine::placement::{Candidate, place};
 use funk::engine::replicated::Replicated;
 use funk::engine::shard_map::{Assignment, ShardMap, ack_set};
@@ -107,6 +107,7 @@ pub fn delta(bytes: &[u8]) {
         };
         for encoded in [
             encode_assignment(&assignment, Some(base)),
+            encode_assignment_in(funk::versions::NEWEST, &assignment, Some(base)),
             encode_assignment(&assignment, None),
         ] {
             assert_eq!(decode_assignment(&encoded, base).as_ref(), Ok(&assignment));

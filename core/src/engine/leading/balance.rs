@@ -8,7 +8,7 @@ use super::pending::Pin;
 use super::{Context, Leading, Weights};
 use crate::engine::Counters;
 use crate::engine::io::Output;
-use crate::engine::map_encoding::encode_assignment;
+use crate::engine::map_encoding::encode_assignment_in;
 use crate::engine::placement::avoid::avoid_nodes;
 use crate::engine::placement::relief::is_worth_it;
 use crate::engine::placement::{Candidate, limit_moves, place_by};
@@ -295,7 +295,7 @@ impl Leading {
             cx,
             LogMessage::ProposedShardMap {
                 base: cx.committed.index(),
-                assignment: encode_assignment(assignment, Some(cx.committed)),
+                assignment: encode_assignment_in(cx.version, assignment, Some(cx.committed)),
                 reason: reason.to_owned(),
             },
             out,

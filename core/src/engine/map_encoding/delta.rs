@@ -1,16 +1,44 @@
 //! An assignment as what differs from the map in force.
 
-use super::super::shard_map::{Assignment, AssignmentError, ShardMap};
+use super::super::shard_map::{Assignment, AssignmentError, MapMember, ShardMap};
 use super::parts::{put_members, symbols_of, worker_of};
 use super::symbols::{Reader, put_number};
-use super::{DELTA, MapDecodeError};
+use super::{DELTA, MapDecodeError, SHORT_DELTA};
 use crate::ids::{LogIndex, ShardId};
 use crate::limits::MAX_WORKERS;
 
-pub(super) fn encode(assignment: &Assignment, base: &ShardMap) -> Vec<u8> {
-    let mut out = vec![DELTA];
+/// The positions of the members that go or change, each counted from behind the last one, then the members that come or change.
+fn put_member_changes(out: &mut Vec<u8>, before: &[MapMember], after: &[MapMember]) {
+    let is_among = |members: &[MapMember], member: &MapMember| {
+        let at = members.binary_search_by(|other| other.instance.node.cmp(&member.instance.node));
+        at.is_ok_and(|at| members[at] == *member)
+    };
+    let gone: Vec<usize> = (0..before.len())
+        .filter(|&at| !is_among(after, &before[at]))
+        .collect();
+    put_number(out, gone.len() as u64);
+    let mut next = 0;
+    for at in gone {
+        put_number(out, (at - next) as u64);
+        next = at + 1;
+    }
+    let new = after.iter().filter(|member| !is_among(before, member));
+    put_members(out, &new.cloned().collect::<Vec<_>>());
+}
+
+/// `is_short`: of the members, too, only what differs is written.
+pub(super) fn encode(assignment: &Assignment, base: &ShardMap, is_short: bool) -> Vec<u8> {
+    // A reader sorts them, and owners are written as their positions.
+    let is_short = is_short
+        && assignment
+            .members
+            .is_sorted_by(|a, b| a.instance.node < b.instance.node);
+    let mut out = vec![if is_short { SHORT_DELTA } else { DELTA }];
     put_number(&mut out, base.index().0);
-    put_members(&mut out, &assignment.members);
+    match is_short {
+        true => put_member_changes(&mut out, base.members(), &assignment.members),
+        false => put_members(&mut out, &assignment.members),
+    }
     let symbols = symbols_of(&assignment.members);
     let mut shard = 0;
     let mut last_end = 0;
@@ -44,7 +72,32 @@ pub(super) fn encode(assignment: &Assignment, base: &ShardMap) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    pub(super) fn delta(&mut self, base: &ShardMap) -> Result<Assignment, MapDecodeError> {
+    fn changed_members(
+        &mut self,
+        mut before: &[MapMember],
+    ) -> Result<Vec<MapMember>, MapDecodeError> {
+        let mut members = Vec::new();
+        let gone = self.at_most("number of members that go", before.len() as u64)?;
+        for left in (1..=gone).rev() {
+            let stay =
+                self.at_most("number of members that stay", before.len() as u64 - left)? as usize;
+            members.extend_from_slice(&before[..stay]);
+            before = &before[stay + 1..];
+        }
+        members.extend_from_slice(before);
+        members.extend(self.members()?);
+        if members.len() > MAX_WORKERS {
+            return Err(AssignmentError::Members.into());
+        }
+        members.sort_by(|a, b| a.instance.node.cmp(&b.instance.node));
+        Ok(members)
+    }
+
+    pub(super) fn delta(
+        &mut self,
+        base: &ShardMap,
+        is_short: bool,
+    ) -> Result<Assignment, MapDecodeError> {
         let found = LogIndex(self.number()?);
         if found != base.index() {
             return Err(MapDecodeError::OtherBase {
@@ -52,7 +105,10 @@ impl Reader<'_> {
                 expected: base.index(),
             });
         }
-        let members = self.members()?;
+        let members = match is_short {
+            true => self.changed_members(base.members())?,
+            false => self.members()?,
+        };
         let mut owners = base.owners().to_vec();
         let mut shard = 0;
         while !self.is_at_end() {

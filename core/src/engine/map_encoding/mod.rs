@@ -15,6 +15,8 @@ use bytes::Bytes;
 
 use super::shard_map::{Assignment, AssignmentError, ShardMap};
 use crate::ids::{Epoch, LogIndex};
+use crate::mutants::{Mutant, mutated};
+use crate::versions::FIRST;
 use parts::{put_members, put_owners, put_weights};
 use symbols::{Reader, put_dictionary, put_number};
 
@@ -22,6 +24,10 @@ use symbols::{Reader, put_dictionary, put_number};
 const FULL: u8 = 0;
 /// The first byte of an assignment: it tells what differs.
 const DELTA: u8 = 1;
+/// The first byte of an assignment: it tells what differs, among the members too.
+const SHORT_DELTA: u8 = 2;
+/// The first protocol version that knows [`SHORT_DELTA`].
+const SHORT_DELTAS: u8 = 3;
 
 /// Why bytes are no map.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -66,22 +72,43 @@ pub enum MapDecodeError {
     Inconsistent(#[from] AssignmentError),
 }
 
-/// Encodes what a proposal says: in full, or as a delta against `base` if that is shorter.
+/// Encodes what a proposal says, for nodes of any version: in full, or as a delta against `base` if that is shorter.
 pub fn encode_assignment(assignment: &Assignment, base: Option<&ShardMap>) -> Bytes {
-    let mut full = vec![FULL];
-    put_members(&mut full, &assignment.members);
-    put_owners(&mut full, assignment);
-    put_weights(&mut full, assignment.weights.as_deref());
+    encode_assignment_in(FIRST, assignment, base)
+}
+
+/// The same for a cluster that has reached this protocol version (rule V1).
+pub fn encode_assignment_in(
+    version: u8,
+    assignment: &Assignment,
+    base: Option<&ShardMap>,
+) -> Bytes {
     let fits = |base: &&ShardMap| {
         base.owners().len() == assignment.owners.len()
             && base.weights() == assignment.weights.as_ref()
     };
+    let is_short = version >= SHORT_DELTAS || mutated(Mutant::ShortDeltaTooEarly);
     let delta = base
         .filter(fits)
-        .map(|base| delta::encode(assignment, base));
-    match delta {
-        Some(delta) if delta.len() < full.len() => delta.into(),
-        _ => full.into(),
+        .map(|base| delta::encode(assignment, base, is_short));
+    let mut full = vec![FULL];
+    put_members(&mut full, &assignment.members);
+    // Usually the members alone are longer than the delta, and the owners of all shards need not be written to find that out.
+    if delta.as_ref().is_none_or(|delta| delta.len() >= full.len()) {
+        put_owners(&mut full, assignment);
+        put_weights(&mut full, assignment.weights.as_deref());
+    }
+    delta
+        .filter(|delta| delta.len() < full.len())
+        .unwrap_or(full)
+        .into()
+}
+
+/// The first protocol version that can read an encoded assignment.
+pub(crate) fn version_of(assignment: &[u8]) -> u8 {
+    match assignment.first() {
+        Some(&SHORT_DELTA) => SHORT_DELTAS,
+        _ => FIRST,
     }
 }
 
@@ -99,7 +126,8 @@ pub fn decode_assignment(bytes: &[u8], base: &ShardMap) -> Result<Assignment, Ma
                 weights,
             }
         }
-        DELTA => reader.delta(base)?,
+        DELTA => reader.delta(base, false)?,
+        SHORT_DELTA => reader.delta(base, true)?,
         found => {
             return Err(MapDecodeError::UnknownTag {
                 what: "form",

@@ -57,6 +57,35 @@ fn sizes_stay_within_their_targets() {
 }
 
 #[test]
+fn one_departure_from_a_thousand_nodes_takes_a_few_bytes_for_each_shard_that_moves() {
+    let mut nodes = nodes(1_000);
+    nodes.sort_by(|a, b| a.instance.cmp(&b.instance));
+    let first = place(&ShardMap::empty(), 1_000_000, &nodes, &BTreeSet::new());
+    let map = ShardMap::empty()
+        .apply_assignment(LogIndex(7), &first)
+        .unwrap();
+    nodes.remove(500);
+    let next = place(&map, 0, &nodes, &BTreeSet::new());
+    let bytes = encode_assignment_in(SHORT_DELTAS, &next, Some(&map));
+    assert!(bytes.len() < 4_096, "{} bytes", bytes.len());
+    assert!(decode_assignment(&bytes, &map).unwrap() == next);
+}
+
+#[test]
+fn the_bytes_of_a_short_delta_stand_still() {
+    let first = place(&ShardMap::empty(), 6, &nodes(3), &BTreeSet::new());
+    let map = ShardMap::empty()
+        .apply_assignment(LogIndex(7), &first)
+        .unwrap();
+    let next = place(&map, 0, &nodes(2), &BTreeSet::new());
+    let bytes = encode_assignment_in(SHORT_DELTAS, &next, Some(&map));
+    // Form and base; one goes, the third; none comes; two runs of one shard.
+    assert_eq!(bytes[..], [2, 7, 1, 2, 0, 4, 1, 1, 0, 1, 2]);
+    assert_eq!(version_of(&bytes), 3);
+    assert_eq!(version_of(&encode_assignment_in(2, &next, Some(&map))), 1);
+}
+
+#[test]
 fn a_delta_against_another_map_is_refused() {
     let map = scattered(2_000, 20);
     let next = place(&map, 0, &nodes(19), &BTreeSet::new());
@@ -118,6 +147,24 @@ proptest! {
         let delta = encode_assignment(&next, Some(&map));
         prop_assert!(delta.len() <= full.len());
         prop_assert_eq!(decode_assignment(&delta, &map).unwrap(), next);
+    }
+
+    /// Each node goes or never comes (0), stays or comes (1), or is another run (2).
+    #[test]
+    fn any_change_of_members_comes_back(fates in prop::collection::vec(0u64..3, 12), at in 0usize..24, byte in 0u8..12) {
+        let map = scattered(100, 8);
+        let there = nodes(12).into_iter().zip(fates).filter(|(_, fate)| *fate > 0);
+        let there: Vec<_> = there.map(|(mut node, fate)| {
+            node.instance.boot.0 += fate - 1;
+            node
+        }).collect();
+        let next = place(&map, 0, &there, &BTreeSet::new());
+        let mut bytes = delta::encode(&next, &map, true);
+        prop_assert_eq!(decode_assignment(&bytes, &map).unwrap(), next);
+        let at = at % bytes.len();
+        bytes[at] = byte;
+        // Damage does not make it panic.
+        let _ = decode_assignment(&bytes, &map);
     }
 
     /// Whatever moves, and from whom to whom: nobody is an owner too.
