@@ -19,7 +19,7 @@ impl Engine {
             Order::StepDown { .. } => Progress::Going,
             Order::Remove { node } => {
                 let is_gone = stands
-                    && !self.raft.members.keys().any(|id| id.node == *node)
+                    && !self.raft.has(node)
                     && self.committed.member(node).is_none()
                     && self.pending.is_none()
                     && !self.is_staying(node);
@@ -96,7 +96,7 @@ impl Engine {
         let is_node = |node: &NodeId| {
             let member = self.membership.members().get(node);
             let may_own = member.is_some_and(|member| member.kind != MemberKind::NonMember);
-            let in_raft = || self.raft.members.keys().any(|id| id.node == *node);
+            let in_raft = || self.raft.has(node);
             match may_own || in_raft() || self.orders.mention(node) {
                 true => Ok(()),
                 false => Err(OrderError::UnknownNode(node.clone())),

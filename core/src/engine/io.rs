@@ -176,6 +176,21 @@ pub struct RaftMembers {
 const CAUGHT_UP_LAG: u64 = 64;
 
 impl RaftMembers {
+    /// The members of this name, with their addresses: two while a node's store is being replaced.
+    pub(super) fn named(&self, node: &NodeId) -> impl Iterator<Item = (&RaftId, &SocketAddr)> {
+        let first = RaftId {
+            node: node.clone(),
+            store: StoreId(0),
+        };
+        let members = self.members.range(first..);
+        members.take_while(move |(id, _)| id.node == *node)
+    }
+
+    /// Whether the node is a member, with whatever store.
+    pub(super) fn has(&self, node: &NodeId) -> bool {
+        self.named(node).next().is_some()
+    }
+
     /// Whether the member could vote without holding up the others.
     pub fn has_caught_up(&self, id: &RaftId) -> bool {
         let matched = self.matched.get(id).copied().unwrap_or(LogIndex(0));
@@ -222,8 +237,10 @@ pub struct Routes {
     pub leader_term: Term,
     /// Where members are.
     pub addrs: Arc<BTreeMap<NodeId, PeerAddr>>,
-    /// Members that are suspect, failed or have left: waiting for their answers is no use.
+    /// Members that are suspect, failed or have left: nothing more is sent to them.
     pub unreachable: Arc<BTreeSet<NodeId>>,
+    /// Members that are leaving or have left: they answer what they were sent, though their goodbye may arrive first.
+    pub leaving: Arc<BTreeSet<NodeId>>,
     /// Nodes that the operator keeps shards from.
     pub cordons: Arc<Cordons>,
     /// The operator's standing orders.
@@ -231,6 +248,13 @@ pub struct Routes {
 }
 
 impl Routes {
+    /// Whether the leader has left the node out of the map although nobody meant it to go.
+    pub(crate) fn has_dropped(&self, node: &NodeId) -> bool {
+        self.map.member(node).is_none()
+            && !self.leaving.contains(node)
+            && !self.cordons.contains_key(node)
+    }
+
     /// Whether this node is at another address now: what was sent to it at that one is not answered any more.
     pub(crate) fn has_moved(&self, from: &PeerAddr) -> bool {
         let node = from.node.as_ref();

@@ -1,4 +1,4 @@
-//! What a leader does: pings and grants in `grants`, excuses in `pending`, the next map in `balance`, the raft group in
+//! What a leader does: pings and grants in `grants`, pongs in `followers`, excuses in `pending`, the next map in `balance`, the raft group in
 //! `members`, the end of a cluster that all leave in `farewell` (rules P1, P4, P5, L1 to L5, M4, M8, M13).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,7 +10,6 @@ use super::cordons::Cordons;
 use super::flaps::Flaps;
 use super::io::{Output, RaftMembers};
 use super::membership::Member;
-use super::message::Pong;
 use super::orders::Orders;
 use super::replicated::Pending;
 use super::shard_map::ShardMap;
@@ -32,11 +31,13 @@ const LAST_EPOCHS_BEGIN: u64 = 7_900_000_000_000_000;
 mod balance;
 mod eligible;
 mod farewell;
+mod followers;
 mod grants;
 mod members;
 mod pending;
 mod reason;
 
+use followers::Follower;
 use pending::Pin;
 
 /// Weights of the shards, or `None`: all weigh the same.
@@ -76,27 +77,6 @@ pub(super) struct Context<'a> {
     pub(super) raft: &'a RaftMembers,
     /// When the answer to something that was asked may be another one.
     pub(super) alarm: Alarm,
-}
-
-/// One run of another node, as the leader knows it in this term.
-#[derive(Debug, Default)]
-struct Follower {
-    /// When the last pong came.
-    heard: Option<Time>,
-    /// Newest stamp on its clock, and when that pong came here.
-    stamp: Option<(Time, Time)>,
-    /// When all that it was granted has certainly lapsed (rule L2): the pong that was echoed, and the lease of that time.
-    lapses_at: Option<Time>,
-    /// How long answers take it (rule L7).
-    slowness: Duration,
-    /// Latest proposal it has applied, and since when this is known.
-    applied: (LogIndex, Time),
-    /// Latest proposal it acknowledged in this term.
-    acked: Option<LogIndex>,
-    /// Latest map in force of which it served all that it owns.
-    served: LogIndex,
-    /// No grants until a map newer than this is in force (rule L5).
-    barred: Option<LogIndex>,
 }
 
 /// An entry of this leader that is on its way through the log.
@@ -145,6 +125,10 @@ pub(super) struct Leading {
     awake_since: Time,
     followers: BTreeMap<Instance, Follower>,
     excused: BTreeSet<Instance>,
+    /// Live runs whose acknowledgement of the pending proposal was missing at the last decision.
+    awaited: BTreeSet<Instance>,
+    /// Since the last round of pings.
+    pongs_with_news: usize,
     next_ping: Time,
     /// Whether it acted when it was last driven (rule L3): otherwise only a quorum's answer wakes it, not a ping.
     acting: bool,
@@ -203,6 +187,8 @@ impl Leading {
             awake_since: now,
             followers: BTreeMap::new(),
             excused: BTreeSet::new(),
+            awaited: BTreeSet::new(),
+            pongs_with_news: 0,
             next_ping: now,
             acting: false,
             sees_off_until: None,
@@ -262,14 +248,6 @@ impl Leading {
         self.to_promise = self.to_promise.longest(spans);
         self.has_news = true;
         false
-    }
-
-    /// How long answers take the slowest of those that answer.
-    pub(super) fn slowest(&self, now: Time, dead_after: Duration) -> Duration {
-        let answers = |follower: &&Follower| follower.heard.is_some_and(|at| now < at + dead_after);
-        let followers = self.followers.values().filter(answers);
-        let slowness = followers.map(|follower| follower.slowness);
-        slowness.max().unwrap_or_default()
     }
 
     fn acts(&self, cx: &Context<'_>) -> bool {
@@ -391,17 +369,6 @@ impl Leading {
         self.awake_since = now;
     }
 
-    /// Whether the node answered a ping lately.
-    pub(super) fn answers(&self, node: &NodeId, now: Time, timing: &Timing) -> bool {
-        let heard = self
-            .followers
-            .iter()
-            .filter(|(instance, _)| instance.node == *node)
-            .filter_map(|(_, f)| f.heard)
-            .max();
-        heard.is_some_and(|heard| now < heard + timing.dead_after)
-    }
-
     /// Whether a leader that leaves may (again) try to hand leadership on.
     pub(super) fn may_hand_on(&self, now: Time) -> bool {
         self.is_ready() && now >= self.hand_on_at
@@ -410,41 +377,6 @@ impl Leading {
     /// Leadership was offered to another node; if nothing comes of it, it is offered again at this time.
     pub(super) fn handed_on(&mut self, again: Time) {
         self.hand_on_at = again;
-    }
-
-    pub(super) fn handle_pong(
-        &mut self,
-        cx: &Context<'_>,
-        from: &Instance,
-        (pong, slowness): (&Pong, Duration),
-        out: &mut VecDeque<Output>,
-    ) {
-        let follower = self.followers.entry(from.clone()).or_default();
-        let said = |f: &Follower| (f.applied.0, f.acked, f.served);
-        let before = said(follower);
-        let was_silent = follower
-            .heard
-            .is_none_or(|heard| cx.now >= heard + cx.settings.timing.dead_after);
-        follower.heard = Some(cx.now);
-        if follower.stamp.is_none_or(|(stamp, _)| stamp < pong.stamp) {
-            follower.stamp = Some((pong.stamp, cx.now));
-        }
-        if follower.applied.0 < pong.applied {
-            follower.applied = (pong.applied, cx.now);
-        }
-        follower.served = follower.served.max(pong.served);
-        // An acknowledgement counts in the term of the leader that it was given to (rule P5).
-        if pong.term == self.term {
-            follower.acked = follower.acked.max(pong.acked);
-        }
-        self.has_news |= was_silent || before != said(follower) || !pong.unacquirable.is_empty();
-        follower.slowness = slowness;
-        let first = follower.lapses_at.is_none() && follower.barred.is_none();
-        self.keep_away(cx, from, &pong.unacquirable);
-        if first && self.acts(cx) {
-            // Its first lease in this term: every millisecond until it is granted is unserved time.
-            self.ping(cx, &from.node, from.clone(), out);
-        }
     }
 
     /// Shards that their owner could not acquire go to another node.
@@ -482,8 +414,10 @@ impl Leading {
             return;
         }
         if self.next_ping <= cx.now {
-            self.next_ping = cx.now + cx.settings.timing.ping;
+            // Raft's heartbeats keep the same beat (rule L8).
+            self.next_ping = cx.now.next_multiple_of(cx.settings.timing.ping);
             self.ping_all(cx, out);
+            self.pongs_with_news = 0;
             // What time alone changes, silence above all, is seen now at the latest.
             self.has_news = true;
         }

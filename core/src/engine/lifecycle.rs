@@ -458,7 +458,7 @@ impl Engine {
             Role::Leader
         } else if self.raft.voters.iter().flatten().any(|id| id.node == *node) {
             Role::Follower
-        } else if self.raft.members.keys().any(|id| id.node == *node) {
+        } else if self.raft.has(node) {
             Role::NonVoter
         } else {
             Role::Unknown

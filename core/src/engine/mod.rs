@@ -295,9 +295,11 @@ impl Engine {
     /// Whether a leader may come to other conclusions by this. What arrives all the time seldom is news.
     fn is_news(&self, input: &Input) -> bool {
         match input {
-            Input::QuorumAck { .. }
+            // Timers, pongs and gossip say themselves when they bring any.
+            Input::Tick
+            | Input::QuorumAck { .. }
             | Input::Message {
-                message: Message::Pong(_) | Message::PacedPong(..),
+                message: Message::Pong(_) | Message::PacedPong(..) | Message::Gossip(_),
                 ..
             } => false,
             Input::RaftMembers(raft) => !raft.says_the_same_as(&self.raft),
@@ -564,6 +566,10 @@ impl Engine {
             .filter(is_unreachable)
             .map(|member| member.instance.node.clone())
             .collect();
+        let members = self.membership.members().iter();
+        let leaving = members
+            .filter(|(_, member)| matches!(member.state, MemberState::Leaving | MemberState::Left));
+        let leaving = leaving.map(|(node, _)| node.clone()).collect();
         self.outputs.push_back(Output::Routes(Routes {
             map: self.committed.clone(),
             pending: self.pending.as_ref().map(|pending| pending.map.index()),
@@ -571,6 +577,7 @@ impl Engine {
             leader_term: self.leadership.term,
             addrs: Arc::new(addrs),
             unreachable: Arc::new(unreachable),
+            leaving: Arc::new(leaving),
             cordons: self.cordons.clone(),
             orders: self.orders.clone(),
         }));

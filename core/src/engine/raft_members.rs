@@ -136,9 +136,10 @@ fn admit(s: &Situation<'_>, next: &mut MemberChange) {
             node: node.clone(),
             store: member.store,
         };
-        next.members
-            .retain(|old, _| old.node != *node || *old == id);
-        next.voters.retain(|old| old.node != *node || *old == id);
+        for (old, _) in s.raft.named(node).filter(|(old, _)| **old != id) {
+            next.members.remove(old);
+            next.voters.remove(old);
+        }
         next.members.insert(id, member.addr);
     }
 }
@@ -154,7 +155,7 @@ fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
             true => s.timing.dead_after,
             false => s.timing.stale_after,
         };
-        let stale = (s.silent_for)(&id.node) >= patience && !s.is_present(&id.node);
+        let stale = !s.is_present(&id.node) && (s.silent_for)(&id.node) >= patience;
         id.node != *s.me && (left || stale) && !(s.owns)(&id.node)
     };
     next.members.retain(|id, _| !gone(id));

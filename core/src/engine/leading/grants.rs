@@ -42,11 +42,7 @@ impl Leading {
 
     /// The newest run known of a node: from its own pongs, from gossip, or from the map.
     pub(super) fn newest_run(&self, cx: &Context<'_>, node: &NodeId) -> Instance {
-        let heard = self
-            .followers
-            .iter()
-            .filter(|(i, f)| i.node == *node && f.heard.is_some())
-            .map(|(i, _)| i.boot);
+        let heard = self.heard_runs(node).map(|(boot, _)| boot);
         let gossip = cx.members.get(node).map(|member| member.instance.boot);
         let map = cx.committed.member(node).map(|member| member.instance.boot);
         Instance {
@@ -62,12 +58,7 @@ impl Leading {
         instance: Instance,
         out: &mut VecDeque<Output>,
     ) {
-        let in_raft = cx
-            .raft
-            .members
-            .iter()
-            .find(|(id, _)| id.node == *node)
-            .map(|(_, &addr)| addr);
+        let in_raft = cx.raft.named(node).next().map(|(_, &addr)| addr);
         let Some(addr) = cx.members.get(node).map(|member| member.addr).or(in_raft) else {
             return;
         };
@@ -119,9 +110,8 @@ impl Leading {
             return true;
         }
         let newer = self
-            .followers
-            .iter()
-            .any(|(i, f)| i.node == instance.node && i.boot > instance.boot && f.heard.is_some());
+            .heard_runs(&instance.node)
+            .any(|(boot, _)| boot > instance.boot);
         let heard = self
             .followers
             .get(instance)

@@ -60,7 +60,7 @@ impl Leading {
 
     /// A cordon ends with its node: one that has left, or was forgotten, begins anew if it ever comes back.
     pub(super) fn clear_cordons(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
-        let in_raft = |node: &NodeId| cx.raft.members.keys().any(|id| id.node == *node);
+        let in_raft = |node: &NodeId| cx.raft.has(node);
         if cx.cordons.is_empty() || cx.now < self.next_clearing || !in_raft(&cx.me.node) {
             return;
         }
@@ -89,12 +89,7 @@ impl Leading {
             if *node == cx.me.node {
                 return Duration::ZERO;
             }
-            let heard = self
-                .followers
-                .iter()
-                .filter(|(i, _)| i.node == *node)
-                .filter_map(|(_, f)| f.heard)
-                .max();
+            let heard = self.last_heard(node);
             cx.now.since(
                 heard
                     .unwrap_or_default()
@@ -110,7 +105,7 @@ impl Leading {
             heard.is_some_and(|heard| cx.now < heard + cx.settings.timing.dead_after)
         };
         let admits = |node: &NodeId| {
-            let is_known = || cx.raft.members.keys().any(|id| id.node == *node);
+            let is_known = || cx.raft.has(node);
             cx.settings.admits_all || cx.orders.admitted.contains(node) || is_known()
         };
         let is_removed = |node: &NodeId| {

@@ -44,6 +44,7 @@ impl Leading {
         let mut all_acked = true;
         let mut names_excused = false;
         let mut stuck = Vec::new();
+        self.awaited.clear();
         for instance in pending.ack_set.iter() {
             if self.has_acked(cx, instance, index) {
                 continue;
@@ -74,6 +75,9 @@ impl Leading {
                 follower.barred = None;
             }
             all_acked = false;
+            if instance != cx.me {
+                self.awaited.insert(instance.clone());
+            }
             match self.drain_deadline(cx, instance, index) {
                 Some(deadline) if cx.now >= deadline => stuck.push(instance.clone()),
                 deadline => cx.alarm.set(deadline, Timer::DrainIsGivenUp),
