@@ -24,8 +24,11 @@ const MAX_DOUBLINGS: u32 = 4;
 const PROBES_A_ROUND: u32 = 8;
 /// A node that is learning asks members for more of them this often in a probe interval.
 const CATCH_UPS_A_PROBE: u32 = 4;
-/// It stops after so many questions that taught nothing: a feed holds a random part of the members.
+/// A feed holds a random part of the members. The node stops asking when it could have been told all of them so many times over, and
+/// has learnt nothing.
 const FRUITLESS_CATCH_UPS: u32 = 8;
+/// A feed with fewer members holds all that its sender knows.
+const SMALLEST_FULL_FEED: usize = 8;
 
 /// The schedule.
 #[derive(Debug)]
@@ -85,9 +88,10 @@ impl Joining {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
-    /// A feed taught new members; there may be more.
-    pub(super) fn learnt(&mut self, now: Time) {
-        self.catch_ups = FRUITLESS_CATCH_UPS;
+    /// A feed taught new members; there may be more. It held `fed` of the `known` ones.
+    pub(super) fn learnt(&mut self, now: Time, fed: usize, known: usize) {
+        let feeds_for_all = (known / fed.max(SMALLEST_FULL_FEED)).max(1);
+        self.catch_ups = FRUITLESS_CATCH_UPS * feeds_for_all as u32;
         self.catch_up
             .get_or_insert(now + self.probe / CATCH_UPS_A_PROBE);
     }
@@ -203,19 +207,21 @@ mod tests {
 
     #[test]
     fn who_learns_asks_on_until_some_questions_taught_nothing() {
-        let mut joining = Joining::new(PROBE);
-        let mut now = Time(0);
-        let mut asked = 0;
-        joining.learnt(now);
-        while let Some(at) = joining.poll_timeout() {
-            now = at;
-            assert!(joining.begin_catch_up(now));
-            asked += 1;
-            if asked == 2 {
-                joining.learnt(now);
+        for (fed, known, fruitless) in [(3, 4, 8), (20, 200, 80)] {
+            let mut joining = Joining::new(PROBE);
+            let mut now = Time(0);
+            let mut asked = 0;
+            joining.learnt(now, fed, known);
+            while let Some(at) = joining.poll_timeout() {
+                now = at;
+                assert!(joining.begin_catch_up(now));
+                asked += 1;
+                if asked == 2 {
+                    joining.learnt(now, fed, known);
+                }
             }
+            assert_eq!(asked, 2 + fruitless);
         }
-        assert_eq!(asked, 2 + FRUITLESS_CATCH_UPS);
     }
 
     #[test]

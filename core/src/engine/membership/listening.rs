@@ -84,7 +84,8 @@ impl Membership {
         self.swim.handle_message(self.now, &message);
         let joined = self.sync();
         if is_feed && joined > 0 {
-            self.joining.learnt(self.now);
+            self.joining
+                .learnt(self.now, message.members.len(), self.known.len());
         }
         self.pull_tags();
     }
