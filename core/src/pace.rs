@@ -54,6 +54,12 @@ impl Pace {
         slower.unwrap_or(Self::SLOWEST)
     }
 
+    /// The fastest of those that are chosen whose times are at least half as long.
+    pub(crate) fn twice_as_fast(self) -> Self {
+        let faster = STEPS.into_iter().find(|step| step.0 * 2 >= self.0);
+        faster.unwrap_or(self)
+    }
+
     /// A given time at this pace.
     pub fn stretch(self, span: Duration) -> Duration {
         match self {

@@ -15,9 +15,14 @@ use crate::timing::Timing;
 
 /// How often the pace is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long a faster pace must have been enough before it is taken.
+/// How long the given times must have been enough before they are taken again. Machines are often busy just once, when a cluster
+/// starts.
+const QUIET: Duration = Duration::from_secs(5);
+/// For how long a node does without that short cut if it had to slow down again within this time.
+const RELAPSE_COUNTS: Duration = Duration::from_secs(600);
+/// How long any faster pace must have been enough otherwise.
 const CALM: Duration = Duration::from_secs(60);
-/// The same for the fastest: machines that stall now and then lose their leader with it.
+/// The same for the fastest pace: machines that stall now and then lose their leader with it.
 const CALM_FOR_FASTEST: Duration = Duration::from_secs(600);
 /// How many election timeouts may pass without a leader before a slower pace is tried.
 const ELECTIONS: u32 = 4;
@@ -36,11 +41,19 @@ pub(super) struct Pacing {
     leaderless_since: Option<Time>,
     /// How long this node's disk takes.
     disk: Duration,
+    /// How long the slowest other voter took to answer, at the last look.
+    round_trip: Duration,
     look_at: Time,
     /// Since when a faster pace would have been enough, and which.
     calm: Option<(Time, Pace)>,
-    /// The round trip that the shell was told.
-    shown: Duration,
+    /// When it last took a faster pace.
+    sped_up_at: Option<Time>,
+    /// Since when the given times would have been enough.
+    quiet_since: Option<Time>,
+    /// Until when [`QUIET`] is not enough.
+    wary_until: Time,
+    /// The pace and the round trip that the shell was told.
+    shown: (Pace, Duration),
     /// The given times are too short: when that is to be said.
     too_short: Option<Time>,
 }
@@ -53,29 +66,57 @@ impl Pacing {
             leaders: None,
             leaderless_since: None,
             disk: Duration::ZERO,
+            round_trip: Duration::ZERO,
             look_at: now,
             calm: None,
-            shown: Duration::ZERO,
+            sped_up_at: None,
+            quiet_since: None,
+            wary_until: now,
+            shown: (Pace::GIVEN, Duration::ZERO),
             too_short: None,
         }
     }
 
-    /// The pace to take now, if `wanted` is enough: a slower one at once, a faster one once it has been enough for long.
-    fn next(&mut self, now: Time, wanted: Pace) -> Pace {
+    /// The pace to take now, if `wanted` is enough: a slower one at once, a faster one once it has been enough for long. For a node that
+    /// `follows`, its leader has done the waiting.
+    fn next(&mut self, now: Time, wanted: Pace, follows: bool) -> Pace {
+        self.quiet_since = self
+            .quiet_since
+            .or(Some(now))
+            .filter(|_| wanted <= Pace::GIVEN);
         if wanted >= self.pace {
             self.calm = None;
             return wanted;
         }
-        let (since, slowest) = self.calm.unwrap_or((now, wanted));
+        let calm = self.calm.filter(|(_, slowest)| *slowest < self.pace);
+        let (since, slowest) = calm.unwrap_or((now, wanted));
         let slowest = slowest.max(wanted);
         self.calm = Some((since, slowest));
-        if now >= since + CALM_FOR_FASTEST {
+        let is_quiet = self.quiet_since.is_some_and(|since| now >= since + QUIET);
+        let target = if now >= since + CALM_FOR_FASTEST {
             slowest
+        } else if follows || is_quiet && now >= self.wary_until {
+            wanted.max(Pace::GIVEN)
         } else if now >= since + CALM {
-            slowest.max(Pace::GIVEN.min(self.pace))
+            slowest.max(Pace::GIVEN)
         } else {
-            self.pace
+            return self.pace;
+        };
+        // What was last heard is as old as the slower pace allows. After a larger step it would count as silence.
+        let step = self.pace.stretch(self.given.election_max);
+        match self.sped_up_at.is_some_and(|at| now < at + step) {
+            true => self.pace,
+            false => target.max(self.pace.twice_as_fast()).min(self.pace),
         }
+    }
+
+    fn take(&mut self, now: Time, pace: Pace) {
+        if pace < self.pace {
+            self.sped_up_at = Some(now);
+        } else if self.sped_up_at.is_some_and(|at| now < at + RELAPSE_COUNTS) {
+            self.wary_until = now + RELAPSE_COUNTS;
+        }
+        self.pace = pace;
     }
 }
 
@@ -88,12 +129,12 @@ impl Engine {
     /// How long the slowest other voter takes to answer, and this node's disk to write.
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(&self) -> (Duration, Duration) {
-        (self.membership.slowest_round_trip(), self.pacing.disk)
+        (self.pacing.round_trip, self.pacing.disk)
     }
 
     /// How long an answer takes this node.
     pub(super) fn slowness(&self) -> Duration {
-        self.membership.slowest_round_trip() + self.pacing.disk
+        self.pacing.round_trip + self.pacing.disk
     }
 
     pub(super) fn handle_disk(&mut self, takes: Duration) {
@@ -115,12 +156,17 @@ impl Engine {
             return;
         }
         self.pacing.look_at = self.now + LOOK_EVERY;
+        let heartbeat = self.pacing.given.heartbeat;
+        self.pacing.round_trip = self.membership.slowest_round_trip();
+        if self.pacing.round_trip > heartbeat {
+            self.membership.check_slow_answers(heartbeat);
+            self.drain_membership();
+        }
         let slowness = self.slowness();
         if !self.pacing.given.adaptive {
             self.judge_given_times(slowness);
             return self.show_pace();
         }
-        let heartbeat = self.pacing.given.heartbeat;
         let own = Pace::holding(slowness, heartbeat);
         let others = match &self.leading {
             Some(leading) => {
@@ -133,7 +179,8 @@ impl Engine {
         if self.leader.is_some() {
             self.pacing.leaderless_since = None;
         }
-        let next = self.pacing.next(self.now, own.max(others));
+        let follows = self.leading.is_none() && self.leader.is_some();
+        let next = self.pacing.next(self.now, own.max(others), follows);
         self.take_pace(next);
         self.show_pace();
     }
@@ -164,9 +211,7 @@ impl Engine {
         {
             return;
         }
-        self.pacing.pace = pace;
-        self.pacing.calm = None;
-        self.pacing.shown = Duration::ZERO;
+        self.pacing.take(self.now, pace);
         self.membership.set_pace(pace);
         self.bootstrap.set_timing(timing.clone());
         self.config.settings.timing = timing;
@@ -178,10 +223,10 @@ impl Engine {
     }
 
     fn show_pace(&mut self) {
-        let round_trip = self.membership.slowest_round_trip();
-        if round_trip.abs_diff(self.pacing.shown) > self.pacing.shown / 4 {
-            self.pacing.shown = round_trip;
-            let pace = self.pacing.pace;
+        let (pace, round_trip) = (self.pacing.pace, self.pacing.round_trip);
+        let (shown_pace, shown) = self.pacing.shown;
+        if pace != shown_pace || round_trip.abs_diff(shown) > shown / 4 {
+            self.pacing.shown = (pace, round_trip);
             self.outputs.push_back(Output::Pace { pace, round_trip });
         }
     }

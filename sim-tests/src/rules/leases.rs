@@ -444,8 +444,18 @@ pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
         "{slower:?}"
     );
     harness.input(2, Input::DiskTakes(ms(5)));
+    harness.run(ms(4_500));
+    assert_eq!(paces(&harness), slower, "five quiet seconds are waited for");
+    assert!(harness.run_until(ms(2_000), |harness| paces(harness) != slower));
+    assert!(paces(&harness)[0] > Pace::GIVEN, "times are halved at most");
+    harness.run(ms(2_000));
+    assert_eq!(paces(&harness), [Pace::GIVEN; 3]);
+
+    harness.input(2, Input::DiskTakes(ms(60)));
+    harness.run(ms(3_000));
+    harness.input(2, Input::DiskTakes(ms(5)));
     harness.run(ms(50_000));
-    assert_eq!(paces(&harness), slower, "one quiet minute is waited for");
-    harness.run(ms(130_000));
+    assert_eq!(paces(&harness), slower, "the second time it is a minute");
+    harness.run(ms(15_000));
     assert_eq!(paces(&harness), [Pace::GIVEN; 3]);
 }

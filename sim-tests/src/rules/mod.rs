@@ -112,8 +112,10 @@ rules! {
         p4_a_node_that_does_not_drain_delays_only_its_own_shards_and_is_asked_again,
         p4_a_pin_ends_when_its_owner_is_gone,
         p4_a_node_that_holds_on_to_what_it_lost_long_ago_does_not_hold_up_the_others,
+        p2_the_last_acknowledgement_is_acted_on_at_once_however_many_came_before,
         p5_a_new_leader_supersedes_what_it_finds_pending,
         i3_an_entry_under_an_older_token_has_no_effect,
+        v1_proposals_are_written_so_that_every_member_can_read_them,
         v1_the_version_rises_once_every_member_and_owner_speaks_it;
     membership: m1_a_refused_change_is_asked_for_again_but_not_at_once,
         m2_a_voter_that_leaves_stays_where_the_others_alone_would_be_no_quorum,

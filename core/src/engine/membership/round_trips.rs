@@ -5,12 +5,17 @@ use std::time::Duration;
 
 use super::Membership;
 use crate::ids::{MemberKind, NodeId};
+use crate::mutants::{Mutant, mutated};
 use crate::time::Time;
 
 /// Answers of a node that are looked at: the quickest of them counts.
 const LATEST: usize = 5;
 /// A single late answer may be due to a process that stood still.
 const ENOUGH: usize = 2;
+/// A slow answer is checked when it is this old. In a large cluster gossip takes minutes to come back to the same node.
+const CHECK_AFTER: Duration = Duration::from_secs(2);
+/// Nodes whose slow answers are checked at once.
+const MAX_CHECKED: usize = 4;
 
 /// The latest answers of each node.
 #[derive(Debug, Default)]
@@ -20,6 +25,8 @@ pub(super) struct RoundTrips(BTreeMap<NodeId, Answers>);
 struct Answers {
     latest: VecDeque<Duration>,
     heard_at: Time,
+    /// When it was last probed out of turn.
+    checked_at: Time,
 }
 
 impl Answers {
@@ -44,25 +51,56 @@ impl Answers {
 
 impl Membership {
     pub(super) fn note_round_trip(&mut self, node: &NodeId, took: Duration) {
-        let answers = self.round_trips.0.entry(node.clone()).or_default();
-        answers.note(took, self.now);
-        let known = &self.known;
-        self.round_trips
-            .0
-            .retain(|node, _| known.contains_key(node));
+        if self.known.contains_key(node) {
+            let answers = self.round_trips.0.entry(node.clone()).or_default();
+            answers.note(took, self.now);
+        }
+    }
+
+    /// How long each voter that is there takes to answer.
+    fn round_trips(&self) -> impl Iterator<Item = (Duration, &NodeId, &Answers)> {
+        self.round_trips.0.iter().filter_map(|(node, answers)| {
+            let (took, known) = (answers.quickest()?, self.known.get(node)?);
+            let counts = known.state.is_there() && known.identity.profile.kind == MemberKind::Voter;
+            counts.then_some((took, node, answers))
+        })
     }
 
     /// How long the slowest voter that is there takes to answer.
     pub fn slowest_round_trip(&self) -> Duration {
-        let is_voter = |node: &NodeId| {
-            let known = self.known.get(node);
-            known.is_some_and(|known| {
-                known.state.is_there() && known.identity.profile.kind == MemberKind::Voter
-            })
-        };
-        let voters = self.round_trips.0.iter().filter(|(node, _)| is_voter(node));
-        let quickest = voters.filter_map(|(_, answers)| answers.quickest());
-        quickest.max().unwrap_or_default()
+        self.round_trips()
+            .map(|(took, ..)| took)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Probes the slowest voters again, if they took longer than `enough` a while ago: they may only have been busy (rule L7).
+    pub(in crate::engine) fn check_slow_answers(&mut self, enough: Duration) {
+        if self.farewell.is_some() || mutated(Mutant::SlowAnswersKept) {
+            return;
+        }
+        let mut slow: Vec<_> = self
+            .round_trips()
+            .filter(|(took, ..)| *took > enough)
+            .collect();
+        slow.sort_by_key(|(took, ..)| std::cmp::Reverse(*took));
+        slow.truncate(MAX_CHECKED);
+        slow.retain(|(.., answers)| {
+            answers.heard_at.max(answers.checked_at) + CHECK_AFTER <= self.now
+        });
+        let slow: Vec<NodeId> = slow.into_iter().map(|(_, node, _)| node.clone()).collect();
+        for node in slow {
+            self.swim
+                .probe(self.now, self.known[&node].identity.clone());
+            self.round_trips.0.entry(node).or_default().checked_at = self.now;
+        }
+        self.flush();
+    }
+}
+
+impl RoundTrips {
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.0.remove(node);
     }
 }
 

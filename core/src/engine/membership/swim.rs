@@ -5,8 +5,8 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{
-    Codec as _, Config, Foca, Member, Message, NoCustomBroadcast, Notification, PeriodicParams,
-    ProbeNumber, Runtime, Timer,
+    Codec as _, Config, Foca, Header, Member, Message, NoCustomBroadcast, Notification,
+    PeriodicParams, ProbeNumber, Runtime, Timer,
 };
 use rand_chacha::ChaCha8Rng;
 
@@ -34,10 +34,14 @@ pub(super) struct Swim {
     foca: Foca<Identity, Codec, ChaCha8Rng, NoCustomBroadcast>,
     config: Config,
     timers: Timers,
+    /// Timers for repeating news, put aside while there is none.
+    resting: Vec<Timer<Identity>>,
     /// What is to be sent, to whom, in SWIM's format.
     sends: Vec<(Identity, Vec<u8>)>,
     /// The latest probes of ours: whom, by which number, and when.
     probes: VecDeque<(NodeId, ProbeNumber, Time)>,
+    /// The number of the latest probe out of turn.
+    extra_probes: ProbeNumber,
     /// Calls that foca refused; each is a packet that was well-formed but made no sense.
     refused: u64,
 }
@@ -118,8 +122,10 @@ impl Swim {
                 count: 0,
                 pace: Pace::GIVEN,
             },
+            resting: Vec::new(),
             sends: Vec::new(),
             probes: VecDeque::new(),
+            extra_probes: ProbeNumber::MAX / 2,
             refused: 0,
         }
     }
@@ -168,6 +174,10 @@ impl Swim {
             .split_off(&(now + Duration::from_nanos(1), 0));
         let due = std::mem::replace(&mut self.timers.due, due);
         for timer in due.into_values() {
+            if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
+                self.resting.push(timer);
+                continue;
+            }
             let probes = matches!(timer, Timer::ProbeRandomMember(_));
             let sent_before = self.sends.len();
             self.call(now, |foca, effects| foca.handle_timer(timer, effects));
@@ -189,6 +199,22 @@ impl Swim {
                 self.probes.push_back((to.node.clone(), number, now));
             }
         }
+    }
+
+    /// Probes a member out of turn, only to see how long its answer takes.
+    pub(super) fn probe(&mut self, now: Time, member: Identity) {
+        self.extra_probes = self.extra_probes.wrapping_add(1);
+        let probe = SwimMessage {
+            header: Header {
+                src: self.identity().clone(),
+                src_incarnation: 0,
+                dst: member.clone(),
+                message: Message::Ping(self.extra_probes),
+            },
+            members: Vec::new(),
+        };
+        self.sends.push((member, probe.encode().to_vec()));
+        self.note_probe(now, self.sends.len() - 1);
     }
 
     /// How long the answer to a probe took, if this is one.
@@ -248,6 +274,7 @@ impl Swim {
     /// Never again: all timers are dropped.
     pub(super) fn stop(&mut self) {
         self.timers.due.clear();
+        self.resting.clear();
     }
 
     fn call(
@@ -265,6 +292,13 @@ impl Swim {
         };
         if act(&mut self.foca, &mut effects).is_err() {
             self.refused += 1;
+        }
+        if self.foca.updates_backlog() > 0 {
+            // As long as news would wait on average if the timer had gone on.
+            let after = self.config.probe_period / GOSSIPS_A_PROBE / 2;
+            for timer in self.resting.drain(..) {
+                effects.submit_after(timer, after);
+            }
         }
     }
 }

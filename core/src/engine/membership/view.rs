@@ -150,6 +150,7 @@ impl Membership {
         for identity in forgotten {
             self.revision += u64::from(self.members.remove(&identity.node).is_some());
             self.known.remove(&identity.node);
+            self.round_trips.forget(&identity.node);
             self.swim.forget(now, identity);
         }
         self.next_sweep = next;
