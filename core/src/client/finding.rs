@@ -64,10 +64,12 @@ impl Shared {
     /// One search at a time, for all calls.
     async fn search(&self, beside: SocketAddr) {
         let others = self.servers().others_than(beside);
-        let asked = stream::iter(others).map(async |addr| self.answers(addr).await.then_some(addr));
+        // No async closures: with them rustc 1.95 crashes in incremental builds.
+        let asked = stream::iter(others)
+            .map(|addr| async move { self.answers(addr).await.then_some(addr) });
         let answers = asked
             .buffer_unordered(AT_ONCE)
-            .filter_map(async |found| found);
+            .filter_map(std::future::ready);
         let first = std::pin::pin!(answers).next().await;
         self.servers().end_search();
         self.found.send_replace(first);
