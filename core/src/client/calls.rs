@@ -495,7 +495,7 @@ impl Shared {
         let understood = if line.peer.version < EXACT_CALLS {
             decode(&response)
         } else {
-            decode(&response).map(|(reading, response): TimedResponse| {
+            wire::decode_shared(&response).map(|(reading, response): TimedResponse| {
                 let heard = self.environment.now();
                 self.clocks.note(&line.peer.instance, reading, heard);
                 self.calls.keep(to, line);

@@ -107,7 +107,7 @@ async fn answer(
     node: &Arc<Node>,
     from: &Peer,
     kind: StreamKind,
-    request: &[u8],
+    request: &Bytes,
     mut stream: Stream,
 ) -> Result<Option<Stream>, Error> {
     let environment = &node.environment;

@@ -19,7 +19,7 @@ use crate::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId};
 use crate::node::Node;
 use crate::time::Time;
 use crate::transport::Peer;
-use crate::wire::{decode, encode};
+use crate::wire::{decode, decode_shared, encode};
 
 /// Longest time that a client's call is tried and remembered, whatever the client says: it holds a task and a place for so long.
 pub(crate) const MAX_CALL: Duration = Duration::from_secs(3_600);
@@ -29,6 +29,7 @@ pub(crate) const MAX_CALL: Duration = Duration::from_secs(3_600);
 pub(crate) struct ClientRequest {
     target: Target,
     service: String,
+    #[serde(deserialize_with = "crate::wire::shared")]
     body: Bytes,
     idempotent: bool,
     /// How long the client waits, in microseconds: clocks are not compared.
@@ -63,6 +64,7 @@ pub(crate) enum ClientResponse {
         owner: NodeId,
         shard: ShardId,
         epoch: Epoch,
+        #[serde(deserialize_with = "crate::wire::shared")]
         body: Bytes,
     },
     /// The service's own error.
@@ -133,7 +135,7 @@ impl From<Result<Answer, CallError>> for ClientResponse {
 }
 
 /// Delivers one call of a client; `None`: the bytes are no call.
-pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
     let caller = Caller {
         name: from.instance.node.clone(),
         kind: from.kind,
@@ -145,7 +147,8 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Opti
         node.called(&result, &effort);
         return Some(encode(&ClientResponse::from(result)));
     }
-    let (request, ticket, metadata): (ClientRequest, ClientTicket, Metadata) = decode(request)?;
+    let (request, ticket, metadata): (ClientRequest, ClientTicket, Metadata) =
+        decode_shared(request)?;
     let mut request = request.into_request();
     request.metadata = metadata;
     let response = match request.check_size() {

@@ -26,14 +26,14 @@ use crate::service::{ErasedService, ServiceError, ServiceRequest};
 use crate::spans;
 use crate::time::Time;
 use crate::transport::Peer;
-use crate::wire::{decode, encode};
+use crate::wire::{decode, decode_shared, encode};
 
 /// How long a call waits on a node that should serve its shard and does not yet. Short, because a caller whose
 /// peer dies meanwhile cannot know that nothing was executed.
 const WAIT_FOR_SHARD: Duration = Duration::from_millis(100);
 
 /// Answers one call of a peer; `None`: the bytes are no call.
-pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
     let sender = &from.instance.node;
     if from.version < EXACT_CALLS {
         let request: CallRequest = decode(request)?;
@@ -46,7 +46,7 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Opti
         let response = answer(node, sender, request, context, until, None).await;
         return Some(encode(&response.for_version_1()));
     }
-    let (request, ticket, context): (CallRequest, CallTicket, Context) = decode(request)?;
+    let (request, ticket, context): (CallRequest, CallTicket, Context) = decode_shared(request)?;
     let response = answer(node, sender, request, context, ticket.until, Some(&ticket)).await;
     let response: TimedResponse = (node.clock_reading(), response);
     Some(encode(&response))

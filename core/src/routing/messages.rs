@@ -20,6 +20,7 @@ pub(super) struct CallRequest {
     pub(super) service: String,
     pub(super) shard: ShardId,
     pub(super) key: Bytes,
+    #[serde(deserialize_with = "crate::wire::shared")]
     pub(super) body: Bytes,
     /// The map by which the caller found the owner: an owner that is behind catches up before it answers.
     pub(super) map: LogIndex,
@@ -44,7 +45,11 @@ pub(super) struct CallTicket {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum CallResponse {
     /// The service's answer.
-    Answer { epoch: Epoch, body: Bytes },
+    Answer {
+        epoch: Epoch,
+        #[serde(deserialize_with = "crate::wire::shared")]
+        body: Bytes,
+    },
     /// The service's own error.
     ServiceError(Bytes),
     /// Certainly not executed: another node owns the shard by map `map`.

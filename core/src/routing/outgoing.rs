@@ -26,7 +26,10 @@ use crate::node::{Node, OpenCalls};
 use crate::runtime::GoesOn;
 use crate::spans::{self, Effort};
 use crate::time::Time;
-use crate::wire::{RpcError, decode, encode};
+use crate::wire::{RpcError, decode, decode_shared, encode};
+use giving_up::{given_up, is_outdated};
+
+mod giving_up;
 
 /// First pause before the same owner is asked again; doubles up to [`PAUSE_MAX`]. Any change of routes ends it.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -484,7 +487,7 @@ async fn remotely(
     let result = tokio::select! {
         biased;
         result = exchange.run(node, delivery, peer, &owner, id, message) => result,
-        reason = given_up(node, shard, &owner, peer) => Err(reason),
+        reason = given_up(node, shard, &owner, peer, delivery.request.idempotent) => Err(reason),
     };
     let (is_exact, is_sent) = (exchange.is_exact, progress.is_sent);
     if result.is_err() && !is_sent && node.open_calls.are_closed() {
@@ -542,6 +545,11 @@ impl Exchange<'_> {
         loop {
             let connected = node.calls.line(to).await;
             let mut line = connected.map_err(|reason| reason.to_string())?;
+            // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
+            if is_outdated(node, message.shard, owner) {
+                node.calls.keep(to, line);
+                return Err("it has gone, or given the shard up".to_owned());
+            }
             let (peer, is_used) = (line.peer.clone(), line.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
@@ -584,7 +592,8 @@ impl Exchange<'_> {
                 Err(RpcError::NotSent(_)) if is_used => continue,
                 response => response.map_err(in_words)?,
             };
-            let (reading, response): TimedResponse = decode(&response).ok_or_else(garbage)?;
+            let (reading, response): TimedResponse =
+                decode_shared(&response).ok_or_else(garbage)?;
             let heard = node.environment.now();
             node.clocks.note(&peer.instance, reading, heard);
             node.calls.keep(to, line);
@@ -630,57 +639,4 @@ fn understand(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
             waited_for: "the owner, until its time was up".to_owned(),
         })),
     }
-}
-
-/// Resolves when waiting for this owner is no use any more: it is suspect, or it had time for a last word since the shard got a
-/// newer epoch or the owner another address.
-async fn given_up(node: &Arc<Node>, shard: ShardId, owner: &Owner, addr: &PeerAddr) -> String {
-    let mut changes = node.changes.subscribe();
-    let mut last_word_until = None;
-    loop {
-        let routes = node.routes.load_full();
-        if routes.unreachable.contains(&owner.instance.node) {
-            return format!("{} fell silent", owner.instance.node);
-        }
-        let now = node.environment.now();
-        let has_moved = routes.has_moved(addr);
-        let changed = if has_moved || routes.map.epoch(shard) > owner.epoch {
-            let until: Time = *last_word_until.get_or_insert(now + LAST_WORD_WITHIN);
-            if until <= now {
-                return match has_moved {
-                    true => format!("{} got another address meanwhile", owner.instance.node),
-                    false => format!("shard {shard} went to another owner meanwhile"),
-                };
-            }
-            let waited = node
-                .environment
-                .timeout(until.since(now), changes.changed());
-            waited.await.unwrap_or(Ok(()))
-        } else if node.open_calls.are_closed() {
-            // A node that has left hears no gossip any more.
-            // Seldom needed, so it takes no room in the future of every call.
-            if !Box::pin(is_there(node, addr)).await {
-                return format!("{} fell silent", owner.instance.node);
-            }
-            let waited = node.environment.timeout(CLOCK_WITHIN, changes.changed());
-            waited.await.unwrap_or(Ok(()))
-        } else {
-            changes.changed().await
-        };
-        if changed.is_err() {
-            return "the node was stopped".to_owned();
-        }
-    }
-}
-
-/// Whether the node at this address answers a question that costs it nothing.
-async fn is_there(node: &Node, addr: &PeerAddr) -> bool {
-    let asked = async {
-        let (peer, stream) = node.rpc.connect(addr).await.ok()?;
-        // One of version 1 has no clock to ask for: it is there.
-        let is_exact = peer.version >= EXACT_CALLS;
-        (!is_exact || super::ask_clock(stream, &peer).await.is_ok()).then_some(())
-    };
-    let asked = node.environment.timeout(CLOCK_WITHIN, asked).await;
-    asked.flatten().is_some()
 }

@@ -18,7 +18,7 @@ mod room;
 pub mod rpc;
 pub mod stream;
 
-pub(crate) use body::{decode, encode};
+pub(crate) use body::{decode, decode_shared, encode, shared};
 pub use conversation::{Conversations, serve_all};
 pub(crate) use conversation::{Line, is_last};
 pub use datagram::{WireError, decode_datagram, encode_datagram};
