@@ -3,17 +3,27 @@
 //! Quinn's driver of a connection is woken by the first task that writes, and sends at once. If more tasks are ready to write, each
 //! message travels in a packet of its own, and a packet costs more than a message. So on a busy connection the driver lets the
 //! tasks that are ready go first. With one call at a time there is nothing to wait for, and waiting would cost a third of its time.
+//!
+//! A connection that has been quiet waits as well, until its thread has nothing else to do. What wakes it is usually a ping and a
+//! heartbeat, or the answers to both, which take different numbers of steps to get here.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
+
+use funk::runtime::Environment;
 
 /// While waiting is of no use, it is tried again so often.
 const TRY_EVERY: u32 = 256;
 /// If something was written meanwhile, the driver waits so many times more: it is also woken by what arrives.
 const GOES_ON: u32 = 16;
+/// A driver that has not run for this long has been quiet.
+const QUIET: Duration = Duration::from_millis(4);
+/// How often it waits after that: for what arrives, and for the answers.
+const WAITS_AFTER_QUIET: u32 = 2;
 
 type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -31,13 +41,21 @@ impl Writes {
     }
 
     /// Lets a driver wait for others when that is of use.
-    pub(crate) fn gathered(&self, driver: Driver) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn gathered(
+        &self,
+        driver: Driver,
+        environment: Environment,
+    ) -> impl Future<Output = ()> + Send + use<> {
         Gathered {
             driver,
             writes: self.clone(),
             waits_since: None,
             patience: 0,
             polls: 0,
+            ran_at: environment.monotonic(),
+            environment,
+            long_waits: 0,
+            has_waited_long: false,
         }
     }
 }
@@ -50,12 +68,39 @@ struct Gathered {
     /// How often it waits yet.
     patience: u32,
     polls: u32,
+    environment: Environment,
+    ran_at: Duration,
+    /// How often it waits yet because it has been quiet.
+    long_waits: u32,
+    has_waited_long: bool,
+}
+
+impl Gathered {
+    /// Whether everything else on this thread goes first, including the tasks that those wake.
+    fn waits_long(&mut self, cx: &mut Context<'_>) -> bool {
+        let now = self.environment.monotonic();
+        let before = std::mem::replace(&mut self.ran_at, now);
+        if std::mem::take(&mut self.has_waited_long) || self.waits_since.is_some() {
+            return false;
+        }
+        if now >= before + QUIET {
+            self.long_waits = WAITS_AFTER_QUIET;
+        }
+        if self.long_waits > 0 {
+            self.long_waits -= 1;
+            self.has_waited_long = pin!(tokio::task::yield_now()).poll(cx).is_pending();
+        }
+        self.has_waited_long
+    }
 }
 
 impl Future for Gathered {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if self.waits_long(cx) {
+            return Poll::Pending;
+        }
         let count = self.writes.count();
         if let Some(before) = self.waits_since.take() {
             self.patience = match count == before {
@@ -81,8 +126,6 @@ mod tests {
     use std::sync::Mutex;
     use std::task::Waker;
 
-    use funk::runtime::Environment;
-
     use super::*;
 
     const ROUNDS: usize = 2_000;
@@ -98,7 +141,7 @@ mod tests {
             Poll::Pending
         }));
         let driver = match is_gathered {
-            true => Environment::current().spawn(writes.gathered(driver)),
+            true => Environment::current().spawn(writes.gathered(driver, Environment::current())),
             false => Environment::current().spawn(driver),
         };
         let have_turns = async || {

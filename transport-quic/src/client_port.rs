@@ -101,7 +101,10 @@ impl Runtime for PortRuntime {
     }
 
     fn spawn(&self, driver: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        TokioRuntime.spawn(Box::pin(self.0.gathered(driver)));
+        TokioRuntime.spawn(Box::pin(
+            self.0
+                .gathered(driver, funk::runtime::Environment::current()),
+        ));
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

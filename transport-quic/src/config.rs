@@ -16,6 +16,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 pub(crate) const SEND_WINDOW_BYTES: u64 = 16 << 20;
 /// Messages that travel as unidirectional streams at the same time: datagrams that do not fit a packet are rare.
 pub(crate) const MAX_MESSAGE_STREAMS: u32 = 64;
+/// Streams that a peer may open on a new connection. Quinn keeps an entry for each stream that is allowed, and most connections of a
+/// large cluster carry nothing but gossip.
+const FIRST_STREAMS: u32 = 256;
+/// A peer that has opened this many is allowed [`QuicConfig::max_streams`].
+pub(crate) const STREAMS_OF_A_BUSY_PEER: u64 = 16;
 /// Largest UDP payload that is tried: paths within a machine, and networks with jumbo frames, carry more than Ethernet's 1,472
 /// bytes. Quinn hands the system ten packets at once, which takes no more than 64 KiB.
 pub(crate) const LARGEST_PACKET_BYTES: u16 = 6_500;
@@ -35,7 +40,7 @@ pub struct QuicConfig {
     /// Empty by default, which means far away. Nothing is sent to them for this.
     pub towards: Vec<SocketAddr>,
     /// How long a connection without traffic is kept before it is dropped silently; at least 50 ms, 10 s by default. Open
-    /// streams keep it alive.
+    /// streams keep it alive, and so does a datagram of gossip, for about seven times this long.
     pub idle_timeout: Duration,
     /// Time limit for a handshake, including the exchange of names and versions; 2 s by default.
     pub connect_timeout: Duration,
@@ -85,7 +90,7 @@ impl QuicConfig {
         mtu_discovery.upper_bound(LARGEST_PACKET_BYTES);
         let mut transport = TransportConfig::default();
         transport
-            .max_concurrent_bidi_streams(self.max_streams.into())
+            .max_concurrent_bidi_streams(self.max_streams.min(FIRST_STREAMS).into())
             .max_concurrent_uni_streams(MAX_MESSAGE_STREAMS.into())
             .max_idle_timeout(Some(
                 IdleTimeout::try_from(self.idle()).unwrap_or(VarInt::MAX.into()),

@@ -29,6 +29,8 @@ pub(crate) struct Link {
     halves: AtomicUsize,
     /// Datagrams that are being sent as streams.
     messages: AtomicUsize,
+    /// Rounds of upkeep for which the connection stays open because a datagram was sent on it.
+    warm_for: AtomicUsize,
     /// For large messages of calls.
     room: Room,
     writes: Writes,
@@ -36,6 +38,10 @@ pub(crate) struct Link {
 
 /// Datagrams of one connection that may be on their way as streams: the peer accepts so many at a time.
 const MAX_MESSAGES: usize = crate::config::MAX_MESSAGE_STREAMS as usize;
+
+/// Rounds of upkeep, three to an idle timeout, for which a datagram keeps its connection open. Among fifty nodes gossip comes back to
+/// a peer only about once in an idle timeout, and every piece of news would cost the cluster a hundred handshakes.
+const WARM_ROUNDS: usize = 18;
 
 /// How long a probe may take to be answered: so many looks, with such pauses.
 const PROBE_LOOKS: u32 = 50;
@@ -71,6 +77,7 @@ impl Link {
             quic,
             halves: AtomicUsize::new(0),
             messages: AtomicUsize::new(0),
+            warm_for: AtomicUsize::new(0),
         }
     }
 
@@ -105,6 +112,7 @@ impl Link {
             // An empty one is a probe; see `probe`.
             return Sent::TooLarge;
         }
+        self.warm_for.store(WARM_ROUNDS, Ordering::Relaxed);
         // Quinn would make room by dropping older ones without telling.
         if self.quic.datagram_send_buffer_space() < payload.len() {
             return match self.quic.max_datagram_size() {
@@ -149,6 +157,15 @@ impl Link {
     pub(crate) fn probe(&self) {
         // Whether it can be sent is of no interest: then there is other traffic, or the connection is gone.
         let _ = self.quic.send_datagram(Bytes::new());
+    }
+
+    /// Counts a round of upkeep. Whether a probe is due to keep the connection open for the next datagram: in every other round.
+    pub(crate) fn cools_down(&self) -> bool {
+        let less = |rounds: usize| rounds.checked_sub(1);
+        let before = self
+            .warm_for
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        before.is_ok_and(|rounds| rounds % 2 == 1)
     }
 
     /// Whether streams are in use here.

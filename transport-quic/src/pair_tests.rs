@@ -192,6 +192,21 @@ async fn a_connection_without_use_ends_silently_and_is_made_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_datagram_keeps_its_connection_open_for_a_while() {
+    let authority = Authority::new().unwrap();
+    let idle = Duration::from_secs(1);
+    let a = Node::start(&authority, "a", idle);
+    let mut b = Node::start(&authority, "b", idle);
+    a.transport.send_datagram(&b.to(), Bytes::from_static(b"."));
+    soon(b.incoming.recv()).await.unwrap();
+    let link = b.transport.endpoint().kept(&a.to()).unwrap();
+    soon(link.quic.closed()).await;
+    // Nine, unless the machine stalls.
+    let probes = link.quic.stats().frame_rx.datagram - 1;
+    assert!((1..=9).contains(&probes), "{probes}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_a_transport_closes_its_connections_and_frees_its_port() {
     let authority = Authority::new().unwrap();
     let idle = Duration::from_secs(3_600);

@@ -121,7 +121,7 @@ impl Runtime for Tasks {
     }
 
     fn spawn(&self, driver: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        Tasks::spawn(self, self.writes.gathered(driver));
+        Tasks::spawn(self, self.writes.gathered(driver, self.environment.clone()));
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -1,6 +1,7 @@
 //! What arrives on connections, on its way to the node.
 
 use super::*;
+use crate::config::STREAMS_OF_A_BUSY_PEER;
 
 impl Endpoint {
     pub(super) fn receive(
@@ -9,7 +10,7 @@ impl Endpoint {
         incoming: Option<mpsc::Sender<Incoming>>,
     ) {
         if let Some(incoming) = incoming {
-            let streams = receive_streams(link.clone(), incoming.clone());
+            let streams = receive_streams(link.clone(), incoming.clone(), self.config.max_streams);
             self.tasks.spawn(streams);
             let datagrams = self.clone().receive_datagrams(link.clone(), incoming);
             self.tasks.spawn(datagrams);
@@ -78,8 +79,11 @@ impl Endpoint {
     }
 }
 
-async fn receive_streams(link: Arc<Link>, incoming: mpsc::Sender<Incoming>) {
+async fn receive_streams(link: Arc<Link>, incoming: mpsc::Sender<Incoming>, max_streams: u32) {
     while let Ok((send, recv)) = link.quic.accept_bi().await {
+        if recv.id().index() == STREAMS_OF_A_BUSY_PEER {
+            link.quic.set_max_concurrent_bi_streams(max_streams.into());
+        }
         let arrived = Incoming::Stream {
             from: link.peer.clone(),
             stream: link.accepted(send, recv),

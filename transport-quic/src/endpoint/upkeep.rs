@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// Connections that are probed in one round only to keep them open for gossip. In larger clusters the others are made anew.
+const MAX_KEPT_WARM: usize = 64;
+
 /// Keeps connections alive on which streams are open but silent: an answer may take longer than the idle timeout. Looks
 /// through all of them when the credentials have changed. Holds no endpoint while it waits, so that one that was dropped
 /// can go.
@@ -41,7 +44,11 @@ impl Endpoint {
             let is_client = self.local.kind == PeerKind::Client;
             let is_kept = |link: &Arc<Link>| state.connections.is_kept(link);
             let wanted = links.filter(|link| link.in_use() || is_client && is_kept(link));
-            wanted.cloned().collect()
+            let cooling = state.connections.iter().filter(|link| link.cools_down());
+            let cooling = cooling.filter(|link| is_kept(link) && !link.in_use());
+            let mut cooling: Vec<_> = cooling.collect();
+            cooling.truncate(MAX_KEPT_WARM);
+            wanted.chain(cooling).cloned().collect()
         };
         used.iter().for_each(|link| link.probe());
     }
