@@ -39,7 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let carts = carts.with_state(FencedDir::open("carts")?);
     let carts = ShardLayer::new(cluster.clone(), key::path_segment(1)).layer(carts);
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await?;
-    let server = axum::serve(listener, Router::new().fallback_service(carts));
+    let server = axum::serve(listener, carts.into_make_service());
     server
         .with_graceful_shutdown(cluster.shutdown_signal()?)
         .await?;

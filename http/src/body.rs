@@ -13,7 +13,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 
-use crate::hold::{Hold, Side};
+use crate::guarded_work::{GuardedWork, Side};
 use crate::shard::Shard;
 
 /// An error of any kind.
@@ -182,11 +182,11 @@ pub(crate) fn either(body: Result<Whole, Body>) -> Body {
 /// A response's body, which holds its shard until it ends, and breaks off when the shard must go.
 ///
 /// `None`: it is over.
-pub(crate) struct Guarded(Option<Hold<Body>>);
+pub(crate) struct Guarded(Option<GuardedWork<Body>>);
 
 impl Guarded {
     pub(crate) fn new(body: Body, shard: Shard, environment: &Environment) -> Self {
-        Self(Some(Hold::new(body, shard, environment)))
+        Self(Some(GuardedWork::new(body, shard, environment)))
     }
 }
 
@@ -198,10 +198,10 @@ impl http_body::Body for Guarded {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Some(hold) = &self.0 else {
+        let Some(work) = &self.0 else {
             return Poll::Ready(None);
         };
-        let polled = hold.poll(Side::Reader, cx, |body, cx| Pin::new(body).poll_frame(cx));
+        let polled = work.poll(Side::Reader, cx, |body, cx| Pin::new(body).poll_frame(cx));
         let frame = ready!(polled).unwrap_or_else(|| {
             let reason = "the shard went to another node while this was sent";
             Some(Err(reason.into()))
@@ -213,12 +213,12 @@ impl http_body::Body for Guarded {
     }
 
     fn is_end_stream(&self) -> bool {
-        let Some(hold) = &self.0 else { return true };
-        hold.look(Body::is_end_stream).unwrap_or(false)
+        let Some(work) = &self.0 else { return true };
+        work.look(Body::is_end_stream).unwrap_or(false)
     }
 
     fn size_hint(&self) -> SizeHint {
-        let hint = self.0.as_ref().and_then(|hold| hold.look(Body::size_hint));
+        let hint = self.0.as_ref().and_then(|work| work.look(Body::size_hint));
         hint.unwrap_or_default()
     }
 }

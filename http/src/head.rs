@@ -2,6 +2,8 @@
 //!
 //! Both are bodies of a call ([`funk::Cluster::call`]), which makes them as exact as that.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -11,9 +13,11 @@ use crate::body::{Body, Whole};
 
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
+/// Headers that the layer adds to a response: owner, shard and token.
+const SIGNED: usize = 3;
 
 /// Headers that concern one connection only, besides those that `Connection` names.
-const OF_ONE_CONNECTION: [HeaderName; 5] = [
+static OF_ONE_CONNECTION: [HeaderName; 5] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -78,10 +82,12 @@ fn fields(headers: &HeaderMap) -> Fields<'_> {
 }
 
 fn headers(fields: &Fields<'_>) -> Option<HeaderMap> {
-    let mut headers = HeaderMap::with_capacity(fields.len());
+    let mut headers = HeaderMap::try_with_capacity(fields.len() + SIGNED).ok()?;
     for (name, value) in fields {
         let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-        headers.append(name, HeaderValue::from_bytes(value).ok()?);
+        headers
+            .try_append(name, HeaderValue::from_bytes(value).ok()?)
+            .ok()?;
     }
     Some(headers)
 }
@@ -104,8 +110,26 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Option<(T, Bytes)> {
     Some((head, bytes.slice_ref(body)))
 }
 
+fn has_hops(headers: &HeaderMap) -> bool {
+    headers
+        .keys()
+        .any(|name| name == TE || OF_ONE_CONNECTION.contains(name))
+}
+
+/// The headers that go on to the next hop. Usually that is all of them.
+fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
+    let mut headers = Cow::Borrowed(headers);
+    if has_hops(&headers) {
+        remove_hops(headers.to_mut());
+    }
+    headers
+}
+
 /// Takes away what concerns the connection that a message came by.
 pub(crate) fn remove_hops(headers: &mut HeaderMap) {
+    if !has_hops(headers) {
+        return;
+    }
     let named: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
@@ -130,14 +154,13 @@ pub(crate) fn write_request(
     content: RequestContent,
     exchange: u64,
 ) -> Bytes {
-    let mut headers = parts.headers.clone();
-    remove_hops(&mut headers);
+    let mut headers = end_to_end(&parts.headers);
     // In HTTP/2 the host stands in the address.
     if let Some(authority) = parts.uri.authority()
         && !headers.contains_key(HOST)
         && let Ok(host) = HeaderValue::from_str(authority.as_str())
     {
-        headers.insert(HOST, host);
+        headers.to_mut().insert(HOST, host);
     }
     let uri = parts.uri.path_and_query();
     let head = RequestHead {
@@ -188,8 +211,7 @@ pub(crate) fn write_response(
     body: &Whole,
     content: ResponseContent,
 ) -> Bytes {
-    let mut headers = parts.headers.clone();
-    remove_hops(&mut headers);
+    let headers = end_to_end(&parts.headers);
     let head = ResponseHead {
         status: parts.status.as_u16(),
         headers: fields(&headers),

@@ -36,8 +36,8 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 /// Brings requests to the owner of their shard, where the application behind the layer handles them.
 ///
 /// All nodes that own shards run the application behind such a layer. Put the layer around the *whole* application, with
-/// [`layer`](Layer::layer): the owner must find the right handler by itself. With axum, give the result to a router as its
-/// fallback, as in the [example](crate). `Router::layer` puts a layer around each route instead, which does not work.
+/// [`layer`](Layer::layer): the owner must find the right handler by itself. With axum, [serve](Sharded::into_make_service) the
+/// result, or give it to a router as its fallback. `Router::layer` puts a layer around each route instead, which does not work.
 #[derive(Clone)]
 pub struct ShardLayer {
     cluster: Cluster,
@@ -128,6 +128,21 @@ impl ShardLayer {
 #[derive(Clone)]
 pub struct Sharded(Arc<Shared>);
 
+/// [`Sharded`] with axum's own type of responses.
+#[cfg(feature = "axum")]
+type ForAxum =
+    tower::util::MapResponse<Sharded, fn(Response<Body>) -> axum_core::response::Response>;
+
+#[cfg(feature = "axum")]
+impl Sharded {
+    /// Turns this into what `axum::serve` takes. That is faster than a router with this as its fallback, which is needed only if
+    /// some routes are to stay outside the layer.
+    pub fn into_make_service(self) -> tower::make::Shared<ForAxum> {
+        let convert = |response: Response<Body>| response.map(axum_core::body::Body::new);
+        tower::make::Shared::new(ForAxum::new(self, convert))
+    }
+}
+
 pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
     application: Arc<dyn Application>,
@@ -158,12 +173,20 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (shared, request) = (self.0.clone(), request.map(boxed));
-        Box::pin(async move { Ok(shared.serve(request).await) })
+        self.0.clone().begin(request.map(boxed))
     }
 }
 
 impl Shared {
+    // Neither generic nor async, or all of the layer would be compiled into each crate that uses it.
+    #[inline(never)]
+    fn begin(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        Box::pin(async move { Ok(self.serve(request).await) })
+    }
+
     async fn serve(&self, mut request: Request<Body>) -> Response<Body> {
         remove_own_headers(request.headers_mut());
         let (parts, body) = request.into_parts();
@@ -201,7 +224,8 @@ impl Shared {
             };
             within = within.saturating_sub(environment.now().since(begun));
         }
-        let answer = forward(self, key, request, within).await;
+        // On the heap: it is far larger than all that a request needs which is handled here.
+        let answer = Box::pin(forward(self, key, request, within)).await;
         answer.map_err(|failure| match failure {
             // Not by the next owner, but perhaps here.
             Failure::NotExecuted(reason) if was_begun => Failure::Lost(reason),
@@ -217,11 +241,14 @@ impl Shared {
         within: Duration,
     ) -> Result<Here, Failure> {
         let guard = || self.cluster.guard(self.cluster.shard_of(key)?);
-        if guard().is_none() {
+        let (request, kept) = if !is_idempotent(&request) {
+            (request, None)
+        } else if guard().is_some() {
+            // Without a guard: a body that is long on its way must not hold the shard.
+            self.keep(request, within).await?
+        } else {
             return Ok(Here::NotBegun(request));
-        }
-        // Without a guard: a body that is long on its way must not hold the shard.
-        let (request, kept) = self.keep(request, within).await?;
+        };
         let Some(guard) = guard() else {
             return Ok(Here::NotBegun(request));
         };
@@ -262,17 +289,14 @@ impl Shared {
         &self,
         request: Request<Body>,
         within: Duration,
-    ) -> Result<(Request<Body>, Option<Kept>), Failure> {
-        if !is_idempotent(&request) {
-            return Ok((request, None));
-        }
+    ) -> Result<(Request<Body>, Option<Replay>), Failure> {
         let (parts, body) = request.into_parts();
         let (gathered, room) = self.gather(&parts.headers, body, within).await?;
         let whole = match gathered {
             Ok(whole) => whole,
             Err(body) => return Ok((Request::from_parts(parts, body), None)),
         };
-        let kept = Kept {
+        let kept = Replay {
             request: Request::from_parts(parts.clone(), whole.clone()),
             _room: room,
         };
@@ -290,7 +314,7 @@ enum Here {
 }
 
 /// A request, to be sent again if this node loses the shard while it works on it.
-struct Kept {
+struct Replay {
     request: Request<Whole>,
     _room: Option<OwnedSemaphorePermit>,
 }

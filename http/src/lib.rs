@@ -45,10 +45,10 @@ mod body;
 pub mod console;
 mod exchange;
 mod forward;
+mod guarded_work;
 mod head;
 #[cfg(feature = "health")]
 pub mod health;
-mod hold;
 pub mod key;
 mod layer;
 mod outcome;

@@ -31,8 +31,14 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Takes away what only this layer may say.
 pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
-    for name in [OWNER, SHARD, EPOCH, EXECUTED] {
-        headers.remove(name);
+    // One pass over the names costs less than hashing each of ours.
+    if headers
+        .keys()
+        .any(|name| name.as_str().starts_with("funk-"))
+    {
+        for name in [OWNER, SHARD, EPOCH, EXECUTED] {
+            headers.remove(name);
+        }
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 
 use crate::body::{Body, BoxError, boxed, empty};
 use crate::exchange::tunnel_head;
-use crate::hold::{Hold, Side};
+use crate::guarded_work::{GuardedWork, Side};
 use crate::shard::Shard;
 
 /// Bytes of a body that may be under way. The stream below has limits of its own, so these need only not be narrower.
@@ -151,7 +151,7 @@ impl Origin {
             io: Some(io),
             environment: environment.clone(),
         };
-        let io = Held(Hold::new(socket, shard, environment));
+        let io = GuardedSocket(GuardedWork::new(socket, shard, environment));
         let (give, request) = oneshot::channel();
         let (response, answer) = oneshot::channel();
         let ends = Arc::new(Once::new(Some((give, answer))));
@@ -223,9 +223,9 @@ impl Drop for Socket {
 }
 
 /// A connection that holds a shard.
-struct Held(Hold<Socket>);
+struct GuardedSocket(GuardedWork<Socket>);
 
-impl Held {
+impl GuardedSocket {
     fn poll<R>(
         &self,
         side: Side,
@@ -241,7 +241,7 @@ impl Held {
     }
 }
 
-impl AsyncRead for Held {
+impl AsyncRead for GuardedSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -251,7 +251,7 @@ impl AsyncRead for Held {
     }
 }
 
-impl AsyncWrite for Held {
+impl AsyncWrite for GuardedSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -39,6 +39,8 @@ async fn start(count: usize) -> Vec<(Cluster, std::net::SocketAddr)> {
             .transport(transport)
             .seeds(seeds.clone())
             .bootstrap_expect(count as u16)
+            // A lease that lapses on a busy machine would cut the members off.
+            .timing(funk::Timing::wan())
             .start();
         let cluster = cluster.await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -18,7 +18,7 @@ pub(crate) enum Side {
 }
 
 /// Work that holds a shard until this is dropped, or the shard must go.
-pub(crate) struct Hold<T> {
+pub(crate) struct GuardedWork<T> {
     state: Arc<Mutex<State<T>>>,
     watch: Task<()>,
 }
@@ -44,7 +44,7 @@ fn cut_off<T>(state: &Mutex<State<T>>) {
     drop(work);
 }
 
-impl<T: Send + 'static> Hold<T> {
+impl<T: Send + 'static> GuardedWork<T> {
     pub(crate) fn new(work: T, shard: Shard, environment: &Environment) -> Self {
         let ended = shard.ended();
         let state = Arc::new(Mutex::new(State {
@@ -91,7 +91,7 @@ impl<T: Send + 'static> Hold<T> {
     }
 }
 
-impl<T> Drop for Hold<T> {
+impl<T> Drop for GuardedWork<T> {
     fn drop(&mut self) {
         self.watch.abort();
     }
