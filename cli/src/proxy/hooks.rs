@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
 
-use super::told::list;
+use super::acquired::list;
 use super::upstream::Upstream;
 
 pub(super) struct Hooks {
@@ -18,8 +18,12 @@ impl Service for Hooks {
     }
 
     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
-        let told = self.upstream.told.acquire(&self.upstream, &shards).await;
-        told.map_err(AcquireError::from)
+        let acquired = self
+            .upstream
+            .acquired
+            .acquire(&self.upstream, &shards)
+            .await;
+        acquired.map_err(AcquireError::from)
     }
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
@@ -29,7 +33,7 @@ impl Service for Hooks {
                 None => Ok(()),
             }
         };
-        if let Err(error) = self.upstream.told.release(&shards, tell).await {
+        if let Err(error) = self.upstream.acquired.release(&shards, tell).await {
             tracing::warn!(
                 error,
                 shards = shards.len(),
@@ -44,6 +48,6 @@ impl Service for Hooks {
             None => self.upstream.connect().await.is_ok(),
         };
         // One that does not take its shards after a restart loses them.
-        is_ready && self.upstream.told.is_up_to_date()
+        is_ready && self.upstream.acquired.is_up_to_date()
     }
 }

@@ -1,8 +1,8 @@
 //! `funk proxy`: a node whose service is an HTTP program beside it.
 
+mod acquired;
 mod hooks;
 mod key;
-mod told;
 mod upstream;
 
 use std::net::SocketAddr;
@@ -22,9 +22,9 @@ use crate::arguments::{Place, place, place_or_port, seconds};
 use crate::failure::Failure;
 use crate::node::web::{self, Web};
 use crate::node::{self, NodeArgs};
+use acquired::Acquired;
 use hooks::Hooks;
 use key::KeyIn;
-use told::Told;
 use upstream::Upstream;
 
 /// How long responses that are under way may take once the node has ended.
@@ -50,7 +50,7 @@ the proxy's own say in `funk-executed` whether the request may have been execute
 before it passes on requests for these shards, and after the last of them has ended, before another node gets them. If --acquire
 does not answer with a status of 2xx, it is tried again, and after a few failures the shards go elsewhere.
 
-When the program restarts, its new process is told of all shards that it has before requests go on. If it does not take them within
+When the program restarts, its new process is acquired of all shards that it has before requests go on. If it does not take them within
 a few seconds, they go elsewhere. The proxy sees a restart by a connection that breaks or is refused. It keeps one open for that, on
 which it posts an empty list to --acquire each second. It does not see the restart of a program that closes each connection after the
 response, if its port is closed for less than a second.
@@ -100,14 +100,14 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let (listener, address) = web::listen("--http", &arguments.http).await?;
     let web = arguments.node_http.as_ref();
     let web = Web::bind("--node-http", web, arguments.node_http_host).await?;
-    let upstream = Upstream::new(arguments.upstream, Told::new(arguments.acquire));
+    let upstream = Upstream::new(arguments.upstream, Acquired::new(arguments.acquire));
     let hooks = Hooks {
         upstream: upstream.clone(),
         release: arguments.release,
         ready: arguments.ready,
     };
     let program = upstream.clone();
-    tokio::spawn(async move { program.told.keep(&program).await });
+    tokio::spawn(async move { program.acquired.keep(&program).await });
     let mut server = None;
     let status = node::run_with(
         arguments.node,

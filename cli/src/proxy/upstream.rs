@@ -16,7 +16,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use tokio::net::TcpStream;
 
-use super::told::Told;
+use super::acquired::Acquired;
 
 /// `--upstream`: an address without a path.
 pub(super) fn address(text: &str) -> Result<Uri, String> {
@@ -44,19 +44,19 @@ pub(super) struct Upstream {
     http1: Client<HttpConnector, Body>,
     /// For gRPC, which needs it.
     http2: Client<HttpConnector, Body>,
-    pub(super) told: Arc<Told>,
+    pub(super) acquired: Arc<Acquired>,
 }
 
 impl Upstream {
     /// `address` has been [checked](address).
-    pub(super) fn new(address: Uri, told: Told) -> Self {
+    pub(super) fn new(address: Uri, acquired: Acquired) -> Self {
         let authority = address.into_parts().authority;
         let builder = || Client::builder(TokioExecutor::new());
         Self {
             authority: authority.expect("it was checked"),
             http1: builder().build_http(),
             http2: builder().http2_only(true).build_http(),
-            told: Arc::new(told),
+            acquired: Arc::new(acquired),
         }
     }
 
@@ -67,7 +67,7 @@ impl Upstream {
         let connected = TcpStream::connect((host, port)).await;
         let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
         if connected.as_ref().is_err_and(is_refused) {
-            self.told.has_ended();
+            self.acquired.has_ended();
         }
         connected
     }
@@ -88,7 +88,7 @@ impl Upstream {
         *request.uri_mut() = self.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         let shard = request.extensions().get::<Shard>().cloned();
         if let Some(shard) = &shard {
-            if !self.told.comes_up_to_date().await {
+            if !self.acquired.comes_up_to_date().await {
                 return Ok(self.failed(false, "it does not know of its shards yet"));
             }
             let headers = request.headers_mut();
@@ -110,7 +110,7 @@ impl Upstream {
         if answered.as_ref().is_err_and(|error| !error.is_connect())
             && let Some(again) = again
         {
-            if shard.is_some() && !self.told.comes_up_to_date().await {
+            if shard.is_some() && !self.acquired.comes_up_to_date().await {
                 return Ok(
                     self.failed(true, "it has restarted and does not know of its shards yet")
                 );

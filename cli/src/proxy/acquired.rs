@@ -31,7 +31,7 @@ const READY_WITHIN: Duration = Duration::from_secs(5);
 const WAIT: Duration = Duration::from_secs(1);
 
 /// The shards that the program was told of by `--acquire`.
-pub(super) struct Told {
+pub(super) struct Acquired {
     /// `--acquire`. Without it the program need not know anything.
     path: Option<String>,
     /// Locked for writing while a new process is told of them all: none comes or goes meanwhile.
@@ -60,7 +60,7 @@ fn stays_open<B>(response: &Response<B>) -> bool {
     response.version() == Version::HTTP_11 && !closes
 }
 
-impl Told {
+impl Acquired {
     pub(super) fn new(path: Option<String>) -> Self {
         Self {
             path,
@@ -79,10 +79,10 @@ impl Told {
         let Some(path) = &self.path else {
             return Ok(());
         };
-        let told = self.shards.read().await;
+        let acquired = self.shards.read().await;
         program.ask(path, Some(list(shards))).await?;
         let shards = shards.iter().map(|owned| (owned.shard, owned.epoch));
-        lock(&told).extend(shards);
+        lock(&acquired).extend(shards);
         Ok(())
     }
 
@@ -92,9 +92,9 @@ impl Told {
         shards: &[OwnedShard],
         tell: impl Future<Output = R>,
     ) -> R {
-        let told = self.shards.read().await;
+        let acquired = self.shards.read().await;
         for owned in shards {
-            lock(&told).remove(&owned.shard);
+            lock(&acquired).remove(&owned.shard);
         }
         tell.await
     }
@@ -119,8 +119,8 @@ impl Told {
             return true;
         }
         let mut is_new = self.is_new.subscribe();
-        let told = async { is_new.wait_for(|is_new| !is_new).await.is_ok() };
-        Environment::current().timeout(WAIT, told).await == Some(true)
+        let acquired = async { is_new.wait_for(|is_new| !is_new).await.is_ok() };
+        Environment::current().timeout(WAIT, acquired).await == Some(true)
     }
 
     /// The process has ended: whatever answers next is a new one.
@@ -162,15 +162,15 @@ impl Told {
         is_kept = is_kept && self.tell(program, path, &mut sender).await.unwrap_or(false);
         *lock(&self.kept) = Some(kept).filter(|_| is_kept);
         while is_kept {
-            let told = tokio::select! {
+            let acquired = tokio::select! {
                 _ = &mut connection => Err("it closed the connection".to_owned()),
                 () = environment.sleep(USE_EVERY) => self.tell(program, path, &mut sender).await,
             };
-            if told.is_err() {
+            if acquired.is_err() {
                 *lock(&self.kept) = None;
                 self.has_ended();
             }
-            is_kept = told?;
+            is_kept = acquired?;
         }
         *lock(&self.kept) = None;
         Ok(())
@@ -187,9 +187,9 @@ impl Told {
             let response = program.ask_by(sender, path, list(&[])).await?;
             return Ok(stays_open(&response));
         }
-        let told = self.shards.write().await;
+        let acquired = self.shards.write().await;
         let owned = |(&shard, &epoch)| OwnedShard { shard, epoch };
-        let shards: Vec<_> = lock(&told).iter().map(owned).collect();
+        let shards: Vec<_> = lock(&acquired).iter().map(owned).collect();
         let asked = program.ask_by(sender, path, list(&shards));
         let response = Environment::current().timeout(READY_WITHIN, asked).await;
         let response = response.ok_or("it does not take its shards in time")??;
