@@ -169,33 +169,33 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        1_178,
+        338,
         "pings of another cluster",
         "nodes are pinged by the leader of a cluster that is not theirs, again and again",
     ),
     pin(
         Simulator::Engines,
-        237,
+        204,
         "void entries",
         "dozens of entries of leaders that fell are void (P2)",
     ),
     pin(
         Simulator::Engines,
-        140,
+        36,
         "bootstrap invitations refused",
         "a node that has promised itself to one set of founders is invited by another",
     ),
     pin(
         Simulator::Engines,
-        200,
+        520,
         "hand-offs interrupted before the first ack",
-        "the shortest phase of a hand-off, interrupted six times",
+        "the shortest phase of a hand-off, interrupted nine times",
     ),
     pin(
         Simulator::Engines,
-        4_125,
+        277,
         "own initialisations abandoned",
-        "the leader of a cluster that came to nothing leads the next one, whose terms begin anew (B3)",
+        "a founder gives up a cluster that came to nothing, for one whose terms begin anew (B3)",
     ),
     pin(
         Simulator::Engines,
@@ -205,15 +205,15 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        886,
+        451,
         "bootstrap sets that were never started",
         "whoever was asked by an initiator that died is not bound for ever (B2)",
     ),
     pin(
         Simulator::Engines,
-        7_459,
+        593,
         "bootstrap sets that were never started",
-        "the same among five nodes",
+        "the same in another schedule",
     ),
     pin(
         Simulator::Engines,
@@ -223,7 +223,7 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        202,
+        397,
         "bootstrap promises lapsed",
         "founders break off and begin again, with promises lapsed and given back",
     ),

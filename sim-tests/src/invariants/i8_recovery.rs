@@ -1,6 +1,6 @@
 //! I8: some time after the last fault there are one leader and one map, all shards are served, all members agree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use funk::engine::placement::Balance;
 use funk::ids::{Epoch, Instance, ShardId};
@@ -62,13 +62,12 @@ pub fn check(nodes: &[Final<'_>], pins: bool) -> Verdict {
         let nodes = &balance.nodes;
         return wrong(format!("the map is not balanced: {nodes:?}"));
     }
+    let by_run: BTreeMap<_, _> = nodes.iter().map(|node| (node.instance, node)).collect();
     for shard in (0..first.committed.shards()).map(ShardId) {
         let (owner, epoch) = (first.committed.owner(shard), first.committed.epoch(shard));
-        let served = nodes.iter().any(|node| {
-            Some(node.instance) == owner
-                && node.serving.leased
-                && token(node.serving.open, shard) == epoch
-        });
+        let served = owner
+            .and_then(|owner| by_run.get(owner))
+            .is_some_and(|node| node.serving.leased && token(node.serving.open, shard) == epoch);
         if !served || epoch == Epoch(0) {
             return wrong(format!(
                 "shard {shard} of {owner:?} (epoch {epoch}) is not served"

@@ -194,7 +194,11 @@ fn subject(arguments: &Arguments) -> Result<Subject, String> {
 
 fn scenario_list() -> String {
     let line = |scenario: &Scenario| format!("    {:<34} {}\n", scenario.name, scenario.about);
-    scenarios::ALL.iter().map(line).collect()
+    scenarios::ALL
+        .iter()
+        .chain(scenarios::LONG)
+        .map(line)
+        .collect()
 }
 
 /// A plan from a file.

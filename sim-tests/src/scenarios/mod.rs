@@ -24,6 +24,7 @@ mod hot_shards;
 mod join_and_leave_at_once;
 mod leader_lost_in_hand_off;
 mod leader_with_one_follower;
+mod many_nodes;
 mod minority_restart;
 mod non_voters;
 mod older_copy;
@@ -57,7 +58,7 @@ pub struct Scenario {
     pub play: fn(&mut World) -> Result<Outcome, Failure>,
 }
 
-/// All of them.
+/// Those that the tests play.
 pub const ALL: &[Scenario] = &[
     partition_symmetric::SCENARIO,
     partition_asymmetric::SCENARIO,
@@ -101,11 +102,18 @@ pub const ALL: &[Scenario] = &[
     resharding_storm::SCENARIO,
     scale::SCENARIO,
     non_voters::SCENARIO,
+    many_nodes::THIRTY,
+    many_nodes::BUSY_START,
 ];
+
+/// Those that take minutes, and are played on request.
+pub const LONG: &[Scenario] = &[many_nodes::TWO_HUNDRED];
 
 /// The scenario of that name.
 pub fn find(name: &str) -> Option<&'static Scenario> {
-    ALL.iter().find(|scenario| scenario.name == name)
+    ALL.iter()
+        .chain(LONG)
+        .find(|scenario| scenario.name == name)
 }
 
 impl Scenario {

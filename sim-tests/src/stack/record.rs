@@ -177,6 +177,8 @@ pub struct Record {
     pub(super) phase: Phase,
     pub(super) ack_set: Arc<BTreeSet<Instance>>,
     pub(super) last_proposed: LogIndex,
+    /// Shards that a node has opened while another one had them open, with or without a lease.
+    opened_twice: BTreeSet<ShardId>,
     pub(super) newest_term: Term,
     /// Elections whose leader's log is still to be looked at.
     elections: Vec<(usize, Term)>,
@@ -366,6 +368,10 @@ impl Record {
     pub(super) fn check_owners(&mut self, clocks: &[Option<Time>]) {
         let shards = self.runs().map(|(_, run)| run.open.len()).max();
         let shards = shards.unwrap_or_default();
+        // Two nodes can hold a shard only if both have it open, or one of them has a guard on it.
+        let mut suspects = std::mem::take(&mut self.opened_twice);
+        suspects.retain(|&shard| self.is_open_twice(shard));
+        self.opened_twice.clone_from(&suspects);
         let mut guards: Vec<Vec<u32>> = vec![Vec::new(); self.nodes.len()];
         for (at, run) in self.runs() {
             let current = run
@@ -376,6 +382,7 @@ impl Record {
                 let live = &mut guards[at];
                 live.resize(shards, 0);
                 live[held.shard.0 as usize] += 1;
+                suspects.insert(held.shard);
             }
         }
         let serving = self.runs().map(|(at, run)| Serving {
@@ -385,8 +392,15 @@ impl Record {
             guards: &guards[at],
         });
         let serving: Vec<Serving<'_>> = serving.collect();
-        let verdict = i1_single_owner::check(&serving, (0..shards as u32).map(ShardId));
+        let verdict = i1_single_owner::check(&serving, suspects.into_iter());
         self.note(verdict);
+    }
+
+    fn is_open_twice(&self, shard: ShardId) -> bool {
+        let tokens = self
+            .runs()
+            .filter_map(|(_, run)| run.open.get(shard.0 as usize));
+        tokens.filter(|token| token.0 > 0).count() > 1
     }
 
     /// S6: where the lease has lapsed, the library drops the futures of services that run under it. Not in the moment of the

@@ -46,3 +46,10 @@ fn some_hold_over_quic() {
     assert_eq!(named.len(), OVER_QUIC.len(), "a scenario was renamed");
     play_all(named.into_iter(), Transport::Quic);
 }
+
+/// In this seed a call is ready to be sent only when its owner has left.
+#[test]
+fn c7_calls_to_nodes_that_leave_are_not_ambiguous() {
+    let storm = scenarios::find("resharding-storm").unwrap();
+    storm.run(4, Transport::Tcp).unwrap();
+}

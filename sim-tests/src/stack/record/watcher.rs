@@ -157,6 +157,11 @@ impl Record {
                 for &(shard, epoch) in shards {
                     run.open[shard.0 as usize] = epoch;
                 }
+                for &(shard, _) in shards {
+                    if self.is_open_twice(shard) {
+                        self.opened_twice.insert(shard);
+                    }
+                }
                 self.mark_serving(node, || Mark::Opened(shards.clone()));
                 self.look_for_the_end_of_the_hand_off();
             }
