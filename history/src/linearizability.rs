@@ -15,7 +15,7 @@
 //!
 //! The problem is NP-complete, so the search has a budget; when it is spent there is no verdict.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::models::Model;
@@ -60,15 +60,17 @@ pub struct Stuck {
 }
 
 /// A set of operations that took effect, and the state after them.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq)]
 struct Configuration<S> {
+    state: S,
     /// All ended operations before this one, in order of their begin, took effect.
     first: usize,
     /// So did these after it, ascending.
     beyond: Vec<usize>,
     /// Of each class of endless operations: how many, those that began first.
     endless: Vec<usize>,
-    state: S,
+    /// The sum of their hashes: there may be hundreds of classes, too many to hash at each step.
+    endless_hash: u64,
 }
 
 /// An operation that may take effect next.
@@ -92,26 +94,29 @@ struct Search<'a, M: Model> {
 /// No order explains a history with an operation that ends before it begins.
 pub fn check<M: Model>(model: &M, history: &[Timed<M::Operation>], budget: usize) -> Verdict {
     let search = Search::new(model, history);
-    let mut seen = BTreeSet::new();
+    let mut seen: BTreeMap<u64, Vec<Configuration<M::State>>> = BTreeMap::new();
+    let mut visited = 0;
     let mut best: Option<Configuration<M::State>> = None;
     let root = search.settle(Configuration {
         first: 0,
         beyond: Vec::new(),
         endless: vec![0; search.classes.len()],
+        endless_hash: 0,
         state: model.initial(),
     });
     let mut open = vec![root];
     while let Some(configuration) = open.pop() {
-        // Almost always this number alone tells two of them apart.
-        let numbered = (configuration.number(), configuration);
-        let configuration = &numbered.1;
         if configuration.first == search.ended.len() {
             return Verdict::Linearizable;
         }
-        if seen.contains(&numbered) {
+        let number = configuration.number();
+        if seen
+            .get(&number)
+            .is_some_and(|alike| alike.contains(&configuration))
+        {
             continue;
         }
-        if seen.len() == budget {
+        if visited == budget {
             return Verdict::Unknown;
         }
         if best
@@ -120,20 +125,27 @@ pub fn check<M: Model>(model: &M, history: &[Timed<M::Operation>], budget: usize
         {
             best = Some(configuration.clone());
         }
-        if search.is_hopeless(configuration) {
+        if search.is_hopeless(&configuration) {
             continue;
         }
         // The last one pushed is tried first: answers that were seen before effects that nobody saw.
-        let steps = search.steps(configuration);
+        let steps = search.steps(&configuration);
         open.extend(
             steps
                 .into_iter()
                 .rev()
-                .filter_map(|step| search.take(configuration, step)),
+                .filter_map(|step| search.take(&configuration, step)),
         );
-        seen.insert(numbered);
+        seen.entry(number).or_default().push(configuration);
+        visited += 1;
     }
     Verdict::NotLinearizable(search.stuck(best))
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 impl<S> Configuration<S> {
@@ -143,9 +155,7 @@ impl<S> Configuration<S> {
 
     /// Equal for equal sets of operations, and seldom for others.
     fn number(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        (self.first, &self.beyond, &self.endless).hash(&mut hasher);
-        hasher.finish()
+        hash((self.first, &self.beyond, self.endless_hash))
     }
 
     fn insert(&mut self, ended: usize) {
@@ -270,7 +280,10 @@ impl<'a, M: Model> Search<'a, M> {
         };
         match step {
             Step::Ended(ended) => next.insert(ended),
-            Step::Endless { class, .. } => next.endless[class] += 1,
+            Step::Endless { class, .. } => {
+                next.endless[class] += 1;
+                next.endless_hash = next.endless_hash.wrapping_add(hash(class));
+            }
         }
         Some(self.settle(next))
     }
