@@ -5,6 +5,8 @@ use std::io::{ErrorKind, Write};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -67,9 +69,19 @@ impl Link {
 impl Network {
     /// So many machines, without addresses. `None`: they cannot be made here, which has been said.
     pub(crate) fn new(machines: usize) -> Option<Self> {
-        let own = std::process::id();
+        // Tests run side by side, each with a network of its own.
+        static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        static CLEARED: LazyLock<Result<(), String>> =
+            LazyLock::new(|| remove_leftovers(std::process::id()));
+        let own = format!(
+            "{}-{}",
+            std::process::id(),
+            NETWORKS.fetch_add(1, Ordering::Relaxed)
+        );
         let switch = format!("{PREFIX}{own}-switch");
-        let made = remove_leftovers(own).and_then(|()| ip(&format!("netns add {switch}")));
+        let made = CLEARED
+            .clone()
+            .and_then(|()| ip(&format!("netns add {switch}")));
         if let Err(error) = made {
             // Unlike that of `eprintln!`, this is shown also if the test succeeds.
             let _ = writeln!(
@@ -202,7 +214,5 @@ fn remove(namespace: &str) -> Result<(), String> {
         }
         _ => {}
     }
-    // Stays if others have files there.
-    let _ = fs::remove_dir(ETC);
     ip(&format!("netns delete {namespace}")).map(drop)
 }

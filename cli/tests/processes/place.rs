@@ -3,40 +3,35 @@
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU32, Ordering};
 
-/// One test at a time: each judges how a cluster bears faults, not how it bears the other tests.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+/// Places and ports that this program has given out: its tests run side by side.
+static PLACES: AtomicU32 = AtomicU32::new(0);
+static PORTS_TAKEN: AtomicU32 = AtomicU32::new(0);
 
 /// Ports below those that systems give to clients: nobody takes a node's port while it is down.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// Ports between those of two test programs that run at once, whose process ids are likely neighbours.
-const PORTS_EACH: u32 = 64;
+const PORTS_EACH: u32 = 256;
 
 /// A folder that is kept if the test fails.
 pub(crate) struct Place {
     folder: PathBuf,
-    next_port: Cell<u16>,
     processes: Cell<u32>,
     way: Vec<String>,
-    _turn: MutexGuard<'static, ()>,
 }
 
 impl Place {
     pub(crate) fn new(test: &str) -> Self {
-        let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = PLACES.fetch_add(1, Ordering::Relaxed);
         let id = std::process::id();
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{id}"));
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{id}-{number}"));
         std::fs::create_dir_all(&folder)
             .unwrap_or_else(|error| panic!("{} cannot be made: {error}", folder.display()));
-        let span = u32::from(PORTS.end - PORTS.start);
-        let first = PORTS.start + u16::try_from(id * PORTS_EACH % span).unwrap_or_default();
         Self {
             folder,
-            next_port: Cell::new(first),
             processes: Cell::new(0),
             way: Vec::new(),
-            _turn: turn,
         }
     }
 
@@ -68,13 +63,9 @@ impl Place {
     /// An address on this machine that nobody uses, another one each time.
     pub(crate) fn address(&self) -> SocketAddr {
         for _ in PORTS {
-            let port = self.next_port.get();
-            let following = port + 1;
-            self.next_port.set(if following < PORTS.end {
-                following
-            } else {
-                PORTS.start
-            });
+            let number =
+                std::process::id() * PORTS_EACH + PORTS_TAKEN.fetch_add(1, Ordering::Relaxed);
+            let port = PORTS.start + (number % u32::from(PORTS.end - PORTS.start)) as u16;
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             if UdpSocket::bind(address).is_ok() {
                 return address;

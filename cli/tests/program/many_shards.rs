@@ -20,7 +20,7 @@ fn three_nodes_serve_a_million_shards() {
         "1000",
     ];
     let pace = ["--count", "500", "--rate", "100", "--concurrency", "8"];
-    let call = ["call", "--connect", &addr];
+    let call = ["call", "--connect", &addr, "--deadline", "30"];
     scratch.funk(&[&call[..], &load, &pace].concat()).succeeds();
     // A slow machine may lose a node for a moment, and give it its part again.
     let nodes = || scratch.funk(&["ctl", "nodes", "--connect", &addr, "--json"]);

@@ -40,6 +40,9 @@ impl Fleet {
             "3",
             "--shards",
             "8",
+            // Only the leader knows what a store has acknowledged, so a busy machine must not depose it.
+            "--timing",
+            "wan",
             "--data-dir",
             &dir,
         ];
