@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use funk::{Client, NodeId, Request};
-use funk_quic::{Authority, DnsSuffixes, Issued, PeerName, QuicConfig, QuicTransport};
+use funk::NodeId;
+use funk_quic::{Authority, DnsSuffixes, Issued, PeerName};
 use http::uri::PathAndQuery;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -19,10 +19,12 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, Server, 
 
 use crate::Failure;
 use crate::compare::Bench;
-use crate::world::{CLUSTER, World, time_each};
+use crate::echoes::{Echoes, Load};
+use crate::first_release::Caller;
+use crate::targets::Release;
+use crate::world::time_each;
 
-/// Bytes there and back, calls on their way at the same time, and how many there are in a turn.
-const LOADS: [(usize, usize, usize); 6] = [
+const LOADS: [Load; 6] = [
     (100, 1, 1_000),
     (100, 32, 4_000),
     (100, 256, 4_000),
@@ -36,70 +38,73 @@ const ALPN: &[u8] = b"echo";
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("A call");
-    let words = "a call over one hop, tonic over TLS, QUIC alone, a client's call, a node's";
+    let words =
+        "a call over one hop, tonic over TLS, QUIC alone, a client's call, a node's, a local call";
     let lines =
         LOADS.map(|(bytes, in_flight, _)| format!("{words}, {bytes} B, {in_flight} in flight"));
     if !lines.iter().any(|line| bench.wants(line)) {
         return Ok(());
     }
-    let world = World::start().await?;
-    let key = world.key();
-    let server = world.authority.issue_node(&NodeId::new("rival")?)?;
-    let grpc = Grpc::start(&world.authority, &server).await?;
-    let quic = Quic::start(&world.authority, &server).await?;
-    let to = |node: usize| {
-        let name = NodeId::new("caller")?;
-        let credentials = world.authority.client_credentials(&name)?;
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let transport = QuicTransport::bind(any, credentials, QuicConfig::default())?;
-        let first = [world.nodes[node].local_addr()];
-        Ok::<_, Failure>(Client::start(CLUSTER, "caller", transport, first)?)
-    };
-    // It is told of the node that does not own the key, and finds the owner itself.
-    let client = to(0)?;
-    for (bytes, in_flight, count) in LOADS {
-        let what = |who: &str| format!("{who}, {bytes} B, {in_flight} in flight");
+    let echoes = Echoes::start().await?;
+    let authority = &echoes.world.authority;
+    let server = authority.issue_node(&NodeId::new("rival")?)?;
+    let grpc = Grpc::start(authority, &server).await?;
+    let quic = Quic::start(authority, &server).await?;
+    let what =
+        |who: &str, (bytes, in_flight, _): Load| format!("{who}, {bytes} B, {in_flight} in flight");
+    let (hop, client, tonic) = ("a call over one hop", "a client's call", "tonic over TLS");
+    let by_grpc = async |(bytes, in_flight, count): Load| {
         let body = Bytes::from(vec![7; bytes]);
-        // With megabytes on their way on two cores, a lease may lapse now and then.
-        let request = Request::key(key.clone(), body.clone()).idempotent();
-        let by_node = async || {
-            let node = &world.nodes[0];
-            let call = |(node, request): (funk::Cluster, Request)| async move {
-                node.call(request.clone()).await?;
-                Ok((node, request))
-            };
-            let begin = async || Ok((node.clone(), request.clone()));
-            time_each(count, in_flight, begin, call).await
-        };
-        let by_client = async || {
-            let call = |(client, request): (Client, Request)| async move {
-                client.call(request.clone()).await?;
-                Ok((client, request))
-            };
-            let begin = async || Ok((client.clone(), request.clone()));
-            time_each(count, in_flight, begin, call).await
-        };
-        let by_grpc = async || {
-            let begin = async || Ok((grpc.0.clone(), body.clone()));
-            time_each(count, in_flight, begin, call_grpc).await
-        };
+        let begin = async || Ok((grpc.0.clone(), body.clone()));
+        time_each(count, in_flight, begin, call_grpc).await
+    };
+    for load @ (bytes, in_flight, count) in LOADS {
+        let body = Bytes::from(vec![7; bytes]);
+        let by_node = async || echoes.by_node(0, load).await;
+        let by_client = async || echoes.by_client(load).await;
+        let by_grpc = async || by_grpc(load).await;
         let by_quic = async || {
             let begin = async || Ok((quic.connection.clone(), body.clone()));
             time_each(count, in_flight, begin, call_quic).await
         };
-        let hop = "a call over one hop";
-        let compared = bench.compare(what(hop), TURNS, by_node, "tonic over TLS", by_grpc);
-        compared.await?;
-        let compared = bench.compare(what(hop), TURNS, by_node, "QUIC alone", by_quic);
-        compared.await?;
-        let compared = bench.compare(
-            what("a client's call"),
-            TURNS,
-            by_client,
-            "a node's",
-            by_node,
-        );
-        compared.await?;
+        bench
+            .compare(what(hop, load), TURNS, by_node, tonic, by_grpc)
+            .await?;
+        bench
+            .compare(what(hop, load), TURNS, by_node, "QUIC alone", by_quic)
+            .await?;
+        bench
+            .compare(what(client, load), TURNS, by_client, "a node's", by_node)
+            .await?;
+        // A local call passes its body on as it is.
+        if bytes == LOADS[0].0 {
+            let by_owner = async || echoes.by_node(1, load).await;
+            bench
+                .compare(
+                    what("a local call", load),
+                    TURNS,
+                    by_owner,
+                    "one hop",
+                    by_node,
+                )
+                .await?;
+        }
+    }
+    if !bench.releases().contains(&Release::First) {
+        return Ok(());
+    }
+    drop(echoes);
+    let first = Caller::start().await?;
+    for load in LOADS {
+        let by_node = async || first.time("node", load).await;
+        let by_client = async || first.time("client", load).await;
+        let by_grpc = async || by_grpc(load).await;
+        bench
+            .compare_first(what(hop, load), TURNS, by_node, tonic, by_grpc)
+            .await?;
+        bench
+            .compare_first(what(client, load), TURNS, by_client, "a node's", by_node)
+            .await?;
     }
     Ok(())
 }

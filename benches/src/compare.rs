@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::Failure;
+use crate::targets::{Figures, Release, has_target};
 
 const QUICK_TURNS: usize = 3;
 
@@ -44,20 +45,29 @@ pub(crate) enum Section {
 pub(crate) struct Bench {
     words: Vec<String>,
     is_quick: bool,
+    releases: &'static [Release],
     sections: Vec<Section>,
+    pub(crate) figures: Figures,
 }
 
 impl Bench {
-    pub(crate) fn new(words: Vec<String>, is_quick: bool) -> Self {
+    pub(crate) fn new(words: Vec<String>, is_quick: bool, releases: &'static [Release]) -> Self {
         Self {
             words,
             is_quick,
+            releases,
             sections: Vec::new(),
+            figures: Figures::default(),
         }
     }
 
     pub(crate) fn sections(&self) -> &[Section] {
         &self.sections
+    }
+
+    /// Whose code is measured.
+    pub(crate) fn releases(&self) -> &'static [Release] {
+        self.releases
     }
 
     /// Whether it is only to be seen that everything runs.
@@ -85,6 +95,9 @@ impl Bench {
     }
 
     pub(crate) fn table(&mut self, table: Table) {
+        if table.rows.is_empty() {
+            return;
+        }
         println!("\n{}: {}", table.title, table.head.join(" | "));
         for row in &table.rows {
             println!("{}", row.join(" | "));
@@ -107,9 +120,43 @@ impl Bench {
         rival: &'static str,
         theirs: impl AsyncFn() -> Result<Duration, Failure>,
     ) -> Result<(), Failure> {
-        if !self.wants(&format!("{what} {rival}")) {
-            return Ok(());
+        let line = format!("{what}, beside {rival}");
+        if self.wants(&line) {
+            let row = self.measure(what, turns, ours, rival, theirs).await?;
+            self.figures.note(line, Release::Today, row.ratio);
+            if let Some(Section::Group(group)) = self.sections.last_mut() {
+                group.rows.push(row);
+            }
         }
+        Ok(())
+    }
+
+    /// The same for the first release, which is measured only where there is a target.
+    pub(crate) async fn compare_first(
+        &mut self,
+        what: String,
+        turns: usize,
+        ours: impl AsyncFn() -> Result<Duration, Failure>,
+        rival: &'static str,
+        theirs: impl AsyncFn() -> Result<Duration, Failure>,
+    ) -> Result<(), Failure> {
+        let line = format!("{what}, beside {rival}");
+        if self.wants(&line) && has_target(&line) {
+            let what = format!("the first release: {what}");
+            let row = self.measure(what, turns, ours, rival, theirs).await?;
+            self.figures.note(line, Release::First, row.ratio);
+        }
+        Ok(())
+    }
+
+    async fn measure(
+        &self,
+        what: String,
+        turns: usize,
+        ours: impl AsyncFn() -> Result<Duration, Failure>,
+        rival: &'static str,
+        theirs: impl AsyncFn() -> Result<Duration, Failure>,
+    ) -> Result<Row, Failure> {
         let turns = if self.is_quick { QUICK_TURNS } else { turns };
         let (mut our_times, mut their_times, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
         for turn in 0..=turns {
@@ -138,10 +185,7 @@ impl Bench {
             "{}: {:?}, {} {:?}, {:.2} times as fast",
             row.what, row.ours, row.rival, row.theirs, row.ratio
         );
-        if let Some(Section::Group(group)) = self.sections.last_mut() {
-            group.rows.push(row);
-        }
-        Ok(())
+        Ok(row)
     }
 }
 

@@ -1,5 +1,5 @@
 //! What the leader's engine does when one of many nodes dies, and what each other node is sent for it. There is no network and no
-//! disk: one real engine leads, and the others are played, with real gossip and with pongs that acknowledge everything at once.
+//! disk: one real engine leads, and the others are played: they answer its gossip, and their pongs acknowledge everything at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,6 +28,7 @@ use tokio::task::yield_now;
 
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
+use crate::targets::Release;
 
 /// Nodes and shards: ten times as many of either.
 const SIZES: [(usize, u32); 4] = [
@@ -52,6 +53,8 @@ struct Other {
     gossip: Membership,
     instance: Instance,
     is_alive: bool,
+    /// The proposal that its last pong acknowledged, and the map that it served.
+    said: (LogIndex, LogIndex),
 }
 
 /// The leader, as number 0, and all others.
@@ -66,6 +69,8 @@ struct Stage {
     /// What the present change has cost so far.
     work: Duration,
     bytes: usize,
+    /// What the engine has spent on anything else meanwhile.
+    routine: Duration,
 }
 
 fn addr(node: usize) -> SocketAddr {
@@ -138,6 +143,7 @@ impl Stage {
                 gossip,
                 instance: instance(node)?,
                 is_alive: true,
+                said: Default::default(),
             })
         };
         let mut stage = Self {
@@ -149,6 +155,7 @@ impl Stage {
             mail: Vec::new(),
             work: Duration::ZERO,
             bytes: 0,
+            routine: Duration::ZERO,
         };
         let only_own = false;
         stage.tell(Input::Initialised {
@@ -165,7 +172,7 @@ impl Stage {
             matched: matched.collect(),
             last_index: LogIndex(0),
         }));
-        // The gossip comes to all before there is anything to share.
+        (1..nodes).for_each(|node| stage.post(node));
         let known = |stage: &Self| stage.engine.members().len() >= nodes;
         stage
             .run_until(known, "the nodes do not find each other")
@@ -185,15 +192,29 @@ impl Stage {
     }
 
     fn is_settled(&self, nodes: usize) -> bool {
-        self.replica.pending.is_none() && self.replica.committed.members().len() == nodes
+        let map = &self.replica.committed;
+        let serves = |other: &Other| !other.is_alive || other.said.1 == map.index();
+        self.replica.pending.is_none()
+            && map.members().len() == nodes
+            && self.others.iter().all(serves)
     }
 
     /// Gives the engine an input and does what it wants. What belongs to a change of the map is timed.
     fn tell(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
+            let mut is_change = match &input {
+                Input::Applied { .. } | Input::Acquired { .. } | Input::Drained(_) => true,
+                Input::Message {
+                    from,
+                    message: Message::Pong(pong),
+                } => {
+                    let says = (pong.applied, pong.served);
+                    std::mem::replace(&mut self.others[node_at(from.addr) - 1].said, says) != says
+                }
+                _ => false,
+            };
             let begun = Instant::now();
-            let mut is_change = matches!(input, Input::Applied { .. });
             self.engine.handle_input(self.now, input);
             while let Some(output) = self.engine.poll_output() {
                 match output {
@@ -210,8 +231,9 @@ impl Stage {
                     _ => {}
                 }
             }
-            if is_change {
-                self.work += begun.elapsed();
+            match is_change {
+                true => self.work += begun.elapsed(),
+                false => self.routine += begun.elapsed(),
             }
         }
     }
@@ -244,14 +266,6 @@ impl Stage {
             .is_some_and(|due| due <= self.now)
         {
             self.tell(Input::Tick);
-        }
-        for node in 1..=self.others.len() {
-            let other = &mut self.others[node - 1];
-            let due = other.gossip.poll_timeout();
-            if other.is_alive && due.is_some_and(|due| due <= self.now) {
-                other.gossip.handle_timeout(self.now);
-                self.post(node);
-            }
         }
     }
 
@@ -297,10 +311,12 @@ impl Stage {
         }
     }
 
-    /// Sends what a node's gossip wants sent.
+    /// Sends what a node's gossip wants sent to the leader.
     fn post(&mut self, node: usize) {
         while let Some(output) = self.others[node - 1].gossip.poll_output() {
-            if let MembershipOutput::Send { to, payload } = output {
+            if let MembershipOutput::Send { to, payload } = output
+                && node_at(to.addr) == 0
+            {
                 let message = Message::Gossip(payload);
                 self.mail.push((node, node_at(to.addr), message));
             }
@@ -320,17 +336,24 @@ impl Stage {
         Ok(())
     }
 
-    /// Kills a node, and says what the next map has cost: the leader's time, and bytes for each of the others.
-    async fn lose(&mut self, node: usize) -> Result<(Duration, usize), Failure> {
+    /// Kills a node. Returns the leader's milliseconds for the next map, the KiB that each of the others is sent, and the percentage of a
+    /// processor that the leader has needed for everything else.
+    async fn lose(&mut self, node: usize) -> Result<[f64; 3], Failure> {
         let nodes = self.replica.committed.members().len();
         self.others[node - 1].is_alive = false;
-        (self.work, self.bytes) = (Duration::ZERO, 0);
+        (self.work, self.bytes, self.routine) = (Duration::ZERO, 0, Duration::ZERO);
+        let begun = self.now;
         self.run_until(
             |stage| stage.is_settled(nodes - 1),
             "the dead node keeps its shards",
         )
         .await?;
-        Ok((self.work, self.bytes))
+        let routine = self.routine.div_duration_f64(self.now.since(begun));
+        Ok([
+            self.work.as_secs_f64() * 1e3,
+            self.bytes as f64 / 1_024.0,
+            routine * 100.0,
+        ])
     }
 }
 
@@ -341,22 +364,15 @@ fn raft_id(node: usize) -> Result<RaftId, Failure> {
     })
 }
 
-/// A row of the table.
-async fn measure(nodes: usize, shards: u32, departures: usize) -> Result<Vec<String>, Failure> {
+/// The medians of what [`Stage::lose`] returns.
+async fn measure(nodes: usize, shards: u32, departures: usize) -> Result<[f64; 3], Failure> {
     let mut stage = Stage::new(nodes, shards).await?;
-    let (mut times, mut bytes) = (Vec::new(), Vec::new());
+    let mut costs = Vec::new();
     for departure in 0..departures {
         // None of the voters: the group stays as it is.
-        let (work, sent) = stage.lose(VOTERS + departure).await?;
-        times.push(work.as_secs_f64() * 1e3);
-        bytes.push(sent as f64 / 1_024.0);
+        costs.push(stage.lose(VOTERS + departure).await?);
     }
-    Ok(vec![
-        nodes.to_string(),
-        shards.to_string(),
-        format!("{:.2} ms", median(times)),
-        format!("{:.2} KiB", median(bytes)),
-    ])
+    Ok([0, 1, 2].map(|at| median(costs.iter().map(|cost| cost[at]).collect())))
 }
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
@@ -371,7 +387,19 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     for &(nodes, shards) in sizes {
         println!("one of {nodes} nodes dies, {shards} shards");
         match measure(nodes, shards, departures).await {
-            Ok(row) => rows.push(row),
+            Ok([time, bytes, routine]) => {
+                for (what, figure) in [("the leader's time", time), ("to each node", bytes)] {
+                    let what = format!("{nodes} nodes, {shards} shards, one goes: {what}");
+                    bench.figures.note(what, Release::Today, figure);
+                }
+                rows.push(vec![
+                    nodes.to_string(),
+                    shards.to_string(),
+                    format!("{time:.1} ms"),
+                    format!("{bytes:.1} KiB"),
+                    format!("{routine:.1} %"),
+                ]);
+            }
             // The other sizes are measured all the same.
             Err(error) => {
                 eprintln!("{nodes} nodes, {shards} shards: {error}");
@@ -382,9 +410,10 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.table(Table {
         title: "One departure from a large cluster",
         about: "\
-The leader's engine alone, without network and disk. *The leader's time*: all that it does for the new map, from the decision until the map \
-is in force. *To each node*: the entries of the log that every other node is sent for it.",
-        head: &["nodes", "shards", "the leader's time", "to each node"],
+The leader's engine alone, without network and disk. *The leader's time*: all that it does for the new map, from the decision until every \
+node has said that it serves it. *To each node*: the entries of the log that every other node is sent for it. *Pings*: the share of \
+a processor that the engine needs meanwhile for pings, pongs and gossip.",
+        head: &["nodes", "shards", "the leader's time", "to each node", "pings"],
         rows,
     });
     match failed {

@@ -1,5 +1,6 @@
 //! What requests feel when a node is killed and when one joins: real processes of the program `funk`.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,22 +14,28 @@ use crate::measure::machine::Ticker;
 use crate::measure::now;
 use crate::measure::windows::Windows;
 use crate::processes::{Processes, name, program};
+use crate::targets::Release;
 use crate::watcher::{Watcher, owner};
 
 /// Nodes, their timing, clusters of so many one after the other, and kills in each. A node that died often is given shards later and
 /// later, so that no cluster lives too long.
-const SIZES: [(usize, &str, usize, usize); 4] = [
+const SIZES: [Size; 5] = [
     (5, "lan", 3, 20),
-    (5, "auto", 2, 20),
-    (20, "auto", 1, 10),
-    (50, "auto", 1, 6),
+    (5, "auto", 1, 20),
+    (20, "lan", 1, 10),
+    (50, "lan", 1, 10),
+    (50, "auto", 1, 10),
 ];
-const QUICK: [(usize, &str, usize, usize); 1] = [(5, "auto", 1, 4)];
+const OF_FIRST_RELEASE: [Size; 3] = [(5, "lan", 1, 10), (20, "lan", 1, 6), (50, "lan", 1, 6)];
+const QUICK: [Size; 1] = [(5, "lan", 1, 4)];
+type Size = (usize, &'static str, usize, usize);
 const SHARDS: u32 = 1_024;
 /// Has no divisor in common with the number of shards, so that steps of this length come to all of them.
 const STRIDE: u32 = 389;
 /// Time between two looks at the other shards.
 const PERIOD: Duration = Duration::from_millis(1);
+/// Nodes that start together on one machine keep it busy for a while, and `auto` follows that.
+const CALM_FOR_EACH_NODE: Duration = Duration::from_millis(600);
 /// Between two faults, and for the last requests of one to end.
 const REST: Duration = Duration::from_millis(200);
 
@@ -173,66 +180,93 @@ impl Stage<'_> {
 }
 
 /// Median and worst, in milliseconds.
-fn spread(times: impl Iterator<Item = Duration>) -> String {
+fn spread(times: impl Iterator<Item = Duration>) -> (f64, f64) {
     let times: Vec<f64> = times.map(|time| time.as_secs_f64() * 1e3).collect();
     let worst = times.iter().copied().fold(0.0, f64::max);
-    format!("{:.0} / {worst:.0} ms", median(times))
+    (median(times), worst)
+}
+
+async fn measure(
+    funk: &Path,
+    (nodes, timing, clusters, kills): Size,
+    felt: &mut Vec<Felt>,
+) -> Result<(), Failure> {
+    let machine = Ticker::start();
+    for _ in 0..clusters {
+        let processes = Processes::start(funk, nodes, SHARDS, Some(timing))?;
+        let watcher = Watcher::join(&processes).await?;
+        sleep(CALM_FOR_EACH_NODE * nodes as u32).await;
+        let mut stage = Stage {
+            processes,
+            watcher,
+            machine: &machine,
+        };
+        let ended = stage.run(kills, felt).await;
+        stage.watcher.cluster.stop().await;
+        ended?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
-    if !bench.wants("failover: a node is killed, the leader is killed, a node joins") {
-        return Ok(());
-    }
-    let funk = program().await?;
-    let machine = Ticker::start();
-    let sizes: &[_] = if bench.is_quick() { &QUICK } else { &SIZES };
     let (mut rows, mut failed) = (Vec::new(), 0);
-    for &(nodes, timing, clusters, kills) in sizes {
-        let mut felt = Vec::new();
-        for _ in 0..clusters {
-            let processes = Processes::start(&funk, nodes, SHARDS, Some(timing))?;
-            let run = async {
-                let watcher = Watcher::join(&processes).await?;
-                let mut stage = Stage {
-                    processes,
-                    watcher,
-                    machine: &machine,
-                };
-                stage.run(kills, &mut felt).await?;
-                stage.watcher.cluster.stop().await;
-                Ok::<_, Failure>(())
-            };
-            // The other clusters are measured all the same.
-            if let Err(error) = run.await {
-                eprintln!("{nodes} nodes, {timing}: {error}");
-                failed += 1;
-            }
-        }
-        for fault in [Fault::KillsOwner, Fault::KillsLeader, Fault::Joins] {
-            let felt = || felt.iter().filter(|felt| felt.fault == fault);
-            if felt().count() == 0 {
+    for &release in bench.releases() {
+        let sizes: &[_] = match release {
+            _ if bench.is_quick() => &QUICK,
+            Release::Today => &SIZES,
+            Release::First => &OF_FIRST_RELEASE,
+        };
+        for &size @ (nodes, timing, ..) in sizes {
+            let cluster = format!("{nodes} nodes, {timing}");
+            if !bench.wants(&format!(
+                "failover: {cluster}, a node is killed, the leader is killed, a node joins"
+            )) {
                 continue;
             }
-            rows.push(vec![
-                nodes.to_string(),
-                timing.to_owned(),
-                fault.described().to_owned(),
-                felt().count().to_string(),
-                spread(felt().map(|felt| felt.concerned)),
-                spread(felt().map(|felt| felt.others)),
-                spread(felt().map(|felt| felt.machine)),
-            ]);
+            let head = |what: &str| {
+                vec![
+                    release.name().to_owned(),
+                    nodes.to_string(),
+                    timing.to_owned(),
+                    what.to_owned(),
+                ]
+            };
+            let mut felt = Vec::new();
+            // The other sizes are measured all the same.
+            if let Err(error) = measure(&program(release).await?, size, &mut felt).await {
+                eprintln!("{}, {cluster}: {error}", release.name());
+                rows.push(head(&format!("given up: {error}")));
+                failed += usize::from(release == Release::Today);
+            }
+            for fault in [Fault::KillsOwner, Fault::KillsLeader, Fault::Joins] {
+                let felt = || felt.iter().filter(|felt| felt.fault == fault);
+                if felt().count() == 0 {
+                    continue;
+                }
+                let mut row = head(fault.described());
+                row.push(felt().count().to_string());
+                for (whose, (median, worst)) in [
+                    ("its shards", spread(felt().map(|felt| felt.concerned))),
+                    ("the other shards", spread(felt().map(|felt| felt.others))),
+                    ("the machine", spread(felt().map(|felt| felt.machine))),
+                ] {
+                    let what = format!("{cluster}, {}: {whose}", fault.described());
+                    bench.figures.note(what, release, median);
+                    row.push(format!("{median:.0} / {worst:.0} ms"));
+                }
+                rows.push(row);
+            }
         }
     }
     bench.table(Table {
         title: "When a node dies or joins",
         about: "\
 Processes of the program, killed with SIGKILL and started again without their memory. Their timing is the library's default, `lan`, or \
-the program's, `auto`, which gives a busy machine more time. Each cell has the median and the worst. *Its \
+the program's, `auto`, which gives a busy machine more time. The first kill comes 0.6 s for each node after the cluster has formed. Each cell has the median and the worst. *Its \
 shards*: how long after the kill the last of the dead node's shards was answered, or how long a request waited at most for a shard that \
 moved to the node that joined. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
 *The machine*: for how long a bare thread was not run meanwhile; 0 means less than 4 ms.",
-        head: &["nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
+        head: &["code", "nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
         rows,
     });
     match failed {

@@ -1,29 +1,27 @@
 //! What clusters cost that have nothing to do: processes of the program `funk`.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
-use crate::processes::{Processes, Usage, program};
+use crate::processes::{Processes, Usage, own_program, program};
+use crate::targets::Release;
 
 /// Nodes and shards.
 const CLUSTERS: [(usize, u32); 4] = [(5, 10_000), (5, 1_000_000), (20, 10_000), (50, 10_000)];
 /// After the last shard has moved.
 const REST: Duration = Duration::from_secs(5);
-const MEASURED: Duration = Duration::from_secs(20);
+const MEASURED: Duration = Duration::from_secs(15);
 const QUICK: Duration = Duration::from_secs(2);
 
 /// What nodes take while nobody asks for anything: the leader, and the followers in the median.
 async fn measure(
-    funk: &Path,
-    (nodes, shards): (usize, u32),
+    processes: Processes,
+    leader: usize,
     is_quick: bool,
 ) -> Result<[Usage; 2], Failure> {
-    let processes = Processes::start(funk, nodes, shards, None)?;
-    let leader = processes.settled().await?;
     let (rest, measured) = match is_quick {
         true => (QUICK, QUICK),
         false => (REST, MEASURED),
@@ -45,31 +43,66 @@ async fn measure(
     Ok([leader, follower])
 }
 
+fn row(what: &str, nodes: usize, shards: &str, [leader, follower]: [Usage; 2]) -> Vec<String> {
+    let share = |usage: Usage| format!("{:.2} %", usage.seconds * 100.0);
+    let held = |usage: Usage| format!("{:.0} MB", usage.megabytes);
+    vec![
+        what.to_owned(),
+        nodes.to_string(),
+        shards.to_owned(),
+        share(leader),
+        share(follower),
+        held(leader),
+        held(follower),
+    ]
+}
+
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     if !bench.wants("idle") {
         return Ok(());
     }
-    let funk = program().await?;
     let mut rows = Vec::new();
-    let count = if bench.is_quick() { 1 } else { CLUSTERS.len() };
-    for size in CLUSTERS.into_iter().take(count) {
-        println!("an idle cluster of {} nodes, {} shards", size.0, size.1);
-        let [leader, follower] = measure(&funk, size, bench.is_quick()).await?;
-        let share = |usage: Usage| format!("{:.1} %", usage.seconds * 100.0);
-        let held = |usage: Usage| format!("{:.0} MB", usage.megabytes);
-        rows.push(vec![
-            size.0.to_string(),
-            size.1.to_string(),
-            share(leader),
-            share(follower),
-            held(leader),
-            held(follower),
-        ]);
+    for &release in bench.releases() {
+        let funk = program(release).await?;
+        let count = if bench.is_quick() || release == Release::First {
+            1
+        } else {
+            CLUSTERS.len()
+        };
+        for (nodes, shards) in CLUSTERS.into_iter().take(count) {
+            let what = format!("{nodes} idle nodes, {shards} shards");
+            println!("{}: {what}", release.name());
+            let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
+            let leader = processes.settled().await?;
+            let [leader, follower] = measure(processes, leader, bench.is_quick()).await?;
+            for (whose, figure) in [
+                ("the leader", leader.seconds * 100.0),
+                ("a follower", follower.seconds * 100.0),
+                ("the leader's memory", leader.megabytes),
+            ] {
+                bench
+                    .figures
+                    .note(format!("{what}: {whose}"), release, figure);
+            }
+            rows.push(row(
+                release.name(),
+                nodes,
+                &shards.to_string(),
+                [leader, follower],
+            ));
+        }
     }
+    let (nodes, shards) = CLUSTERS[0];
+    let pingers = Processes::start(&own_program()?, nodes, shards, None)?;
+    let floor = measure(pingers, 0, bench.is_quick()).await?;
+    rows.push(row("pings alone", nodes, "-", floor));
     bench.table(Table {
         title: "An idle cluster",
-        about: "Part of one processor over 20 s, and memory: the leader's, and that of the followers in the median.",
+        about: "\
+Share of one processor over 15 s with the timing `lan`, and memory: the leader's, and the median of the followers. *Pings alone* is the \
+floor: processes with nothing but the transport, one of which sends the others a datagram every 20 ms and gets it back.",
         head: &[
+            "code",
             "nodes",
             "shards",
             "leader",

@@ -10,8 +10,8 @@ use axum::extract::{Request as AxumRequest, State};
 use axum::routing::post;
 use axum::serve::Listener;
 use bytes::Bytes;
-use funk_http::{ShardLayer, key};
-use http::{Request, Uri};
+use funk_http::{EPOCH, OWNER, SHARD, ShardLayer, key};
+use http::{HeaderValue, Request, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper_util::client::legacy::connect::{Connect, HttpConnector};
@@ -32,7 +32,17 @@ const REQUESTS: usize = 1_000;
 
 /// The handler that all lead to.
 fn app() -> Router {
-    Router::new().route("/echo/{key}", post(async |body: Bytes| body))
+    Router::new()
+        .route("/echo/{key}", post(async |body: Bytes| body))
+        .with_state(())
+}
+
+/// The same, with headers like those that the layer adds: server and client spend time on them wherever they come from.
+fn app_with_headers() -> Router {
+    let headers = [(OWNER, "n1"), (SHARD, "123"), (EPOCH, "1798000000000000")];
+    let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
+    let echo = async move |body: Bytes| (headers, body);
+    Router::new().route("/echo/{key}", post(echo))
 }
 
 async fn serve(app: Router) -> Result<SocketAddr, Failure> {
@@ -63,7 +73,10 @@ async fn cluster() -> Result<([SocketAddr; 2], String, World), Failure> {
     let mut addrs = Vec::new();
     for node in &world.nodes {
         let layer = ShardLayer::new(node.clone(), key::path_segment(1));
-        addrs.push(serve(Router::new().fallback_service(layer.layer(app()))).await?);
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        addrs.push(listener.local_addr()?);
+        let app = layer.layer(app()).into_make_service();
+        tokio::spawn(async move { axum::serve(listener, app).await });
     }
     let path = format!("/echo/{}", world.key());
     Ok(([addrs[0], addrs[1]], path, world))
@@ -100,13 +113,14 @@ async fn request((mut sender, path, body): Asker) -> Result<Asker, Failure> {
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("An HTTP request");
     let words = "a request here, forwarded, with metrics, the bare handler, a plain proxy, a proxy that encrypts, \
-                 without metrics";
+                 without metrics, a handler with the same headers";
     let lines =
         LOADS.map(|(bytes, in_flight)| format!("{words}, {bytes} B, {in_flight} in flight"));
     if !lines.iter().any(|line| bench.wants(line)) {
         return Ok(());
     }
     let bare = serve(app()).await?;
+    let with_headers = serve(app_with_headers()).await?;
     let plain = proxy(HttpConnector::new(), format!("http://{bare}")).await?;
     let ([elsewhere, here], path, world) = cluster().await?;
     let (listener, connector) = encrypted::both(&world.authority).await?;
@@ -123,6 +137,12 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             (here, path),
             "the bare handler",
             (bare, path),
+        ),
+        (
+            "a request here",
+            (here, path),
+            "a handler with the same headers",
+            (with_headers, path),
         ),
         (
             "a request forwarded",

@@ -10,9 +10,11 @@ use tokio::process::Command;
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::processes::{Processes, program};
+use crate::targets::Release;
 
+pub(crate) const TITLE: &str = "Under load for long";
 const NODES: usize = 3;
-const SHARDS: u32 = 1_024;
+const SHARDS: u32 = 10_000;
 const CALLS_PER_SECOND: u32 = 500;
 /// Counters that the calls read and raise.
 const KEYS: u32 = 10_000;
@@ -40,7 +42,7 @@ fn row(begun: Instant, processes: &Processes, calls: &Calls) -> Result<Vec<Strin
 }
 
 pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> {
-    let funk = program().await?;
+    let funk = program(Release::Today).await?;
     let processes = Processes::start(&funk, NODES, SHARDS, None)?;
     processes.settled().await?;
     let seeds: Vec<_> = processes.seeds().map(|addr| addr.to_string()).collect();
@@ -78,9 +80,9 @@ pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> 
         rows.push(row(begun, &processes, &calls)?);
     }
     bench.table(Table {
-        title: "Under load for long",
+        title: TITLE,
         about: "\
-Three nodes with 500 calls a second for 10,000 counters, half of which write to the log: calls since the row before, and the memory of each \
+A run of its own: `--only load --load 60`. Three nodes with 10,000 shards and 500 calls a second for 10,000 counters, half of which write to the log: calls since the row before, and the memory of each \
 node.",
         head: &["minutes", "answered", "failed", "n0", "n1", "n2"],
         rows,

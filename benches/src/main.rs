@@ -1,7 +1,7 @@
 //! Measures what funk costs beside rivals, and writes `docs/benchmarks.md`.
 //!
 //! ```sh
-//! cargo run --release -p funk-benches                           # all but the longest parts, and the page is written
+//! cargo run --release -p funk-benches                           # all but the hour of load, and the page is written
 //! cargo run --release -p funk-benches -- call 100               # only lines that have all of these words
 //! cargo run --release -p funk-benches -- --only failover        # only this part
 //! cargo run --release -p funk-benches -- --quick                # a few turns of each, to see that all runs
@@ -12,8 +12,10 @@
 mod calls;
 mod compare;
 mod departure;
+mod echoes;
 mod encrypted;
 mod failover;
+mod first_release;
 mod folder;
 mod idle;
 mod layer;
@@ -24,20 +26,23 @@ mod maps;
 #[allow(dead_code, reason = "the demo measures more than this")]
 mod measure;
 mod page;
+mod pings;
 mod processes;
 mod proposals;
+mod targets;
 mod watcher;
 mod world;
 
-use clap::{Parser, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use funk::Signals;
 
 use compare::Bench;
+use targets::Release;
 
 /// Whatever goes wrong.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Measure funk beside its rivals. Without arguments, everything but `departure` and `load` is measured, and docs/benchmarks.md is written
+/// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and docs/benchmarks.md is written
 #[derive(Parser)]
 struct Arguments {
     /// Measure only what has all of these words in its line
@@ -48,9 +53,21 @@ struct Arguments {
     /// Take a few turns of each, to see that everything runs; the page is not written
     #[arg(long)]
     quick: bool,
+    /// Leave out the first release, which takes minutes to build; the page is not written
+    #[arg(long)]
+    today: bool,
     /// Also put three nodes under load for so long
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u64).range(1..))]
     load: Option<u64>,
+    #[command(subcommand)]
+    role: Option<Role>,
+}
+
+/// What this program starts itself as.
+#[derive(Subcommand)]
+enum Role {
+    #[command(hide = true)]
+    Node(pings::Pinger),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -72,7 +89,15 @@ impl Arguments {
     }
 
     async fn run(self) -> Result<(), Failure> {
-        let mut bench = Bench::new(self.words.clone(), self.quick);
+        if let Some(Role::Node(pinger)) = self.role {
+            // On a worker, as the tasks of a node are.
+            return tokio::spawn(pinger.run()).await?;
+        }
+        let releases: &[_] = match self.today {
+            true => &[Release::Today],
+            false => &[Release::Today, Release::First],
+        };
+        let mut bench = Bench::new(self.words.clone(), self.quick, releases);
         // What fails late must not take along what was measured before.
         let mut failed = Vec::new();
         let mut note = |part: Part, result: Result<(), Failure>| {
@@ -89,8 +114,7 @@ impl Arguments {
             let result = maps::run(&mut bench).await;
             note(Part::Maps, result);
         }
-        // A thousand nodes that gossip take many minutes to play.
-        if self.only.contains(&Part::Departure) {
+        if self.wants(Part::Departure) {
             let result = departure::run(&mut bench).await;
             note(Part::Departure, result);
         }
@@ -118,9 +142,15 @@ impl Arguments {
             let result = load::run(&mut bench, minutes).await;
             note(Part::Load, result);
         }
-        if self.words.is_empty() && self.only.is_empty() && !self.quick {
-            page::write(bench.sections())?;
+        let targets = bench.figures.table();
+        if self.words.is_empty() && !self.quick && !self.today {
+            match self.only[..] {
+                [] => page::write(&targets, bench.sections())?,
+                [Part::Load] => page::write_load(bench.sections())?,
+                _ => {}
+            }
         }
+        bench.table(targets);
         match failed.is_empty() {
             true => Ok(()),
             false => Err(format!("these parts are incomplete: {failed:?}").into()),

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::time::Instant;
 
-use funk::engine::map_encoding::encode_assignment;
+use funk::engine::map_encoding::encode_assignment_in;
 use funk::engine::placement::{Candidate, place};
 use funk::ids::{BootId, LogIndex};
+use funk::versions::NEWEST;
 use funk::{Instance, NodeId, ShardMap};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -81,7 +82,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         let encode = async || {
             let next = next();
             let begun = Instant::now();
-            black_box(encode_assignment(&next, Some(&map)));
+            black_box(encode_assignment_in(NEWEST, &next, Some(&map)));
             Ok(begun.elapsed())
         };
         let copy = async || {
@@ -90,7 +91,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             black_box(next.owners.clone());
             Ok(begun.elapsed())
         };
-        let bytes = encode_assignment(&next(), Some(&map)).len();
+        let bytes = encode_assignment_in(NEWEST, &next(), Some(&map)).len();
         let what = what(&format!(": its {bytes} bytes for the log"));
         let compared = bench.compare(what, turns, encode, "copying the owners", copy);
         compared.await?;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::Failure;
-use crate::compare::{Group, Row, Section};
+use crate::compare::{Group, Row, Section, Table};
+use crate::{Failure, load};
 
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
@@ -15,7 +15,8 @@ const ABOUT: &str = "\
 # Benchmarks
 
 `cargo run --release -p funk-benches` measures all this anew and writes this page. Once it is built, it needs an
-idle machine for fifteen minutes. `--only failover,idle` measures some parts, `--quick` sees whether all runs, and
+idle machine for fifteen minutes. `--only failover,idle` measures some parts, `--quick` checks that everything runs, `--today` leaves
+out the first release, and
 `--load 60` adds an hour of load.
 
 All sides of a comparison are on one machine in one run, and take turns to go first. A time is the
@@ -33,10 +34,19 @@ factors hardly do. Nothing is written to a disk, unless a line says so. What the
   there are in flight, and flush them to the disk.
 ";
 
+/// The page as it is, and apart from it the hour of load at its end, which is seldom measured with the rest.
+fn read() -> (String, String) {
+    let mut page = fs::read_to_string(Path::new(DOCS).join("benchmarks.md")).unwrap_or_default();
+    let at = page.find(&format!("\n## {}", load::TITLE));
+    let load = page.split_off(at.unwrap_or(page.len()));
+    (page, load)
+}
+
 /// Writes the page.
-pub(crate) fn write(sections: &[Section]) -> Result<(), Failure> {
+pub(crate) fn write(targets: &Table, sections: &[Section]) -> Result<(), Failure> {
     let mut page = String::from(ABOUT);
-    writeln!(page, "\nMeasured on {}.", machine())?;
+    writeln!(page, "\nMeasured on {}, with {}.", machine(), libraries())?;
+    table(&mut page, targets)?;
     writeln!(
         page,
         "\n![How many times as fast as the rival](benchmarks.svg)"
@@ -49,19 +59,49 @@ pub(crate) fn write(sections: &[Section]) -> Result<(), Failure> {
                 compare(&mut page, group)?;
                 compared.extend(&group.rows);
             }
-            Section::Table(table) => {
-                writeln!(page, "\n## {}\n\n{}\n", table.title, table.about)?;
-                writeln!(page, "| {} |", table.head.join(" | "))?;
-                writeln!(page, "|{}", " --- |".repeat(table.head.len()))?;
-                for row in &table.rows {
-                    writeln!(page, "| {} |", row.join(" | "))?;
-                }
-            }
+            Section::Table(measured) => table(&mut page, measured)?,
         }
+    }
+    if !page.contains(load::TITLE) {
+        page += &read().1;
     }
     fs::write(Path::new(DOCS).join("benchmarks.md"), page)?;
     fs::write(Path::new(DOCS).join("benchmarks.svg"), picture(&compared)?)?;
     Ok(())
+}
+
+/// Replaces the section on load, and leaves the others.
+pub(crate) fn write_load(sections: &[Section]) -> Result<(), Failure> {
+    if let [Section::Table(load)] = sections {
+        let (mut page, _) = read();
+        table(&mut page, load)?;
+        fs::write(Path::new(DOCS).join("benchmarks.md"), page)?;
+    }
+    Ok(())
+}
+
+fn table(page: &mut String, table: &Table) -> Result<(), Failure> {
+    writeln!(page, "\n## {}\n\n{}\n", table.title, table.about)?;
+    writeln!(page, "| {} |", table.head.join(" | "))?;
+    writeln!(page, "|{}", " --- |".repeat(table.head.len()))?;
+    for row in &table.rows {
+        writeln!(page, "| {} |", row.join(" | "))?;
+    }
+    Ok(())
+}
+
+/// The versions of the libraries that take most of the time.
+fn libraries() -> String {
+    let lock = fs::read_to_string(Path::new(DOCS).join("../Cargo.lock")).unwrap_or_default();
+    let version = |name: &str| {
+        let (_, rest) = lock.split_once(&format!("name = \"{name}\""))?;
+        Some(format!("{name} {}", rest.split('"').nth(1)?))
+    };
+    let names = [
+        "tokio", "quinn", "ring", "openraft", "hyper", "axum", "tonic",
+    ];
+    let versions: Vec<_> = names.into_iter().filter_map(version).collect();
+    versions.join(", ")
 }
 
 fn compare(page: &mut String, group: &Group) -> Result<(), Failure> {

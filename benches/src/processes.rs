@@ -11,20 +11,27 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::Failure;
+use crate::targets::Release;
+use crate::{Failure, first_release};
 
 /// A node is told of so many others; the rest it learns from them.
 const SEEDS: usize = 16;
 const FOUNDERS: usize = 3;
 /// Fifty processes on two processors take their time to find each other.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// `sysconf(_SC_CLK_TCK)`, which is 100 on all Linux systems that are in use.
-const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The program, built as this one is.
-pub(crate) async fn program() -> Result<PathBuf, Failure> {
-    let own = std::env::current_exe()?;
+/// This program. Building `funk` beside it may have replaced the file that it was started from.
+pub(crate) fn own_program() -> Result<PathBuf, Failure> {
+    Ok(std::env::current_exe()?.with_file_name(env!("CARGO_BIN_NAME")))
+}
+
+/// The program of a release. Today's is built as this one is.
+pub(crate) async fn program(release: Release) -> Result<PathBuf, Failure> {
+    if release == Release::First {
+        return Ok(first_release::build().await?.join("funk"));
+    }
+    let own = own_program()?;
     let folder = own.parent().and_then(Path::file_name);
     let profile = match folder.and_then(OsStr::to_str) {
         // The one profile whose folder has another name.
@@ -176,16 +183,19 @@ pub(crate) fn name(node: usize) -> String {
 
 fn usage(node: &Child) -> Result<Usage, Failure> {
     let id = node.id().ok_or("a node has ended")?;
-    let stat = fs::read_to_string(format!("/proc/{id}/stat"))?;
-    // The program's name, in brackets, may contain anything.
-    let (_, fields) = stat.rsplit_once(") ").ok_or("no process status")?;
-    let ticks = fields.split(' ').skip(11).take(2);
-    let ticks: f64 = ticks.filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
+    // The process's own count is in steps of 10 ms, too coarse for an idle node. Its threads last as long as it does.
+    let threads = fs::read_dir(format!("/proc/{id}/task"))?.filter_map(|thread| {
+        let counts = fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
+        counts.split(' ').next()?.parse::<f64>().ok()
+    });
+    let nanos = threads
+        .reduce(|sum, nanos| sum + nanos)
+        .ok_or("this kernel does not say how long threads have run")?;
     let status = fs::read_to_string(format!("/proc/{id}/status"))?;
     let held = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let held = held.and_then(|held| held.trim().strip_suffix(" kB")?.parse::<f64>().ok());
     Ok(Usage {
-        seconds: ticks / TICKS_PER_SECOND,
+        seconds: nanos / 1e9,
         megabytes: held.ok_or("no memory status")? / 1_024.0,
     })
 }

@@ -20,7 +20,7 @@ const NAME: &str = "watcher";
 /// How many the leader keeps.
 const VOTERS: usize = 5;
 /// Fifty processes on two processors take their time to find each other.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(1);
 /// By which the service of counters says whether a shard is answered.
 const GET: &[u8] = b"get";
