@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use funk::{Applied, ReplicatedState, RestoreError};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::protocol::encode;
 
@@ -58,43 +58,60 @@ impl Entry<'_> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Counters {
     values: BTreeMap<String, u64>,
-    /// By id and key: what the increment made of the counter.
-    results: BTreeMap<(String, String), u64>,
+    /// What the latest increments with an id made of their counters.
+    results: BTreeMap<Encoded, u64>,
     /// Invariant: the keys of `results`, oldest first; at most [`MAX_IDS`].
-    order: VecDeque<(String, String)>,
+    order: VecDeque<Encoded>,
 }
 
-/// A snapshot: values, and the latest increments as (id, key, result), oldest first.
+/// An [`Entry`] as the log has it. One shared allocation for key and id: these are most of a busy node's state.
+type Encoded = Arc<[u8]>;
+
+/// A snapshot: values, and the latest increments as (id, key, result), oldest first. It is written from borrowed parts, so
+/// that the state is not in memory twice.
 #[derive(Serialize, Deserialize)]
-struct Snapshot {
-    values: BTreeMap<String, u64>,
-    latest: Vec<(String, String, u64)>,
+struct Snapshot<V = BTreeMap<String, u64>, L = Vec<(String, String, u64)>> {
+    values: V,
+    latest: L,
+}
+
+/// Writes the latest increments into a [`Snapshot`].
+struct Latest<'a>(&'a Counters);
+
+impl Serialize for Latest<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.order.iter().filter_map(|encoded| {
+            let Entry { key, id } = Entry::decode(encoded)?;
+            Some((id?, key, self.0.results.get(encoded)?))
+        }))
+    }
 }
 
 impl Counters {
-    /// Adds one, or answers what an increment of the same id and key was answered.
-    fn increment(&mut self, entry: Entry<'_>) -> u64 {
-        let name = entry.id.map(|id| (id.to_owned(), entry.key.to_owned()));
-        if let Some(result) = name.as_ref().and_then(|name| self.results.get(name)) {
-            return *result;
+    /// Adds one, or answers what an increment of the same id and key was answered. `None`: this is no increment.
+    fn increment(&mut self, encoded: &[u8]) -> Option<u64> {
+        if let Some(result) = self.results.get(encoded) {
+            return Some(*result);
         }
+        let entry = Entry::decode(encoded)?;
         let value = self.values.entry(entry.key.to_owned()).or_default();
         *value += 1;
         let value = *value;
-        if let Some(name) = name {
-            self.remember(name, value);
+        if entry.id.is_some() {
+            self.remember(encoded, value);
         }
-        value
+        Some(value)
     }
 
-    fn remember(&mut self, name: (String, String), result: u64) {
+    fn remember(&mut self, encoded: &[u8], result: u64) {
         if self.order.len() == MAX_IDS
             && let Some(oldest) = self.order.pop_front()
         {
             self.results.remove(&oldest);
         }
-        self.order.push_back(name.clone());
-        self.results.insert(name, result);
+        let encoded = Encoded::from(encoded);
+        self.order.push_back(encoded.clone());
+        self.results.insert(encoded, result);
     }
 }
 
@@ -106,25 +123,21 @@ pub(crate) struct CounterState {
 
 impl ReplicatedState for CounterState {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
-        let Some(entry) = Entry::decode(entry.bytes) else {
-            // Not of this service; every replica ignores it alike.
-            return Bytes::new();
-        };
         let replica = &self.replica.0;
         let mut counters = replica.write().unwrap_or_else(PoisonError::into_inner);
-        encode(counters.increment(entry))
+        // Every replica ignores alike what is not of this service.
+        counters
+            .increment(entry.bytes)
+            .map(encode)
+            .unwrap_or_default()
     }
 
     fn snapshot(&self) -> Bytes {
         let replica = &self.replica.0;
         let counters = replica.read().unwrap_or_else(PoisonError::into_inner);
-        let latest = counters.order.iter().map(|name| {
-            let result = counters.results.get(name).copied().unwrap_or_default();
-            (name.0.clone(), name.1.clone(), result)
-        });
         let snapshot = Snapshot {
-            values: counters.values.clone(),
-            latest: latest.collect(),
+            values: &counters.values,
+            latest: Latest(&counters),
         };
         serde_json::to_vec(&snapshot)
             .expect("maps of text and numbers always encode")
@@ -139,7 +152,8 @@ impl ReplicatedState for CounterState {
             ..Counters::default()
         };
         for (id, key, result) in snapshot.latest {
-            counters.remember((id, key), result);
+            let (key, id) = (key.as_str(), Some(id.as_str()));
+            counters.remember(&Entry { key, id }.encode(), result);
         }
         let replica = &self.replica.0;
         *replica.write().unwrap_or_else(PoisonError::into_inner) = counters;
@@ -185,6 +199,8 @@ mod tests {
         let mut first = state();
         apply(&mut first, "a", Some("x"));
         apply(&mut first, "a", Some("y"));
+        let released = r#"{"values":{"a":2},"latest":[["x","a",1],["y","a",2]]}"#;
+        assert_eq!(first.snapshot(), released);
         let mut second = state();
         second.restore(first.snapshot()).unwrap();
         assert_eq!(apply(&mut second, "a", Some("x")), Some(1));
