@@ -57,6 +57,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         QuicTransport::bind("127.0.0.1:0".parse()?, credentials, QuicConfig::default())?;
     let counters = Counters(FencedDir::open("counters")?);
     let cluster = Cluster::builder("counters", "n1")
+        // Opening a shard writes its token to the disk, and the first request waits for all of them.
+        .shards(32)
         .transport(transport)
         .service(Typed::new(counters).handles::<Add>())
         .start()

@@ -48,6 +48,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -58,6 +59,10 @@ use crate::ids::{Epoch, ShardId};
 use crate::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 use crate::transport::BoxFuture;
 use crate::wire::decode;
+
+/// How many shards are opened or closed at a time. Requests wait for all shards that move together, and each shard usually
+/// waits for a disk or a database.
+const SHARDS_AT_ONCE: usize = 32;
 
 /// A message to the owner of a key.
 ///
@@ -76,6 +81,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
 }
 
 /// A service that has state for each of its shards, or none: then [`State`](Self::State) is `()`.
+///
+/// Up to 32 shards that move together are opened or closed concurrently.
 pub trait Keeper: Send + Sync + 'static {
     /// The state of one shard.
     type State: Send + Sync + 'static;
@@ -111,16 +118,16 @@ pub trait Handle<M: Message>: Keeper {
     ) -> impl Future<Output = M::Reply> + Send;
 }
 
-type Answer<K> = fn(Arc<K>, Kept<K>, ServiceRequest) -> BoxFuture<'static, Answered>;
+type Answer<K> = fn(Arc<K>, SharedState<K>, ServiceRequest) -> BoxFuture<'static, Answered>;
 type Answered = Result<Bytes, ServiceError>;
-type Kept<K> = Arc<<K as Keeper>::State>;
+type SharedState<K> = Arc<<K as Keeper>::State>;
 
 /// Makes a [`Service`] of a [`Keeper`] and the messages that it handles.
 pub struct Typed<K: Keeper> {
     keeper: Arc<K>,
     answers: BTreeMap<&'static str, Answer<K>>,
     /// By the epoch for which each was opened: what is left of an earlier one is not the shard's state any more.
-    states: RwLock<BTreeMap<ShardId, (Epoch, Kept<K>)>>,
+    states: RwLock<BTreeMap<ShardId, (Epoch, SharedState<K>)>>,
 }
 
 impl<K: Keeper> fmt::Debug for Typed<K> {
@@ -163,13 +170,32 @@ impl<K: Keeper> Typed<K> {
         self
     }
 
-    fn state(&self, shard: ShardId, epoch: Epoch) -> Option<Kept<K>> {
+    async fn open(&self, owned: OwnedShard) -> Result<(), AcquireError> {
+        // The hook runs again for shards that it has made ready, if others failed.
+        if self.state(owned.shard, owned.epoch).is_none() {
+            let state = Arc::new(self.keeper.open(owned).await?);
+            self.states().insert(owned.shard, (owned.epoch, state));
+        }
+        Ok(())
+    }
+
+    async fn close(&self, owned: OwnedShard) {
+        let state = self.states().remove(&owned.shard);
+        // Nobody works on the shard any more.
+        if let Some((_, state)) = state
+            && let Some(state) = Arc::into_inner(state)
+        {
+            self.keeper.close(owned, state).await;
+        }
+    }
+
+    fn state(&self, shard: ShardId, epoch: Epoch) -> Option<SharedState<K>> {
         let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
         let (of, state) = states.get(&shard)?;
         (*of == epoch).then(|| state.clone())
     }
 
-    fn states(&self) -> RwLockWriteGuard<'_, BTreeMap<ShardId, (Epoch, Kept<K>)>> {
+    fn states(&self) -> RwLockWriteGuard<'_, BTreeMap<ShardId, (Epoch, SharedState<K>)>> {
         self.states.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -187,37 +213,23 @@ impl<K: Keeper> Service for Typed<K> {
     }
 
     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
+        let mut opened = stream::iter(shards)
+            .map(|owned| async move { (owned.shard, self.open(owned).await) })
+            .buffer_unordered(SHARDS_AT_ONCE);
         let mut failed: Option<AcquireError> = None;
-        for owned in shards {
-            // The hook runs again for shards that it has made ready, if others failed.
-            if self.state(owned.shard, owned.epoch).is_some() {
-                continue;
-            }
-            match self.keeper.open(owned).await {
-                Ok(state) => {
-                    let state = (owned.epoch, Arc::new(state));
-                    self.states().insert(owned.shard, state);
-                }
-                Err(error) => {
-                    let reason = error.reason;
-                    let failed = failed.get_or_insert(AcquireError::from(reason));
-                    failed.shards.push(owned.shard);
-                }
+        while let Some((shard, outcome)) = opened.next().await {
+            if let Err(error) = outcome {
+                let failed = failed.get_or_insert(AcquireError::from(error.reason));
+                failed.shards.push(shard);
             }
         }
         failed.map_or(Ok(()), Err)
     }
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
-        for owned in shards {
-            let state = self.states().remove(&owned.shard);
-            // Nobody works on the shard any more.
-            if let Some((_, state)) = state
-                && let Some(state) = Arc::into_inner(state)
-            {
-                self.keeper.close(owned, state).await;
-            }
-        }
+        stream::iter(shards)
+            .for_each_concurrent(SHARDS_AT_ONCE, |owned| self.close(owned))
+            .await;
     }
 
     async fn ready(&self) -> bool {

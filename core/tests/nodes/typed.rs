@@ -1,7 +1,9 @@
 //! Typed messages, and state that the library keeps for each shard.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use funk::typed::{AskError, Handle, Keeper, Message, Typed};
 use funk::{AcquireError, OwnedShard, ServiceRequest, ShardId, Storage};
@@ -113,5 +115,64 @@ fn messages_and_replies_have_types_and_state_goes_with_its_shard() {
             Ok(Ok(1)),
             "the next owner has what this one had"
         );
+    });
+}
+
+/// Counts the requests that wait for a slow store.
+#[derive(Default)]
+struct Requests {
+    pending: AtomicUsize,
+    most_pending: AtomicUsize,
+    done: AtomicUsize,
+}
+
+struct SlowStore(Arc<Requests>);
+
+impl SlowStore {
+    async fn request(&self) {
+        let pending = self.0.pending.fetch_add(1, Relaxed) + 1;
+        self.0.most_pending.fetch_max(pending, Relaxed);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        self.0.pending.fetch_sub(1, Relaxed);
+        self.0.done.fetch_add(1, Relaxed);
+    }
+}
+
+impl Keeper for SlowStore {
+    type State = ();
+
+    async fn open(&self, _: OwnedShard) -> Result<(), AcquireError> {
+        self.request().await;
+        Ok(())
+    }
+
+    async fn close(&self, _: OwnedShard, (): ()) {
+        self.request().await;
+    }
+}
+
+impl Handle<Add> for SlowStore {
+    async fn handle(&self, (): &(), Add(n): Add, _: &ServiceRequest) -> i64 {
+        n
+    }
+}
+
+/// One after the other, the default number of shards would take longer than a call's default deadline.
+#[test]
+fn shards_are_opened_and_closed_concurrently_up_to_a_limit() {
+    simulate(async {
+        let mut world = World::new(2);
+        let requests = Arc::<Requests>::default();
+        let service = Typed::new(SlowStore(requests.clone())).handles::<Add>();
+        let alone = |builder: funk::Builder| {
+            let builder = builder.bootstrap_expect(1).shards(1_024);
+            builder.service(service)
+        };
+        let cluster = &world.start_with(1, Storage::memory(), alone).await.cluster;
+        let counted = || [&requests.done, &requests.most_pending].map(|n| n.swap(0, Relaxed));
+        assert_eq!(cluster.ask("apples", Add(3)).await, Ok(3));
+        assert_eq!(counted(), [1_024, 32]);
+        cluster.shutdown(Duration::from_secs(8)).await;
+        assert_eq!(counted(), [1_024, 32]);
     });
 }
