@@ -81,6 +81,11 @@ impl Page {
     }
 
     async fn tell(&mut self, method: &str, params: Value) -> Value {
+        let answer = self.try_to_tell(method, params).await;
+        answer.unwrap_or_else(|error| panic!("{method}: {error}"))
+    }
+
+    async fn try_to_tell(&mut self, method: &str, params: Value) -> Result<Value, Value> {
         self.next += 1;
         let mut message = json!({ "id": self.next, "method": method, "params": params });
         if let Some(session) = &self.session {
@@ -99,26 +104,33 @@ impl Page {
                 self.errors.push(answer["params"].clone());
             }
             if answer["id"] == self.next {
-                assert!(answer["error"].is_null(), "{method}: {answer}");
-                return answer["result"].clone();
+                return match &answer["error"] {
+                    Value::Null => Ok(answer["result"].clone()),
+                    error => Err(error.clone()),
+                };
             }
         }
     }
 
     /// What an expression comes to on the page.
-    async fn value(&mut self, expression: &str) -> Value {
+    async fn evaluate(&mut self, expression: &str) -> Result<Value, Value> {
         let ask = json!({ "expression": expression, "returnByValue": true });
-        let answer = self.tell("Runtime.evaluate", ask).await;
-        answer["result"]["value"].clone()
+        let answer = self.try_to_tell("Runtime.evaluate", ask).await?;
+        Ok(answer["result"]["value"].clone())
     }
 
     async fn until(&mut self, what: &str) -> Duration {
         let begun = Instant::now();
-        while self.value(what).await != true {
-            assert!(begun.elapsed() < PATIENCE, "{what}: {:?}", self.errors);
+        loop {
+            // The browser answers with an error if the page navigates meanwhile.
+            let seen = self.evaluate(what).await;
+            if seen == Ok(true.into()) {
+                return begun.elapsed();
+            }
+            let errors = &self.errors;
+            assert!(begun.elapsed() < PATIENCE, "{what}: {seen:?}, {errors:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        begun.elapsed()
     }
 
     async fn picture(&mut self, name: &str) {
