@@ -8,12 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::limits::MAX_REQUEST_BYTES;
 use funk::{
-    AcquireError, Answer, CallError, Client, Cluster, NodeId, OwnedShard, Request, Service,
-    ServiceError, ServiceRequest, Storage,
+    AcquireError, Answer, CallError, Client, Cluster, Event, NodeId, Notice, OwnedShard, Request,
+    Service, ServiceError, ServiceRequest, Storage,
 };
 use tokio::sync::Notify;
 
 use crate::common::{World, add, get, simulate, simulate_for};
+use crate::late_answers::LateAnswers;
 
 /// Does what the body says, and notes each execution.
 #[derive(Clone, Default)]
@@ -344,5 +345,41 @@ fn c5_asking_settles_what_became_of_an_ambiguous_call() {
                 return;
             }
         }
+    });
+}
+
+#[test]
+fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
+    simulate(async {
+        let diary = Diary::default();
+        let mut world = three(10, &diary).await;
+        let late = Arc::new(LateAnswers {
+            transport: world.network.transport(),
+            gate: Arc::default(),
+        });
+        let caller = |builder: funk::Builder| builder.transport(late.clone()).non_member();
+        let owner = world.nodes[&world.followers()[0]].cluster.clone();
+        world.start_with(4, Storage::memory(), caller).await;
+        world.settled().await;
+        let caller = &world.node(4).cluster;
+        let mut events = caller.events();
+        let call = caller.call(request(&key_of(&owner), "wait"));
+        let leave = async {
+            diary.begun.notified().await;
+            let _held_back = late.gate.lock().await;
+            diary.go_on.notify_one();
+            // The goodbye is the first that the caller hears: it gets no new map.
+            let leader = world.nodes[&world.leader()].cluster.local_addr();
+            world.network.cut(caller.local_addr(), leader);
+            owner.shutdown(Duration::from_secs(8)).await;
+            while !matches!(
+                events.next().await.unwrap(),
+                Notice::Event(Event::NodeLeft(_))
+            ) {}
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        };
+        let (answer, ()) = tokio::join!(call, leave);
+        assert_eq!(answer.unwrap().body, "wait");
+        assert_eq!(diary.bodies(), ["wait"]);
     });
 }

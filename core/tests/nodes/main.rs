@@ -11,6 +11,7 @@ mod eligible;
 mod endpoints;
 mod exact;
 mod hostile;
+mod late_answers;
 mod late_services;
 mod layers;
 mod leaving;
