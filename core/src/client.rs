@@ -7,7 +7,7 @@ mod servers;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -73,6 +73,8 @@ struct Shared {
     map: ArcSwap<KnownMap>,
     /// Whether owners are asked themselves, where they can be.
     asks_owners: AtomicBool,
+    /// About the longest that nodes have lately taken to tell their clocks, in microseconds.
+    round_trip_us: AtomicU64,
 }
 
 impl Shared {
@@ -140,6 +142,7 @@ impl Client {
             clocks: Clocks::new(Timing::default().clock_error),
             map: ArcSwap::default(),
             asks_owners: AtomicBool::new(true),
+            round_trip_us: AtomicU64::new(0),
             environment,
             transport,
             servers: Mutex::new(servers),

@@ -49,6 +49,12 @@ const fn pin(simulator: Simulator, seed: u64, reaches: &'static str, why: &'stat
 pub const PINNED: &[Pin] = &[
     pin(
         TCP,
+        1_935_352_974,
+        "maps committed",
+        "a distant client stopped waiting for an answer too soon, and the shard moved before it could ask again (C7)",
+    ),
+    pin(
+        TCP,
         119,
         "maps committed",
         "a cut swallowed the end of a stream, and the simulated connection carried the next one all the same",

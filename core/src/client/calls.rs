@@ -302,6 +302,10 @@ impl Shared {
         servers.first(now)
     }
 
+    fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
+    }
+
     async fn pause(&self, pause: &mut Duration, delivery: &Delivery<'_>) {
         let time_left = delivery.until.since(self.environment.now());
         self.environment.sleep((*pause).min(time_left)).await;
@@ -343,9 +347,13 @@ impl Shared {
             None => return Some(Attempt::NotReached(NotSent::Deadline)),
         };
         let aim = prepared.aim;
+        let time_left = delivery.until.since(self.environment.now());
         let answer_within = match aim {
-            None if !delivery.request.idempotent => delivery.until.since(self.environment.now()),
-            _ => slice,
+            _ if delivery.request.idempotent => slice,
+            None => time_left,
+            // The node may use nearly all of the slice. An answer that is given up on its way cannot be had again if the
+            // shard moves meanwhile (rule C7).
+            Some(_) => (slice + self.round_trip()).min(time_left / 2).max(slice),
         };
         let perhaps = |reason: String| Perhaps {
             aim,
@@ -407,6 +415,9 @@ impl Shared {
                 let reading = ask_clock(stream, &peer).await?;
                 let heard = self.environment.now();
                 self.clocks.note(&peer.instance, reading, heard);
+                let longest = heard.since(now).max(self.round_trip() * 7 / 8);
+                self.round_trip_us
+                    .store(longest.as_micros() as u64, Ordering::Relaxed);
                 // Otherwise it leads to a run that has gone.
                 if line.peer.instance == peer.instance {
                     self.calls.keep(to, line);
