@@ -49,6 +49,12 @@ const fn pin(simulator: Simulator, seed: u64, reaches: &'static str, why: &'stat
 pub const PINNED: &[Pin] = &[
     pin(
         TCP,
+        1_803_056_445,
+        "maps committed",
+        "a write through a node that had just joined again ran out of time after the cluster had recovered (I8)",
+    ),
+    pin(
+        TCP,
         1_935_352_974,
         "maps committed",
         "a distant client stopped waiting for an answer too soon, and the shard moved before it could ask again (C7)",
