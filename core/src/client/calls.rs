@@ -33,6 +33,8 @@ const SLICE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 const LEAST: Duration = Duration::from_millis(20);
 /// The serving node is given this part of an attempt's time, so that its word still arrives in time.
 const SERVER_PART: f64 = 0.9;
+/// The longest round trip shrinks by one part in this many with each new reading, so that one slow answer is forgotten.
+const ROUND_TRIP_DECAY: u32 = 8;
 /// Pause after all nodes were asked in vain; doubles up to the longest.
 const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -415,7 +417,8 @@ impl Shared {
                 let reading = ask_clock(stream, &peer).await?;
                 let heard = self.environment.now();
                 self.clocks.note(&peer.instance, reading, heard);
-                let longest = heard.since(now).max(self.round_trip() * 7 / 8);
+                let earlier = self.round_trip();
+                let longest = heard.since(now).max(earlier - earlier / ROUND_TRIP_DECAY);
                 self.round_trip_us
                     .store(longest.as_micros() as u64, Ordering::Relaxed);
                 // Otherwise it leads to a run that has gone.
