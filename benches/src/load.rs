@@ -71,14 +71,13 @@ pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> 
             None => {}
         }
         // Calls come all the time, so that they tell the time as well as a clock.
-        if begun.elapsed() >= span / LOOKS * rows.len() as u32 {
+        let look = rows.len() as u32;
+        if look < LOOKS && begun.elapsed() >= span / LOOKS * look {
             rows.push(row(begun, &processes, &std::mem::take(&mut calls))?);
         }
     }
     load.wait().await?;
-    if calls.answered + calls.failed > 0 {
-        rows.push(row(begun, &processes, &calls)?);
-    }
+    rows.push(row(begun, &processes, &calls)?);
     bench.table(Table {
         title: TITLE,
         about: "\
