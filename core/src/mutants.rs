@@ -156,6 +156,12 @@ mutants! {
     ShortDeltaTooEarly = "short-delta-too-early",
     /// A call is given up as soon as its owner has said goodbye, although the answer is on its way (rule C7).
     GoodbyeEndsCalls = "goodbye-ends-calls",
+    /// A client leaves no time for the way to a distant node and back (rule C7).
+    RoundTripIgnored = "round-trip-ignored",
+    /// A fence that fails at once doubles the wait for the next one, as if the leader were slow (rule C5).
+    RefusalsLengthenFenceWait = "refusals-lengthen-fence-wait",
+    /// The answer to a fence is waited for although its term has ended (rule C5).
+    FenceWaitsForFormerLeader = "fence-waits-for-former-leader",
     /// A call is sent although its owner has gone while the connection was made (rule C7).
     SentToFormerOwner = "sent-to-former-owner",
     /// A request that was sent and not answered is taken for one that was not sent.

@@ -51,7 +51,7 @@ pub const PINNED: &[Pin] = &[
         TCP,
         1_803_056_445,
         "maps committed",
-        "a write through a node that had just joined again ran out of time after the cluster had recovered (I8)",
+        "a cut swallowed a fence after a time without a leader, and the shard waited for its answer for seconds (C5)",
     ),
     pin(
         TCP,

@@ -17,6 +17,7 @@ use crate::call::{Answer, CallError, Request, Target};
 use crate::ids::{ClusterId, Epoch, PeerAddr};
 use crate::key::shard_of;
 use crate::limits::MAX_FRAME_BYTES;
+use crate::mutants::{Mutant, mutated};
 use crate::requests::observe::KnownMap;
 use crate::routing::clients::{
     ClientRequest, ClientResponse, ClientTicket, MAX_CALL, TimedResponse,
@@ -353,6 +354,7 @@ impl Shared {
         let answer_within = match aim {
             _ if delivery.request.idempotent => slice,
             None => time_left,
+            Some(_) if mutated(Mutant::RoundTripIgnored) => slice,
             // The node may use nearly all of the slice. An answer that is given up on its way cannot be had again if the
             // shard moves meanwhile (rule C7).
             Some(_) => (slice + self.round_trip()).min(time_left / 2).max(slice),

@@ -13,8 +13,8 @@ use funk::{
 };
 use tokio::sync::Notify;
 
+use crate::bad_link::{BadLink, Fate};
 use crate::common::{World, add, get, simulate, simulate_for};
-use crate::late_answers::LateAnswers;
 
 /// Does what the body says, and notes each execution.
 #[derive(Clone, Default)]
@@ -348,15 +348,89 @@ fn c5_asking_settles_what_became_of_an_ambiguous_call() {
     });
 }
 
+/// Node 4 has made a write to the key, and has not heard what became of it. Its link still loses such answers.
+async fn with_an_open_write(seed: u64) -> (World, Arc<BadLink>, String) {
+    let mut world = three(seed, &Diary::default()).await;
+    let link = BadLink::new(world.network.transport(), Duration::ZERO);
+    let owner = |builder: funk::Builder| {
+        builder
+            .transport(link.clone())
+            .bootstrap_expect(0)
+            .non_voter()
+    };
+    world.start_with(4, Storage::memory(), owner).await;
+    world.settled().await;
+    let owner = &world.node(4).cluster;
+    let key = key_of(owner);
+    link.set(Fate::Lost);
+    let result = owner
+        .call(add(&key).deadline(Duration::from_millis(50)))
+        .await;
+    assert!(matches!(result, Err(CallError::Ambiguous(_))), "{result:?}");
+    (world, link, key)
+}
+
+#[test]
+fn c5_a_lost_fence_is_soon_sent_again_after_an_outage() {
+    simulate(async {
+        let (world, link, key) = with_an_open_write(11).await;
+        let owner = &world.node(4).cluster;
+        let ask = |ms| owner.call(get(&key).deadline(Duration::from_millis(ms)));
+        link.set(Fate::Refused);
+        ask(100).await.expect_err("no fence can be sent");
+        link.set(Fate::Lost);
+        ask(20).await.expect_err("the fence is not answered");
+        link.set(Fate::Answered);
+        assert_eq!(ask(500).await.unwrap().body, "1");
+    });
+}
+
+#[test]
+fn c5_a_new_leader_is_asked_for_a_fence_at_once() {
+    simulate(async {
+        let (world, link, key) = with_an_open_write(12).await;
+        let owner = &world.node(4).cluster;
+        let ask = |ms| owner.call(get(&key).deadline(Duration::from_millis(ms)));
+        // By then a fence has just been sent that may take as long again.
+        ask(4_000).await.expect_err("no fence is answered");
+        link.set(Fate::Answered);
+        world.nodes[&world.leader()].cluster.step_down();
+        assert_eq!(ask(1_000).await.unwrap().body, "1");
+    });
+}
+
+/// The owner answers just within the time that the client gave its node, and is cut off. It cannot be asked a second time.
+#[test]
+fn c7_a_distant_client_waits_for_an_answer_that_is_on_its_way() {
+    simulate(async {
+        let diary = Diary::default();
+        let world = three(13, &diary).await;
+        let owner = &world.nodes[&world.followers()[0]].cluster;
+        let leader = world.nodes[&world.leader()].cluster.local_addr();
+        let link = BadLink::new(world.network.transport(), Duration::from_millis(200));
+        let client = Client::start("test", "cli", link, [leader]).unwrap();
+        client.go_through_any_node();
+        let key = key_of(owner);
+        client.call(get(&key)).await.unwrap();
+        let vanish = async {
+            diary.begun.notified().await;
+            tokio::time::sleep(Duration::from_millis(400)).await;
+            diary.go_on.notify_one();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            world.network.isolate(owner.local_addr());
+        };
+        let (answer, ()) = tokio::join!(client.call(request(&key, "wait")), vanish);
+        assert_eq!(answer.unwrap().body, "wait");
+        assert_eq!(diary.bodies(), ["wait"]);
+    });
+}
+
 #[test]
 fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
     simulate(async {
         let diary = Diary::default();
         let mut world = three(10, &diary).await;
-        let late = Arc::new(LateAnswers {
-            transport: world.network.transport(),
-            gate: Arc::default(),
-        });
+        let late = BadLink::new(world.network.transport(), Duration::ZERO);
         let caller = |builder: funk::Builder| builder.transport(late.clone()).non_member();
         let owner = world.nodes[&world.followers()[0]].cluster.clone();
         world.start_with(4, Storage::memory(), caller).await;

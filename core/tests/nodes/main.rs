@@ -3,6 +3,7 @@
 
 mod acquiring;
 mod addresses;
+mod bad_link;
 mod clients;
 mod cluster;
 mod common;
@@ -11,7 +12,6 @@ mod eligible;
 mod endpoints;
 mod exact;
 mod hostile;
-mod late_answers;
 mod late_services;
 mod layers;
 mod leaving;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::open_writes::WriteId;
 use super::{ProposeRequest, ProposeResponse, append_in, ask};
-use crate::ids::ShardId;
+use crate::ids::{ShardId, Term};
 use crate::mutants::{Mutant, mutated};
 use crate::node::Node;
 use crate::raft::AppendError;
@@ -20,8 +20,8 @@ use crate::time::Time;
 
 /// Pause before the leader is asked again.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long the first fence may take before it is given up for lost. Each later one may take twice as long: the leader may
-/// be far away, its disk or its application slow.
+/// How long a fence may take before it is given up for lost. The next one may then take twice as long: the leader may be far
+/// away, its disk or its application slow.
 const FENCE_WITHIN: Duration = Duration::from_millis(250);
 const FENCE_WITHIN_MAX: Duration = Duration::from_secs(10);
 
@@ -47,9 +47,18 @@ async fn put_up_fences(node: &Arc<Node>, shard: ShardId) {
     let mut within = FENCE_WITHIN;
     while !writes.is_settled(shard) && !node.is_stopped() {
         let below = writes.next.load(Ordering::Relaxed);
-        let fence = put_up_fence(node, below);
-        let is_up = node.environment.timeout(within, fence).await;
-        within = (within * 2).min(FENCE_WITHIN_MAX);
+        let term = node.routes.load().leader_term;
+        let is_up = tokio::select! {
+            biased;
+            is_up = node.environment.timeout(within, put_up_fence(node, below)) => is_up,
+            () = term_ended(node, term), if !mutated(Mutant::FenceWaitsForFormerLeader) => Some(false),
+        };
+        // Only a timeout shows that the leader is slow. Tries without a leader fail by the dozen, and the shard is not served
+        // while a lost fence is waited for.
+        within = match is_up.is_none() || mutated(Mutant::RefusalsLengthenFenceWait) {
+            true => (within * 2).min(FENCE_WITHIN_MAX),
+            false => FENCE_WITHIN,
+        };
         if is_up == Some(true) {
             node.counters.add("open writes settled");
             writes.settled_below(below);
@@ -57,6 +66,12 @@ async fn put_up_fences(node: &Arc<Node>, shard: ShardId) {
             node.environment.sleep(PAUSE).await;
         }
     }
+}
+
+/// Resolves when the node knows of another term, or has stopped.
+async fn term_ended(node: &Node, term: Term) {
+    let mut changes = node.changes.subscribe();
+    while node.routes.load().leader_term == term && changes.changed().await.is_ok() {}
 }
 
 /// Whether all writes with lower numbers are decided, and what was applied of them is applied here.
