@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::extension::Worked;
+use funk::time::Time;
 use funk::transport::BoxFuture;
 use funk::{Cluster, Metadata};
 use http::{HeaderMap, Request, Response};
@@ -214,7 +215,7 @@ impl Shared {
             let begun = environment.now();
             // The application sees the same, whichever node was asked.
             remove_hops(request.headers_mut());
-            request = match self.here(&key, request, within).await? {
+            request = match self.here(&key, request, begun, within).await? {
                 Here::Answered(response) => return Ok(response),
                 Here::NotBegun(request) => request,
                 Here::ShardLost(request) => {
@@ -238,14 +239,17 @@ impl Shared {
         &self,
         key: &[u8],
         request: Request<Body>,
-        within: Duration,
+        begun: Time,
+        mut within: Duration,
     ) -> Result<Here, Failure> {
         let guard = || self.cluster.guard(self.cluster.shard_of(key)?);
         let (request, kept) = if !is_idempotent(&request) {
             (request, None)
         } else if guard().is_some() {
             // Without a guard: a body that is long on its way must not hold the shard.
-            self.keep(request, within).await?
+            let kept = self.keep(request, within).await?;
+            within = within.saturating_sub(self.cluster.environment().now().since(begun));
+            kept
         } else {
             return Ok(Here::NotBegun(request));
         };

@@ -169,3 +169,29 @@ fn a_client_that_stalls_is_told_so() {
         assert_eq!(header(&response, &EXECUTED), "no");
     });
 }
+
+#[test]
+fn the_upload_counts_towards_the_deadline_on_every_node() {
+    simulate(async {
+        // Upload and handler each take two thirds of the time.
+        let slow = || tokio::time::sleep(Duration::from_secs(2));
+        let handler = move |_: bytes::Bytes| slow();
+        let app = || Router::new().route("/slow/{key}", any(handler));
+        let world = World::start_with(app, |layer| layer.deadline(Duration::from_secs(3))).await;
+        let key = world.key_of(0);
+        for (asked, method) in [(0, "PUT"), (0, "POST"), (1, "PUT"), (1, "POST")] {
+            let late = futures_util::stream::once(async move {
+                slow().await;
+                Ok(http_body::Frame::data(bytes::Bytes::from("x")))
+            });
+            let late = http_body_util::StreamBody::new(late);
+            let request = Request::builder()
+                .method(method)
+                .uri(format!("/slow/{key}"))
+                .header("content-length", 1)
+                .body(http_body_util::BodyExt::boxed_unsync(late));
+            let status = world.nodes[asked].ask(request.unwrap()).await.status();
+            assert_eq!(status, StatusCode::GATEWAY_TIMEOUT, "{method} on {asked}");
+        }
+    });
+}
