@@ -252,7 +252,7 @@ impl Routes {
     pub(crate) fn has_dropped(&self, node: &NodeId) -> bool {
         self.map.member(node).is_none()
             && !self.leaving.contains(node)
-            && !self.cordons.contains_key(node)
+            && self.cordons.get(node) != Some(&Cordon::Drained)
     }
 
     /// Whether this node is at another address now: what was sent to it at that one is not answered any more.

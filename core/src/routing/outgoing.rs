@@ -547,7 +547,6 @@ impl Exchange<'_> {
             let mut line = connected.map_err(|reason| reason.to_string())?;
             // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
             if is_outdated(node, message.shard, owner) {
-                node.calls.keep(to, line);
                 return Err("it has gone, or given the shard up".to_owned());
             }
             let (peer, is_used) = (line.peer.clone(), line.is_used());
