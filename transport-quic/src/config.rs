@@ -40,7 +40,8 @@ pub struct QuicConfig {
     /// Empty by default, which means far away. Nothing is sent to them for this.
     pub towards: Vec<SocketAddr>,
     /// How long a connection without traffic is kept before it is dropped silently; at least 50 ms, 10 s by default. Open
-    /// streams keep it alive, and so does a datagram of gossip, for about seven times this long.
+    /// streams keep it alive, and so does a datagram of gossip, for about seven times this long (for at most 64 connections
+    /// at a time).
     pub idle_timeout: Duration,
     /// Time limit for a handshake, including the exchange of names and versions; 2 s by default.
     pub connect_timeout: Duration,

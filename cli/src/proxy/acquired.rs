@@ -119,8 +119,8 @@ impl Acquired {
             return true;
         }
         let mut is_new = self.is_new.subscribe();
-        let acquired = async { is_new.wait_for(|is_new| !is_new).await.is_ok() };
-        Environment::current().timeout(WAIT, acquired).await == Some(true)
+        let told = async { is_new.wait_for(|is_new| !is_new).await.is_ok() };
+        Environment::current().timeout(WAIT, told).await == Some(true)
     }
 
     /// The process has ended: whatever answers next is a new one.
@@ -162,15 +162,15 @@ impl Acquired {
         is_kept = is_kept && self.tell(program, path, &mut sender).await.unwrap_or(false);
         *lock(&self.kept) = Some(kept).filter(|_| is_kept);
         while is_kept {
-            let acquired = tokio::select! {
+            let told = tokio::select! {
                 _ = &mut connection => Err("it closed the connection".to_owned()),
                 () = environment.sleep(USE_EVERY) => self.tell(program, path, &mut sender).await,
             };
-            if acquired.is_err() {
+            if told.is_err() {
                 *lock(&self.kept) = None;
                 self.has_ended();
             }
-            is_kept = acquired?;
+            is_kept = told?;
         }
         *lock(&self.kept) = None;
         Ok(())

@@ -50,7 +50,7 @@ the proxy's own say in `funk-executed` whether the request may have been execute
 before it passes on requests for these shards, and after the last of them has ended, before another node gets them. If --acquire
 does not answer with a status of 2xx, it is tried again, and after a few failures the shards go elsewhere.
 
-When the program restarts, its new process is acquired of all shards that it has before requests go on. If it does not take them within
+When the program restarts, its new process is told of all shards that it has before requests go on. If it does not take them within
 a few seconds, they go elsewhere. The proxy sees a restart by a connection that breaks or is refused. It keeps one open for that, on
 which it posts an empty list to --acquire each second. It does not see the restart of a program that closes each connection after the
 response, if its port is closed for less than a second.
