@@ -8,6 +8,7 @@
 //! use it.
 
 pub mod calls;
+mod distinct_writes;
 pub mod fencing;
 pub mod increments;
 pub mod linearizability;

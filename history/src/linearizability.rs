@@ -13,11 +13,13 @@
 //! - Of operations without an end that have equal effects the one that began first is taken first: wherever a later
 //!   one can stand, it can.
 //!
-//! The problem is NP-complete, so the search has a budget; when it is spent there is no verdict.
+//! The problem is NP-complete, so the search has a budget; when it is spent there is no verdict. A register to which no value is
+//! written twice needs no search, and always gets a verdict ([`Model::access`]).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use crate::distinct_writes;
 use crate::models::Model;
 
 /// One operation: when it began, when it ended, what it was.
@@ -93,6 +95,65 @@ struct Search<'a, M: Model> {
 ///
 /// No order explains a history with an operation that ends before it begins.
 pub fn check<M: Model>(model: &M, history: &[Timed<M::Operation>], budget: usize) -> Verdict {
+    let order = order_without_search(model, history);
+    match order.map(|order| follow(model, history, &order)) {
+        Some(Ok(())) => Verdict::Linearizable,
+        // The search may explain more answers, and so point closer to the wrong one.
+        Some(Err(stuck)) => match search(model, history, budget) {
+            Verdict::Unknown => Verdict::NotLinearizable(stuck),
+            verdict => verdict,
+        },
+        None => search(model, history, budget),
+    }
+}
+
+/// The only order worth trying, if the history is one of reads and distinct writes.
+fn order_without_search<M: Model>(
+    model: &M,
+    history: &[Timed<M::Operation>],
+) -> Option<Vec<usize>> {
+    let mut operations = Vec::new();
+    for (index, timed) in history.iter().enumerate() {
+        if timed.end.is_some() || !model.reads_only(&timed.operation) {
+            operations.push(distinct_writes::Operation {
+                index,
+                start: timed.start,
+                end: timed.end.unwrap_or(u64::MAX),
+                access: model.access(&timed.operation)?,
+            });
+        }
+    }
+    distinct_writes::order(&model.initial(), &operations)
+}
+
+/// Checks that operations can have taken effect in this order.
+fn follow<M: Model>(
+    model: &M,
+    history: &[Timed<M::Operation>],
+    order: &[usize],
+) -> Result<(), Stuck> {
+    let (mut state, mut now, mut explained) = (model.initial(), 0, 0);
+    for &index in order {
+        let timed = &history[index];
+        now = timed.start.max(now);
+        let is_in_time = timed.end.is_none_or(|end| now <= end);
+        match model.apply(&state, &timed.operation) {
+            Some(next) if is_in_time => state = next,
+            _ => {
+                return Err(Stuck {
+                    explained,
+                    of: history.iter().filter(|timed| timed.end.is_some()).count(),
+                    state: format!("{state:?}"),
+                    next: vec![index],
+                });
+            }
+        }
+        explained += usize::from(timed.end.is_some());
+    }
+    Ok(())
+}
+
+fn search<M: Model>(model: &M, history: &[Timed<M::Operation>], budget: usize) -> Verdict {
     let search = Search::new(model, history);
     let mut seen: BTreeMap<u64, Vec<Configuration<M::State>>> = BTreeMap::new();
     let mut visited = 0;
@@ -424,10 +485,26 @@ mod tests {
     fn a_spent_budget_is_no_verdict() {
         // Nothing explains the read, and every subset of the writes is a configuration.
         let mut history: Vec<_> = (0..20)
-            .map(|value| ended(0, 100, RegisterOperation::Write(value)))
+            .map(|value| ended(0, 100, RegisterOperation::Write(value / 2)))
             .collect();
         history.push(ended(0, 100, RegisterOperation::Read(Some(Some(99)))));
         assert_eq!(check(&Register, &history, 1_000), Verdict::Unknown);
+    }
+
+    /// Calls that have waited for an owner all overlap.
+    #[test]
+    fn a_stale_read_is_found_after_any_number_of_overlapping_writes() {
+        let write = |value| ended(value, 1_000, RegisterOperation::Write(value));
+        let read = |at, value| ended(at, at + 1, RegisterOperation::Read(Some(Some(value))));
+        let mut history: Vec<_> = (0..500).map(write).collect();
+        history.push(read(2_000, 7));
+        assert_eq!(check(&Register, &history, 100), Verdict::Linearizable);
+        history.push(read(3_000, 8));
+        let verdict = check(&Register, &history, 100);
+        assert!(
+            matches!(verdict, Verdict::NotLinearizable(_)),
+            "{verdict:?}"
+        );
     }
 
     #[test]

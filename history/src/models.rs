@@ -26,6 +26,22 @@ pub trait Model {
     fn is_too_late(&self, _state: &Self::State, _operation: &Self::Operation) -> bool {
         false
     }
+
+    /// The state that the operation reads or overwrites, if it does nothing else. A history of such operations, in which no state
+    /// is written twice, gets a verdict however many of them overlap. If in doubt return `None`.
+    fn access(&self, _operation: &Self::Operation) -> Option<Access<Self::State>> {
+        None
+    }
+}
+
+/// An operation on the whole state of an object; see [`Model::access`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Access<S> {
+    /// The operation is possible in this state alone, and does not change it.
+    Read(S),
+    /// The operation is possible in every state, and leads to this one.
+    Write(S),
 }
 
 /// A counter that starts at 0.
@@ -118,6 +134,14 @@ impl Model for Register {
             RegisterOperation::Read(_) => true,
             RegisterOperation::Write(_) => false,
             RegisterOperation::CompareAndSet { swapped, .. } => *swapped == Some(false),
+        }
+    }
+
+    fn access(&self, operation: &RegisterOperation) -> Option<Access<Option<u64>>> {
+        match *operation {
+            RegisterOperation::Read(answer) => answer.map(Access::Read),
+            RegisterOperation::Write(value) => Some(Access::Write(Some(value))),
+            RegisterOperation::CompareAndSet { .. } => None,
         }
     }
 }

@@ -101,6 +101,51 @@ fn register_history() -> impl Strategy<Value = Vec<Timed<RegisterOperation>>> {
     prop::collection::vec(one, 0..=MOST)
 }
 
+/// Reads, and writes of 0, 1, 2 and so on.
+fn distinct_history() -> impl Strategy<Value = Vec<Timed<RegisterOperation>>> {
+    let one = (times(), 0..8u8, 0..4u64);
+    prop::collection::vec(one, 0..=MOST + 1).prop_map(|operations| {
+        let mut values = 0..;
+        let mut write = || RegisterOperation::Write(values.next().unwrap());
+        let timed = operations.into_iter().map(|((start, end), kind, value)| {
+            let (end, operation) = match kind {
+                0 => (None, RegisterOperation::Read(None)),
+                1 => (None, write()),
+                2..=4 => (Some(end), write()),
+                _ => (
+                    Some(end),
+                    RegisterOperation::Read(Some(value.checked_sub(1))),
+                ),
+            };
+            Timed {
+                start,
+                end,
+                operation,
+            }
+        });
+        timed.collect()
+    })
+}
+
+#[test]
+fn distinct_writes_need_no_budget() {
+    const TRIED: usize = 30_000;
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let mut good = 0;
+    for _ in 0..TRIED {
+        let history = distinct_history().new_tree(&mut runner).unwrap().current();
+        let expected = agrees(&Register, &history).unwrap();
+        let found = check(&Register, &history, 0);
+        assert_ne!(found, Verdict::Unknown, "{history:?}");
+        assert_eq!(found == Verdict::Linearizable, expected, "{history:?}");
+        good += usize::from(expected);
+    }
+    assert!(
+        (TRIED / 4..TRIED * 3 / 4).contains(&good),
+        "{good} of {TRIED}"
+    );
+}
+
 /// What a counter really did, each operation at a moment between its begin and its end: linearizable by construction.
 fn real_history() -> impl Strategy<Value = Vec<Timed<CounterOperation>>> {
     let one = (0..4u64, 0..4u64, 0..4u8);

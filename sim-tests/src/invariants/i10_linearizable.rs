@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use funk_history::linearizability::{self, Timed};
+use funk_history::linearizability::{self, Timed, Verdict};
 use funk_history::models::{Counter, CounterOperation, Register, RegisterOperation};
 
 use super::Violation;
@@ -31,42 +31,19 @@ pub struct Answered {
     pub epoch: u64,
 }
 
-/// What was judged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Judged {
-    /// Keys whose operations have an order that explains every answer.
-    pub linearizable: u64,
-    /// Keys for which the search ran out of budget: nothing is known of them.
-    pub unknown: u64,
-}
-
-impl Judged {
-    /// Judges one more key.
-    pub fn judge(
-        &mut self,
-        key: u64,
-        operations: &Operations,
-        answers: &[Answered],
-    ) -> Result<(), Violation> {
-        tokens_rise(key, answers)?;
-        let verdict = match operations {
-            Operations::Register(history) => {
-                linearizability::check(&Register, history, SEARCH_BUDGET)
-            }
-            Operations::Counter(history) => {
-                linearizability::check(&Counter, history, SEARCH_BUDGET)
-            }
-        };
-        match verdict {
-            linearizability::Verdict::Linearizable => self.linearizable += 1,
-            linearizability::Verdict::Unknown => self.unknown += 1,
-            linearizability::Verdict::NotLinearizable(stuck) => {
-                let what = format!("key {key} is not linearizable: {stuck:?}");
-                return Err(Violation::new("I10", what));
-            }
-        }
-        Ok(())
-    }
+/// Checks one key. A history without a verdict fails too: a wrong answer is the likeliest reason why no order was found.
+pub fn check(key: u64, operations: &Operations, answers: &[Answered]) -> Result<(), Violation> {
+    tokens_rise(key, answers)?;
+    let verdict = match operations {
+        Operations::Register(history) => linearizability::check(&Register, history, SEARCH_BUDGET),
+        Operations::Counter(history) => linearizability::check(&Counter, history, SEARCH_BUDGET),
+    };
+    let what = match verdict {
+        Verdict::Linearizable => return Ok(()),
+        Verdict::NotLinearizable(stuck) => format!("key {key} is not linearizable: {stuck:?}"),
+        Verdict::Unknown => format!("no order was found for key {key} in {SEARCH_BUDGET} steps"),
+    };
+    Err(Violation::new("I10", what))
 }
 
 /// No call that began after an answer gets a lower token for its key.
@@ -134,11 +111,9 @@ mod tests {
 
     #[test]
     fn an_increment_that_counts_twice_is_seen() {
-        let mut judged = Judged::default();
         let once = Operations::Counter(vec![increment(0, 1, 1), increment(2, 3, 2)]);
-        assert_eq!(judged.judge(1, &once, &[]), Ok(()));
+        assert_eq!(check(1, &once, &[]), Ok(()));
         let twice = Operations::Counter(vec![increment(0, 1, 1), increment(2, 3, 3)]);
-        assert_eq!(judged.judge(1, &twice, &[]).unwrap_err().invariant, "I10");
-        assert_eq!((judged.linearizable, judged.unknown), (1, 0));
+        assert_eq!(check(1, &twice, &[]).unwrap_err().invariant, "I10");
     }
 }

@@ -120,7 +120,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::invariants::i10_linearizable::{Judged, Operations};
+    use crate::invariants::i10_linearizable::{Operations, check};
 
     const PUT: fn(u64) -> Operation = |value| Operation::Put { value };
 
@@ -139,7 +139,7 @@ mod tests {
 
     fn holds(calls: &[Call]) -> bool {
         let operations = Operations::Register(operations(calls.iter()));
-        Judged::default().judge(FIRST, &operations, &[]).is_ok()
+        check(FIRST, &operations, &[]).is_ok()
     }
 
     #[test]

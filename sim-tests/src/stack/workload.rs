@@ -18,7 +18,7 @@ use super::plan::Load;
 use super::service::{Operation, PLAIN, chance, decode_value};
 use crate::invariants::Violation;
 use crate::invariants::i9_nothing_lost::Increments;
-use crate::invariants::i10_linearizable::{Answered, Judged, Operations};
+use crate::invariants::i10_linearizable::{self, Answered, Operations};
 
 /// What became of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,12 +144,11 @@ impl History {
         calls[call].error = error;
     }
 
-    /// I10 of every key.
-    pub fn judge(&self) -> Result<Judged, Violation> {
+    /// Checks I10 for every key, and returns how many there are.
+    pub fn judge(&self) -> Result<usize, Violation> {
         let calls = self.lock();
-        let mut judged = Judged::default();
         let keys: BTreeSet<u64> = calls.iter().map(|call| call.key).collect();
-        for key in keys {
+        for &key in &keys {
             let of_key = || calls.iter().filter(|call| call.key == key);
             let operations = if carts::is_cart(key) {
                 Operations::Register(carts::operations(of_key()))
@@ -159,9 +158,9 @@ impl History {
                 Operations::Counter(of_key().filter_map(Call::on_counter).collect())
             };
             let answers: Vec<Answered> = of_key().filter_map(Call::answered).collect();
-            judged.judge(key, &operations, &answers)?;
+            i10_linearizable::check(key, &operations, &answers)?;
         }
-        Ok(judged)
+        Ok(keys.len())
     }
 }
 

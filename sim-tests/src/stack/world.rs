@@ -360,12 +360,11 @@ impl World {
         }
         self.check_replicas()?;
         match self.history.judge() {
-            Ok(judged) => {
+            Ok(keys) => {
                 let (calls, answered) = self.history.count();
                 let mut record = self.shared.lock();
                 let tally = &mut record.tally;
-                tally.add_many("keys found linearizable", judged.linearizable);
-                tally.add_many("keys of which nothing is known", judged.unknown);
+                tally.add_many("keys found linearizable", keys as u64);
                 tally.add_many("calls", calls as u64);
                 tally.add_many("calls answered", answered as u64);
                 Ok(())

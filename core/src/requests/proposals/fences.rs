@@ -68,7 +68,7 @@ async fn put_up_fences(node: &Arc<Node>, shard: ShardId) {
     }
 }
 
-/// Resolves when the node knows of another term, or has stopped.
+/// Resolves when the node knows of another term.
 async fn term_ended(node: &Node, term: Term) {
     let mut changes = node.changes.subscribe();
     while node.routes.load().leader_term == term && changes.changed().await.is_ok() {}
