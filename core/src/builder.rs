@@ -358,7 +358,10 @@ impl Builder {
                 node,
                 transport,
                 tags,
-                settings: self.settings,
+                settings: Settings {
+                    timing: self.settings.timing.with_floors(),
+                    ..self.settings
+                },
                 parts: self.parts,
             }),
             _ => Err(errors),

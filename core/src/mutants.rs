@@ -164,6 +164,8 @@ mutants! {
     FenceWaitsForFormerLeader = "fence-waits-for-former-leader",
     /// A call is sent although its owner has gone while the connection was made (rule C7).
     SentToFormerOwner = "sent-to-former-owner",
+    /// A voter is replaced after `replace_after` although it still counts as live (rule M2).
+    LiveVotersReplaced = "live-voters-replaced",
     /// A request that was sent and not answered is taken for one that was not sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
 }

@@ -39,19 +39,19 @@ pub struct Timing {
     /// How long a live node may take to *apply* a new shard map before it counts as silent (rule L5).
     pub ack_timeout: Duration,
     /// How long the leader waits for the requests on a shard that is to move. After that the shard stays, and the move
-    /// is tried again later (rule P4).
+    /// is tried again later (rule P4). Counts as two heartbeats if it is shorter.
     pub drain_timeout: Duration,
     /// How long one run of the [`acquire`](crate::Service::acquire) hook may take.
     pub acquire_timeout: Duration,
-    /// How long a voter is dead before it is replaced (rule M2).
+    /// How long a voter is silent before it is replaced (rule M2). Counts as `dead_after` if it is shorter.
     pub replace_after: Duration,
     /// How long a member is dead before it is forgotten (rule M2). Longer than `replace_after`.
     pub stale_after: Duration,
     /// How long a node's services may be unready before it loses its shards (rule M10).
     pub unready_after: Duration,
-    /// Interval of gossip probes.
+    /// Interval of gossip probes. Counts as 10 ms if it is shorter.
     pub gossip_probe: Duration,
-    /// How long gossip suspects a node before it declares it failed.
+    /// How long gossip suspects a node before it declares it failed. Counts as one probe interval if it is shorter.
     pub gossip_suspect: Duration,
     /// Whether the nodes measure round trips and disks, and lengthen or shorten these times so that they hold there.
     pub adaptive: bool,
@@ -65,6 +65,8 @@ const fn ms(ms: u64) -> Duration {
 pub const MAX_CLOCK_ERROR: f64 = 0.1;
 /// Allowance for one round trip within a data centre, in the relations that need one.
 const ROUND_TRIP: Duration = ms(4);
+/// Shortest interval of gossip probes, or the machine would spin.
+pub(crate) const MIN_PROBE: Duration = ms(10);
 
 /// Members of a cluster look for those that they have lost more often than once in so many probe intervals, and transports try
 /// again within a second.
@@ -113,6 +115,19 @@ impl Timing {
         Self {
             adaptive: true,
             ..Self::lan()
+        }
+    }
+
+    /// Raises times that are too short to work with. [`check`](Self::check) has always accepted them, so it cannot refuse them now.
+    pub(crate) fn with_floors(self) -> Self {
+        // Otherwise a node would not look for its cluster before it forms another (rules B5 and P6a).
+        let gossip_probe = self.gossip_probe.max(MIN_PROBE);
+        Self {
+            gossip_probe,
+            gossip_suspect: self.gossip_suspect.max(gossip_probe),
+            // Otherwise a leader would give every drain up before it can end, and try again at once (rule P4).
+            drain_timeout: self.drain_timeout.max(self.heartbeat * 2),
+            ..self
         }
     }
 
@@ -268,7 +283,7 @@ impl Timing {
         need(
             "stale_after",
             self.stale_after,
-            self.replace_after + tick,
+            self.replace_after.saturating_add(tick),
             "longer than replace_after: a member is replaced before it is forgotten",
         );
         if !(0.0..=MAX_CLOCK_ERROR).contains(&self.clock_error) {
@@ -392,6 +407,7 @@ mod tests {
     fn presets_hold_every_relation() {
         for timing in [Timing::fast(), Timing::lan(), Timing::wan(), Timing::auto()] {
             assert_eq!(timing.check(), Ok(()));
+            assert_eq!(timing.clone().with_floors(), timing);
         }
     }
 
@@ -400,6 +416,15 @@ mod tests {
         for pace in crate::pace::STEPS {
             assert_eq!(Timing::auto().at(pace).check(), Ok(()), "{pace}");
         }
+    }
+
+    #[test]
+    fn a_time_without_end_is_an_error_like_any_other() {
+        let never = Timing {
+            replace_after: Duration::MAX,
+            ..Timing::lan()
+        };
+        assert_eq!(never.check().unwrap_err()[0].key, "stale_after");
     }
 
     #[test]

@@ -155,7 +155,13 @@ impl Engine {
         if self.now < self.pacing.look_at {
             return;
         }
-        self.pacing.look_at = self.now + LOOK_EVERY;
+        // A longer promise that is not used within the time of a lease is withdrawn (`outlive_leases`).
+        let Timing {
+            leader_bound,
+            lease,
+            ..
+        } = self.config.settings.timing;
+        self.pacing.look_at = self.now + LOOK_EVERY.min(leader_bound + lease);
         let heartbeat = self.pacing.given.heartbeat;
         self.pacing.round_trip = self.membership.slowest_round_trip();
         if self.pacing.round_trip > heartbeat {

@@ -164,15 +164,20 @@ fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
 
 /// Keeps as many voters as asked for, spread over zones: dead ones are replaced, free places filled (rule M3).
 fn choose_voters(s: &Situation<'_>, next: &mut MemberChange) {
-    let replaceable =
-        |id: &RaftId| id.node != *s.me && (s.silent_for)(&id.node) >= s.timing.replace_after;
+    // The pace stretches `dead_after` alone, and until then a silent node counts as live (rule M2).
+    let patience = match mutated(Mutant::LiveVotersReplaced) {
+        true => s.timing.replace_after,
+        false => s.timing.replace_after.max(s.timing.dead_after),
+    };
+    let is_dead = |id: &&RaftId| id.node != *s.me && (s.silent_for)(&id.node) >= patience;
     while next.voters.len() < s.voters {
         let Some(id) = promotable(s, next, None, false) else {
             break;
         };
         next.voters.insert(id);
     }
-    while let Some(dead) = next.voters.iter().find(|id| replaceable(id)).cloned() {
+    let dead: Vec<RaftId> = next.voters.iter().filter(is_dead).cloned().collect();
+    for dead in dead {
         let Some(id) = promotable(s, next, Some(&dead), false) else {
             return;
         };

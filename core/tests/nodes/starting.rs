@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::{PATIENCE, World, add, simulate};
 use funk::transport::memory::MemoryNetwork;
-use funk::{Cluster, Event, Notice, StartError, Storage, Timing};
+use funk::{Builder, Cluster, Event, Notice, StartError, Storage, Timing};
 
 /// Starts `count` nodes, each after the pause that `pause` gives, and waits for one cluster of all of them.
 async fn start_all(seed: u64, count: u16, expect: u16, pause: impl Fn(u16) -> Duration) -> World {
@@ -235,4 +235,39 @@ async fn who_hears_that_a_node_is_operational_finds_its_shard_map() {
         node.stop().await;
     });
     futures_util::future::join_all(started).await;
+}
+
+#[test]
+fn b5_a_node_looks_for_its_cluster_however_short_the_times_of_gossip_are() {
+    simulate(async {
+        let timing = Timing {
+            gossip_probe: Duration::ZERO,
+            gossip_suspect: Duration::ZERO,
+            ..Timing::lan()
+        };
+        let mut world = start_all(1, 3, 3, |_| Duration::ZERO).await;
+        let may_found = |b: Builder| b.bootstrap_expect(1).timing(timing);
+        world.start_with(4, Storage::memory(), may_found).await;
+        world.settled().await;
+        let id = |n| world.node(n).cluster.cluster_id();
+        assert_eq!(id(4), id(1));
+    });
+}
+
+#[test]
+fn p4_a_leader_gives_shards_away_however_short_the_drain_timeout_is() {
+    simulate(async {
+        let timing = Timing {
+            drain_timeout: Duration::ZERO,
+            ..Timing::lan()
+        };
+        let mut world = World::new(1);
+        for n in 1..=2 {
+            let describe = |b: Builder| b.bootstrap_expect(2 - n).timing(timing.clone());
+            world.start_with(n, Storage::memory(), describe).await;
+            world.settled().await;
+        }
+        let second = &world.node(2).cluster;
+        assert_eq!(second.shard_map().owned_by(second.instance()).count(), 32);
+    });
 }

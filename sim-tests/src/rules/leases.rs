@@ -433,6 +433,27 @@ pub(super) fn l7_once_long_leases_have_lapsed_the_log_says_less() {
     assert!(longest_grant(&harness, since) > timing().lease * 4);
 }
 
+pub(super) fn l7_a_leader_with_very_short_leases_can_slow_down() {
+    let short = Timing {
+        heartbeat: ms(4),
+        ping: ms(4),
+        election_min: ms(8),
+        election_max: ms(12),
+        leader_bound: ms(24),
+        lease: ms(48),
+        ..Timing::auto()
+    };
+    assert_eq!(short.check(), Ok(()));
+    let options = Options {
+        timings: vec![short; 3],
+        ..Options::default()
+    };
+    let mut harness = Harness::settled_with(3, 3, options);
+    harness.input(0, Input::DiskTakes(ms(5)));
+    let is_slower = |harness: &Harness| harness.seats[0].engine.pace() > Pace::GIVEN;
+    assert!(harness.run_until(ms(2_000), is_slower));
+}
+
 pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
     let mut harness = Harness::settled_with(3, 3, adaptive());
     harness.input(2, Input::DiskTakes(ms(60)));

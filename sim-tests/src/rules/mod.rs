@@ -95,6 +95,7 @@ rules! {
         l6_a_leader_without_a_quorum_stops_acting,
         l7_longer_leases_stand_in_the_log_before_they_are_granted,
         l7_once_long_leases_have_lapsed_the_log_says_less,
+        l7_a_leader_with_very_short_leases_can_slow_down,
         l7_all_follow_the_slowest_and_become_faster_again;
     leaving: m13_when_all_leave_each_puts_its_shards_down_and_the_leader_goes_last,
         m13_nobody_goes_before_all_have_put_their_shards_down,

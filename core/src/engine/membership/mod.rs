@@ -29,6 +29,7 @@ use super::Counters;
 use crate::ids::{BootId, ClusterId, ClusterName, Instance, MemberKind, NodeId, PeerAddr, StoreId};
 use crate::pace::Pace;
 use crate::time::Time;
+use crate::timing::MIN_PROBE;
 use crate::transport::Peer;
 use crate::versions::VersionRange;
 
@@ -58,8 +59,6 @@ pub use tags::{ENDPOINT_PREFIX, TagError, Tags, ZONE_TAG};
 
 /// Names known at once, dead ones too; gossip about others is refused and counted until some are forgotten.
 pub const MAX_KNOWN: usize = 4_096;
-/// Shortest probe interval; a shorter one is made this long, or the machine would spin.
-const MIN_PROBE: Duration = Duration::from_millis(10);
 /// How often goodbyes are repeated while the node is still driven.
 const GOODBYE_ROUNDS: u32 = 3;
 

@@ -124,7 +124,7 @@ impl Membership {
     /// Hides members that are gone for long, and forgets those gone for much longer.
     pub(super) fn sweep(&mut self) {
         let (now, shown) = (self.now, self.timing.stale_after);
-        let remembered = shown * REMEMBERED;
+        let remembered = shown.saturating_mul(REMEMBERED);
         let mut next: Option<Time> = None;
         let (mut forgotten, mut any_lost) = (Vec::new(), false);
         for (node, known) in self

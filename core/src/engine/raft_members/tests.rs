@@ -31,6 +31,7 @@ struct World {
     /// The only ones that may join; `None`: all.
     admitted: Option<Vec<NodeId>>,
     removed: Vec<NodeId>,
+    timing: Timing,
 }
 
 impl World {
@@ -51,6 +52,7 @@ impl World {
             voters: 5,
             admitted: None,
             removed: Vec::new(),
+            timing: Timing::lan(),
         };
         voters.iter().for_each(|node| world.gossip(node, 1));
         world
@@ -129,13 +131,13 @@ impl World {
 
     fn next(&self) -> Option<MemberChange> {
         let silent = |node: &NodeId| self.silent.get(node).copied().unwrap_or_default();
-        let timing = Timing::lan();
+        let timing = &self.timing;
         next_change(&Situation {
             now: Time::default() + LONG,
             me: &NodeId::new(ME).unwrap(),
             raft: &self.raft,
             members: &self.members,
-            timing: &timing,
+            timing,
             voters: self.voters,
             silent_for: &silent,
             answers: &|instance| silent(&instance.node) < timing.dead_after,
@@ -227,6 +229,22 @@ fn m2_a_dead_voter_is_replaced_later_and_forgotten_last() {
         world.next().unwrap().members.contains_key(&id("n1", 1)),
         "while a map names it"
     );
+}
+
+#[test]
+fn m2_a_voter_is_not_replaced_before_it_counts_as_dead() {
+    let mut world = World::new(&["n0", "n1", "n2", "n3"]);
+    world.voters = 3;
+    world.demote(3);
+    // As at a slow pace, which stretches `dead_after` but not `replace_after`.
+    world.timing.dead_after = world.timing.replace_after * 2;
+    for node in ["n1", "n3"] {
+        world.silence(node, world.timing.replace_after);
+    }
+    assert_eq!(world.next(), None);
+    world.silence("n1", world.timing.dead_after);
+    assert_eq!(world.settle(), 1);
+    assert_eq!(world.voters(), ["n0", "n2", "n3"]);
 }
 
 #[test]
