@@ -49,6 +49,18 @@ const fn pin(simulator: Simulator, seed: u64, reaches: &'static str, why: &'stat
 pub const PINNED: &[Pin] = &[
     pin(
         TCP,
+        1_722_487_629,
+        "changes of pace",
+        "at a slow pace two nodes counted as live and as dead at once, and the leader exchanged them for ever (M2)",
+    ),
+    pin(
+        TCP,
+        1_722_487_526,
+        "power ended at a disk that lied",
+        "a backup was restored over the last voter's copy of committed entries, which no operator would do (P6)",
+    ),
+    pin(
+        TCP,
         1_803_056_445,
         "maps committed",
         "a cut swallowed a fence after a time without a leader, and the shard waited for its answer for seconds (C5)",

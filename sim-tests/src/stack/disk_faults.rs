@@ -183,6 +183,16 @@ struct Backup {
 }
 
 impl Backup {
+    /// Whether other voters hold all that was committed. After the loss of another store they may not, until a leader is back.
+    fn is_spared(&self, sim: &SimCluster, names: &[NodeId], record: &Record) -> bool {
+        let is_served = || {
+            let all: Vec<_> = (0..names.len()).collect();
+            let clocks: Vec<_> = names.iter().map(|name| sim.clock(name)).collect();
+            record.check_recovered(&all, &clocks).is_ok()
+        };
+        may_lose_store(record, self.at) || is_served()
+    }
+
     /// Restores it as an operator would: when nothing else is wrong. What others know of the store they can tell then.
     fn restore_when_calm(self, sim: &mut SimCluster, names: Vec<NodeId>, shared: Shared) {
         if shared.is_calm() {
@@ -200,7 +210,7 @@ impl Backup {
             disks_work && !leaves && record.now > record.troubled_until + LOOK_EVERY
         };
         let all_run = names.iter().all(|name| sim.handle(name).is_some());
-        if !is_calm || !all_run {
+        if !is_calm || !all_run || !self.is_spared(sim, &names, &shared.lock()) {
             return sim.at(sim.elapsed() + LOOK_EVERY, move |sim| {
                 self.restore_when_calm(sim, names, shared);
             });
