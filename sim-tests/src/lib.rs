@@ -11,6 +11,7 @@ pub mod scenarios;
 pub mod stack;
 pub mod sweep;
 pub mod tally;
+mod watchdog;
 
 /// What a panic said.
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use funk::engine::flaps::FLAP_MOST;
 
 use super::*;
+use crate::watchdog::Watchdog;
 
 /// A schedule that held.
 #[derive(Clone, Debug)]
@@ -82,7 +83,7 @@ fn run_world(mut world: World, seed: u64, uneven: bool) -> Result<Outcome, Box<F
     if world.trace {
         println!("{:#?}", world.profile);
     }
-    let result = catch_unwind(AssertUnwindSafe(|| world.run_to_the_end()));
+    let result = catch_unwind(AssertUnwindSafe(|| world.run_to_the_end(seed)));
     let broken = match result {
         Ok(Ok(outcome)) => return Ok(outcome),
         Ok(Err(violation)) => violation,
@@ -123,12 +124,18 @@ impl World {
             + steps
     }
 
-    fn run_to_the_end(&mut self) -> Result<Outcome, Violation> {
+    fn run_to_the_end(&mut self, seed: u64) -> Result<Outcome, Violation> {
+        let watchdog = Watchdog::new(format!("seed {seed} of the engines"));
+        // A step that prints its trace may wait for a pager.
+        let step = |world: &mut Self| match world.trace {
+            true => world.step(),
+            false => watchdog.watch(|| world.step()),
+        };
         self.queue.push(1, Event::Fault);
         let mut events = 0;
         let mut calm_since = None;
         let (mut next_check, mut steady) = (0, 0);
-        while self.step() {
+        while step(self) {
             events += 1;
             if let Some(violation) = self.violation.take() {
                 return Err(violation);

@@ -23,6 +23,7 @@ use super::trace::{Mark, Trace};
 use super::workload::{self, Caller, History};
 use crate::invariants::{Verdict, Violation, i9_nothing_lost};
 use crate::tally::Tally;
+use crate::watchdog::Watchdog;
 
 /// How long the cluster may take to recover, beside the longest timeout configured (I8).
 const RECOVERY: Duration = Duration::from_secs(10);
@@ -99,6 +100,7 @@ pub struct World {
     began: Option<Duration>,
     /// Places of nodes that have not started yet, or have left for good: nobody waits for them.
     pub(super) absent: BTreeSet<usize>,
+    watchdog: Watchdog,
 }
 
 impl fmt::Debug for World {
@@ -190,6 +192,7 @@ impl World {
             load_ends: false,
             began: None,
             absent,
+            watchdog: Watchdog::new(format!("seed {} over {:?}", plan.seed, plan.transport)),
             plan,
         }
     }
@@ -197,7 +200,7 @@ impl World {
     /// One step, and every invariant that can be checked at a moment.
     pub fn step(&mut self) -> Result<(), Failure> {
         self.strike();
-        let stepped = self.sim.step();
+        let stepped = self.watchdog.watch(|| self.sim.step());
         self.shared.lock().now = self.sim.elapsed();
         if let Err(failure) = stepped {
             return Err(self.failure(Violation::new(super::record::NODE_RUNS, failure.reason)));
