@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -28,6 +29,13 @@ pub(super) const CLUSTER: ClusterId = ClusterId(77);
 
 /// Runs a test on a clock that stands still while anything is left to do.
 pub(super) fn simulate<F: Future>(test: F) -> F::Output {
+    let mut output = None;
+    run(pin!(async { output = Some(test.await) }));
+    output.expect("the test has ended")
+}
+
+// Not generic, or the runtime would be compiled once for each test.
+fn run(test: Pin<&mut dyn Future<Output = ()>>) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     // Tokio's watch channels pick at random whom to wake first.
     #[cfg(tokio_unstable)]

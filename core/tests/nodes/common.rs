@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use funk::{
     Applied, Builder, Cluster, ReplicatedState, Request, RestoreError, Service, ServiceError,
     ServiceRequest, StartError, Storage,
 };
+use futures_util::future::LocalBoxFuture;
 
 /// Long enough for anything that ends at all.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -26,6 +28,11 @@ pub(crate) fn simulate(test: impl Future<Output = ()>) {
 
 /// The same for a test that takes longer.
 pub(crate) fn simulate_for(longest: Duration, test: impl Future<Output = ()>) {
+    run(longest, pin!(test));
+}
+
+// Not generic, or the runtime would be compiled once for each test.
+fn run(longest: Duration, test: Pin<&mut dyn Future<Output = ()>>) {
     let _ = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
         .with_test_writer()
@@ -116,6 +123,8 @@ pub(crate) struct TestNode {
     pub(crate) storage: Storage,
 }
 
+type Started<'a> = Result<&'a TestNode, StartError>;
+
 /// Nodes on one network.
 pub(crate) struct World {
     pub(crate) network: MemoryNetwork,
@@ -142,23 +151,35 @@ impl World {
     }
 
     /// Starts node `n`, with what `describe` adds to the usual description.
-    pub(crate) async fn start_with(
-        &mut self,
+    pub(crate) fn start_with<'a>(
+        &'a mut self,
         n: u16,
         storage: Storage,
-        describe: impl FnOnce(Builder) -> Builder,
-    ) -> &TestNode {
-        let started = self.try_start_with(n, storage, describe).await;
-        started.expect("the node starts")
+        describe: impl FnOnce(Builder) -> Builder + 'a,
+    ) -> LocalBoxFuture<'a, &'a TestNode> {
+        fn must<'a>(started: LocalBoxFuture<'a, Started<'a>>) -> LocalBoxFuture<'a, &'a TestNode> {
+            Box::pin(async { started.await.expect("the node starts") })
+        }
+        must(self.try_start_with(n, storage, describe))
     }
 
     /// The same for a node that may refuse to start.
-    pub(crate) async fn try_start_with(
+    pub(crate) fn try_start_with<'a>(
+        &'a mut self,
+        n: u16,
+        storage: Storage,
+        describe: impl FnOnce(Builder) -> Builder + 'a,
+    ) -> LocalBoxFuture<'a, Started<'a>> {
+        // Boxed, or all of it would be compiled once for each closure.
+        Box::pin(self.launch(n, storage, Box::new(describe)))
+    }
+
+    async fn launch(
         &mut self,
         n: u16,
         storage: Storage,
-        describe: impl FnOnce(Builder) -> Builder,
-    ) -> Result<&TestNode, StartError> {
+        describe: Box<dyn FnOnce(Builder) -> Builder + '_>,
+    ) -> Started<'_> {
         let name = format!("n{n}");
         let place = if n <= 3 {
             (n - 1 + self.moved) % 3 + 1

@@ -1,6 +1,7 @@
 //! Nodes on a network in memory, under tokio's stepped clock: a test takes no real time, and every wait in it is simulated.
 
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,11 @@ pub(crate) struct World {
 
 /// Runs a test under a stepped clock.
 pub(crate) fn simulate(test: impl Future<Output = ()>) {
+    run(pin!(test));
+}
+
+// Not generic, or the runtime would be compiled once for each test.
+fn run(test: Pin<&mut dyn Future<Output = ()>>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -56,12 +62,16 @@ impl World {
         app: impl Fn() -> Router,
         describe: impl Fn(ShardLayer) -> ShardLayer,
     ) -> Self {
+        Self::launch(&app, &describe).await
+    }
+
+    async fn launch(app: &dyn Fn() -> Router, describe: &dyn Fn(ShardLayer) -> ShardLayer) -> Self {
         let mut world = Self {
             network: MemoryNetwork::new(),
             nodes: Vec::new(),
         };
         for n in 1..=3 {
-            let node = world.start_node(n, &app, &describe).await;
+            let node = world.start_node(n, app, describe).await;
             world.nodes.push(node);
         }
         for node in &world.nodes {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
@@ -46,7 +47,8 @@ pub(super) fn fresh() -> Stores {
 }
 
 /// Runs a test in a node's environment.
-fn on_a_node<F: Future>(test: F) -> F::Output {
+fn on_a_node<T>(test: impl Future<Output = T>) -> T {
+    let test = test.boxed_local();
     simulate(async {
         let environment = Environment::simulated(1, 1.0, Duration::ZERO);
         environment.scope(test).await
