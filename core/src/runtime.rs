@@ -82,7 +82,7 @@ enum Clock {
 struct Gate {
     paused: AtomicBool,
     /// Tasks that were woken meanwhile, by the order of their birth so that runs repeat.
-    waiting: Mutex<BTreeMap<u64, Waker>>,
+    woken: Mutex<BTreeMap<u64, Waker>>,
     births: AtomicU64,
     /// What tasks that panicked said.
     panics: Mutex<Vec<String>>,
@@ -398,9 +398,8 @@ impl Environment {
     pub fn resume(&self) {
         let Some(gate) = &self.0.gate else { return };
         gate.paused.store(false, Ordering::SeqCst);
-        let waiting =
-            std::mem::take(&mut *gate.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        waiting.into_values().for_each(Waker::wake);
+        let woken = std::mem::take(&mut *gate.woken.lock().unwrap_or_else(PoisonError::into_inner));
+        woken.into_values().for_each(Waker::wake);
     }
 
     /// Declares that a paused node's machine was suspended for `span` (true time): its monotonic clock stood still
@@ -467,8 +466,8 @@ impl<F: Future> Future for Gated<F> {
             return this.future.poll(cx);
         };
         if gate.paused.load(Ordering::SeqCst) {
-            let mut waiting = gate.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            waiting.insert(*this.birth, cx.waker().clone());
+            let mut woken = gate.woken.lock().unwrap_or_else(PoisonError::into_inner);
+            woken.insert(*this.birth, cx.waker().clone());
             // `resume` may have come between the look and the lock.
             if gate.paused.load(Ordering::SeqCst) {
                 return Poll::Pending;

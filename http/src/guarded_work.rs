@@ -27,7 +27,7 @@ struct State<T> {
     /// `None`: it was cut off.
     work: Option<(T, Shard)>,
     /// Of each [`Side`].
-    waiting: [Option<Waker>; 2],
+    wakers: [Option<Waker>; 2],
 }
 
 fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
@@ -37,10 +37,10 @@ fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
 /// Tells those who wait for the work that it is gone, and drops it, then the guard.
 fn cut_off<T>(state: &Mutex<State<T>>) {
     let mut locked = lock(state);
-    let (work, waiting) = (locked.work.take(), take(&mut locked.waiting));
+    let (work, wakers) = (locked.work.take(), take(&mut locked.wakers));
     drop(locked);
     // They come first, since the work's own code may panic when it is dropped.
-    waiting.into_iter().flatten().for_each(Waker::wake);
+    wakers.into_iter().flatten().for_each(Waker::wake);
     drop(work);
 }
 
@@ -49,7 +49,7 @@ impl<T: Send + 'static> GuardedWork<T> {
         let ended = shard.ended();
         let state = Arc::new(Mutex::new(State {
             work: Some((work, shard)),
-            waiting: [None, None],
+            wakers: [None, None],
         }));
         let watched = Arc::downgrade(&state);
         let watch = environment.spawn(async move {
@@ -75,7 +75,7 @@ impl<T: Send + 'static> GuardedWork<T> {
         {
             let polled = poll(work, cx);
             if polled.is_pending() {
-                state.waiting[side as usize] = Some(cx.waker().clone());
+                state.wakers[side as usize] = Some(cx.waker().clone());
             }
             return polled.map(Some);
         }

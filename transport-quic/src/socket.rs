@@ -52,7 +52,7 @@ impl AsyncUdpSocket for Switch {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(Poller {
             switch: self,
-            waiting: None,
+            writable: None,
         })
     }
 
@@ -111,22 +111,22 @@ impl AsyncUdpSocket for Switch {
 #[derive(Debug)]
 struct Poller {
     switch: Arc<Switch>,
-    waiting: Option<Pin<Box<dyn UdpPoller>>>,
+    writable: Option<Pin<Box<dyn UdpPoller>>>,
 }
 
 impl UdpPoller for Poller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let Some(socket) = this.switch.socket().clone() else {
-            this.waiting = None;
+            this.writable = None;
             return Poll::Ready(Ok(()));
         };
-        let waiting = this
-            .waiting
+        let writable = this
+            .writable
             .get_or_insert_with(|| socket.create_io_poller());
-        let ready = waiting.as_mut().poll_writable(cx);
+        let ready = writable.as_mut().poll_writable(cx);
         if ready.is_ready() {
-            this.waiting = None;
+            this.writable = None;
         }
         ready
     }

@@ -164,8 +164,9 @@ impl Servers {
         }
     }
 
-    pub(super) fn has_answered_lately(&mut self, addr: SocketAddr, now: Time) -> bool {
-        let answered_at = self.find(addr).and_then(|server| server.answered_at);
+    pub(super) fn has_answered_lately(&self, addr: SocketAddr, now: Time) -> bool {
+        let server = self.list.iter().find(|server| server.addr == addr);
+        let answered_at = server.and_then(|server| server.answered_at);
         answered_at.is_some_and(|answered_at| now < answered_at + TRUSTED)
     }
 

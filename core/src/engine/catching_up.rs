@@ -13,7 +13,7 @@ pub(super) struct CatchingUp {
     /// It has still to apply entries before this one.
     behind: Option<LogIndex>,
     /// To be acquired when it has. Invariant: empty, if it is not behind.
-    waiting: BTreeMap<ShardId, Epoch>,
+    deferred: BTreeMap<ShardId, Epoch>,
     /// When that takes too long.
     give_up_at: Option<Time>,
 }
@@ -48,14 +48,14 @@ impl CatchingUp {
         if self.is_over() || shards.is_empty() {
             return shards;
         }
-        self.waiting.extend(shards);
+        self.deferred.extend(shards);
         self.give_up_at.get_or_insert(now + timing.acquire_timeout);
         Vec::new()
     }
 
     /// These are not to be acquired any more. Returns those that never were.
     pub(super) fn forget(&mut self, shards: &[(ShardId, Epoch)]) -> BTreeSet<(ShardId, Epoch)> {
-        let waits = |(shard, _): &&(ShardId, Epoch)| self.waiting.remove(shard).is_some();
+        let waits = |(shard, _): &&(ShardId, Epoch)| self.deferred.remove(shard).is_some();
         shards.iter().filter(waits).copied().collect()
     }
 
@@ -73,6 +73,6 @@ impl CatchingUp {
 
     fn take(&mut self) -> Vec<(ShardId, Epoch)> {
         self.give_up_at = None;
-        std::mem::take(&mut self.waiting).into_iter().collect()
+        std::mem::take(&mut self.deferred).into_iter().collect()
     }
 }

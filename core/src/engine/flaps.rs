@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn bounces_are_forgotten_and_what_was_meant_is_none() {
+    fn flaps_are_forgotten_and_a_planned_departure_is_none() {
         let b = NodeId::new("b").unwrap();
         let (with, without) = (map(1, &[("a", 1), ("b", 1)]), map(2, &[("a", 1)]));
         let mut flaps = Flaps::default();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn old_maps_applied_in_one_go_are_one_bounce_and_another_run_is_one() {
+    fn old_maps_applied_in_one_go_are_one_flap_and_another_run_is_one() {
         let b = NodeId::new("b").unwrap();
         let mut flaps = Flaps::default();
         for run in 1..9 {

@@ -49,12 +49,12 @@ struct Batch {
     records: Vec<LogRecord>,
     /// How many calls of `append` are among them.
     appends: usize,
-    waiting: Vec<oneshot::Sender<Result<(), Failure>>>,
+    acks: Vec<oneshot::Sender<Result<(), Failure>>>,
 }
 
 impl Batch {
     fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.waiting.is_empty()
+        self.records.is_empty() && self.acks.is_empty()
     }
 
     fn purged(&self) -> Option<u64> {
@@ -71,7 +71,7 @@ impl Batch {
 struct Outcome {
     purged: Option<u64>,
     appends: usize,
-    waiting: Vec<oneshot::Sender<Result<(), Failure>>>,
+    acks: Vec<oneshot::Sender<Result<(), Failure>>>,
 }
 
 /// Why nothing is written any more.
@@ -224,14 +224,14 @@ impl Journal {
     }
 
     /// Queues a record, if one is given. What is returned ends when all that was queued is durable.
-    pub(super) fn push_waiting(
+    pub(super) fn push_and_sync(
         &self,
         record: Option<LogRecord>,
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
         let (sender, done) = oneshot::channel();
         let mut queue = self.open_queue()?;
         queue.batch.records.extend(record);
-        queue.batch.waiting.push(sender);
+        queue.batch.acks.push(sender);
         Ok(async move {
             let done = done.await.unwrap_or_else(|_| Err(Failure::closed()));
             done.map_err(|failure| failure.error())
@@ -273,8 +273,8 @@ impl Journal {
             self.spans().note(environment.now().since(began));
             let result = written.map_err(|error| self.fail(&error));
             landed(result.clone().map(|()| outcome.appends));
-            for waiting in outcome.waiting {
-                let _ = waiting.send(result.clone());
+            for ack in outcome.acks {
+                let _ = ack.send(result.clone());
             }
             if result.is_err() {
                 return;
@@ -355,7 +355,7 @@ impl Journal {
         let outcome = Outcome {
             purged: batch.purged(),
             appends: batch.appends,
-            waiting: batch.waiting,
+            acks: batch.acks,
         };
         let mut records = batch.records;
         records.extend(committed.map(LogRecord::Committed));
@@ -385,8 +385,8 @@ impl Journal {
         let failure = failure.clone();
         let left = std::mem::take(&mut queue.batch);
         drop(queue);
-        for waiting in left.waiting {
-            let _ = waiting.send(Err(failure.clone()));
+        for ack in left.acks {
+            let _ = ack.send(Err(failure.clone()));
         }
         failure
     }

@@ -176,7 +176,7 @@ impl Stores {
 
     /// Returns when all that was changed so far is durable.
     async fn settle(&self, durable: &Durable, record: Option<LogRecord>) -> io::Result<()> {
-        let done = durable.journal.push_waiting(record)?;
+        let done = durable.journal.push_and_sync(record)?;
         self.kick(durable);
         done.await
     }

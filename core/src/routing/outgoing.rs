@@ -163,7 +163,7 @@ impl Progress {
 
     /// Rule C6, for an owner that has no such service: whether the caller is to hear of it. Otherwise it is asked again, by a new
     /// call.
-    fn has_no_service(&mut self, delivery: &Delivery<'_>, now: Time) -> bool {
+    fn note_no_service(&mut self, delivery: &Delivery<'_>, now: Time) -> bool {
         self.ticket = None;
         if !delivery.request.idempotent {
             // Had an earlier copy been executed, the owner would have given its answer.
@@ -279,7 +279,7 @@ pub(super) async fn deliver(
             Attempt::Wait(reason) => reason,
             Attempt::NoSuchService(owner) => {
                 let service = &delivery.request.service;
-                if progress.has_no_service(delivery, node.environment.now()) {
+                if progress.note_no_service(delivery, node.environment.now()) {
                     return Delivered::Result(Err(CallError::NoSuchService {
                         node: owner,
                         service: service.clone(),

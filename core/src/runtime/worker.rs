@@ -29,7 +29,7 @@ enum Kind {
 /// A simulated thread that may be busy.
 struct Paced {
     environment: Environment,
-    waiting: Arc<AtomicUsize>,
+    queued: Arc<AtomicUsize>,
     late: OnceLock<UnboundedSender<(Option<Duration>, Job)>>,
 }
 
@@ -67,7 +67,7 @@ impl Worker {
         }
         Ok(Self(Kind::Paced(Paced {
             environment: environment.clone(),
-            waiting: Arc::default(),
+            queued: Arc::default(),
             late: OnceLock::new(),
         })))
     }
@@ -92,15 +92,15 @@ impl Worker {
 
 impl Paced {
     fn run(&self, job: Job) {
-        let is_idle = self.waiting.load(Ordering::Relaxed) == 0;
+        let is_idle = self.queued.load(Ordering::Relaxed) == 0;
         let takes = is_idle.then(|| self.environment.pace());
         if takes == Some(Duration::ZERO) {
             return job();
         }
-        self.waiting.fetch_add(1, Ordering::Relaxed);
+        self.queued.fetch_add(1, Ordering::Relaxed);
         let late = self.late.get_or_init(|| {
             let (late, mut due) = unbounded_channel::<(Option<Duration>, Job)>();
-            let (environment, waiting) = (self.environment.clone(), self.waiting.clone());
+            let (environment, queued) = (self.environment.clone(), self.queued.clone());
             self.environment.spawn(async move {
                 while let Some((takes, job)) = due.recv().await {
                     // For what had to wait it is asked now: the application may have become quick again.
@@ -109,7 +109,7 @@ impl Paced {
                         environment.sleep(takes).await;
                     }
                     job();
-                    waiting.fetch_sub(1, Ordering::Relaxed);
+                    queued.fetch_sub(1, Ordering::Relaxed);
                 }
             });
             late

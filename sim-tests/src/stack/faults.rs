@@ -21,7 +21,7 @@ pub(super) struct Faults {
     /// Those that are still to come.
     coming: VecDeque<Strike>,
     /// Those whose time has come, but not their moment.
-    waiting: Vec<Strike>,
+    due: Vec<Strike>,
     latency: Duration,
     loss: f64,
     /// How long the disk of each node takes for an fsync.
@@ -32,7 +32,7 @@ impl Faults {
     pub(super) fn new(plan: &Plan) -> Self {
         Self {
             coming: plan.strikes.iter().copied().collect(),
-            waiting: Vec::new(),
+            due: Vec::new(),
             latency: plan.latency,
             loss: f64::from(plan.loss_permille) / 1_000.0,
             fsync: plan.nodes.iter().map(|node| node.fsync).collect(),
@@ -51,21 +51,21 @@ impl Faults {
         while let Some(strike) = self.coming.pop_front_if(|strike| strike.at <= since) {
             // What was to strike while a disk is set back does not.
             if !is_held_off {
-                self.waiting.push(strike);
+                self.due.push(strike);
             }
         }
         if is_held_off {
             return;
         }
-        if self.waiting.is_empty() {
+        if self.due.is_empty() {
             return;
         }
         let phase = shared.lock().phase;
-        for strike in std::mem::take(&mut self.waiting) {
+        for strike in std::mem::take(&mut self.due) {
             if is_now(strike.moment, phase) {
                 self.carry_out(strike.fault, sim, names, shared);
             } else {
-                self.waiting.push(strike);
+                self.due.push(strike);
             }
         }
     }
@@ -79,7 +79,7 @@ impl Faults {
         plan: &Plan,
     ) {
         self.coming.clear();
-        self.waiting.clear();
+        self.due.clear();
         shared
             .lock()
             .mark(None, Mark::Fault("all faults end".to_owned()));

@@ -90,7 +90,7 @@ impl Leading {
         let mut lost = held.difference(&instances);
         let any_died = lost.any(|instance| !self.is_alive(cx, instance));
         let cannot_wait = any_died || nodes.wanted.is_empty();
-        if held != instances && !self.has_settled(cx, cannot_wait) {
+        if held != instances && !self.try_settle(cx, cannot_wait) {
             return;
         }
         self.settle_at = None;
@@ -149,8 +149,8 @@ impl Leading {
     }
 
     /// Rule M4: changes that come shortly after one another become one map. The dead cannot wait, and after the last map
-    /// nothing comes; who leaves goes on serving.
-    fn has_settled(&mut self, cx: &Context<'_>, cannot_wait: bool) -> bool {
+    /// nothing comes; who leaves goes on serving. Begins the wait, and returns whether it is over.
+    fn try_settle(&mut self, cx: &Context<'_>, cannot_wait: bool) -> bool {
         let settle = if cannot_wait {
             cx.settings.timing.settle_deaths
         } else {
