@@ -143,7 +143,10 @@ pub(super) enum RpcDecodeError {
 }
 
 fn encode<T: Serialize>(message: &T) -> Bytes {
-    postcard::to_extend(message, vec![RPC_VERSION])
+    // Room for a heartbeat or an answer, which most messages are.
+    let mut bytes = Vec::with_capacity(128);
+    bytes.push(RPC_VERSION);
+    postcard::to_extend(message, bytes)
         .expect("plain data always encodes")
         .into()
 }

@@ -64,8 +64,13 @@ pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
     encoded.into()
 }
 
+/// Room for a ping or a pong, so that the buffer does not grow five times for each.
+const USUAL_BYTES: usize = 128;
+
 fn header(kind: u8, version: u8) -> Vec<u8> {
-    vec![kind, version]
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    bytes.extend([kind, version]);
+    bytes
 }
 
 fn body(kind: u8, version: u8, body: &impl Serialize) -> Vec<u8> {
