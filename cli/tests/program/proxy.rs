@@ -1,5 +1,9 @@
 //! `funk proxy` beside programs that know nothing of funk.
 
+mod protocols;
+mod shards;
+mod world;
+
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,0 +1,58 @@
+//! What the proxy carries besides plain HTTP/1. Every proxy is asked: one owns the key, and the others forward.
+
+use futures_util::{SinkExt, StreamExt};
+use http::HeaderMap;
+use http_body_util::BodyExt;
+use hyper::body::Frame;
+use tokio::net::TcpStream;
+use tokio_tungstenite::tungstenite::Message;
+
+use super::world::{GRPC, World, open_body, post};
+
+#[test]
+fn http2_and_websockets_pass_through_whichever_proxy_is_asked() {
+    let world = World::start::<3>("proxy-protocols");
+    for http in &world.http {
+        // The program is asked over HTTP/2 for the first, and over HTTP/1 for the second.
+        for kind in [GRPC, "text/plain"] {
+            bodies_are_streamed_with_their_trailers(&world, http, kind);
+        }
+        for path in ["/carts/ann", "/without-key"] {
+            world.wait(a_websocket_carries_messages(http, path));
+        }
+    }
+}
+
+fn bodies_are_streamed_with_their_trailers(world: &World, http: &str, kind: &str) {
+    let (sender, body) = open_body();
+    let mut request = post("/carts/ann", kind, body);
+    // HTTP/1 carries only trailers that were announced.
+    let announced = "x-sum".parse().unwrap();
+    request.headers_mut().insert("trailer", announced);
+    let response = world.ask(http, request);
+    assert_eq!(response.status(), 200, "{kind}: {response:?}");
+    let mut echo = response.into_body();
+    for piece in ["apples", "pears"] {
+        sender.send(Frame::data(piece.into())).unwrap();
+        let frame = world.wait(echo.frame()).unwrap().unwrap();
+        assert_eq!(frame.into_data().unwrap(), piece, "{kind}");
+    }
+    let mut trailers = HeaderMap::new();
+    trailers.insert("x-sum", 2.into());
+    sender.send(Frame::trailers(trailers.clone())).unwrap();
+    drop(sender);
+    let rest = world.wait(echo.collect()).unwrap();
+    assert_eq!(rest.trailers(), Some(&trailers), "{kind}");
+}
+
+async fn a_websocket_carries_messages(http: &str, path: &str) {
+    let stream = TcpStream::connect(http).await.unwrap();
+    let connected = tokio_tungstenite::client_async(format!("ws://shop.example{path}"), stream);
+    let (mut socket, _) = connected.await.unwrap();
+    for text in ["apples", "pears"] {
+        socket.send(Message::text(text)).await.unwrap();
+        assert_eq!(socket.next().await.unwrap().unwrap(), Message::text(text));
+    }
+    socket.close(None).await.unwrap();
+    assert!(socket.next().await.unwrap().unwrap().is_close());
+}
