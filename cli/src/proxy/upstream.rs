@@ -84,6 +84,7 @@ impl Upstream {
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
+        keep_host(&mut request);
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = self.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         let shard = request.extensions().get::<Shard>().cloned();
@@ -204,6 +205,15 @@ impl Upstream {
             Ok(response)
         };
         asked.await.map_err(|error: hyper::Error| error.to_string())
+    }
+}
+
+/// In HTTP/2 the host stands in the address, which is about to become that of the program.
+fn keep_host(request: &mut Request<Body>) {
+    if let Some(authority) = request.uri().authority()
+        && let Ok(host) = HeaderValue::from_str(authority.as_str())
+    {
+        request.headers_mut().entry(HOST).or_insert(host);
     }
 }
 

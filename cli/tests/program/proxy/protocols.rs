@@ -21,6 +21,9 @@ fn http2_and_websockets_pass_through_whichever_proxy_is_asked() {
             world.wait(a_websocket_carries_messages(http, path));
         }
     }
+    for http in &world.http {
+        the_program_sees_the_host_that_the_client_named(&world, http);
+    }
 }
 
 fn bodies_are_streamed_with_their_trailers(world: &World, http: &str, kind: &str) {
@@ -55,4 +58,15 @@ async fn a_websocket_carries_messages(http: &str, path: &str) {
     }
     socket.close(None).await.unwrap();
     assert!(socket.next().await.unwrap().unwrap().is_close());
+}
+
+fn the_program_sees_the_host_that_the_client_named(world: &World, http: &str) {
+    for path in ["/carts/ann", "/without-key"] {
+        for kind in ["text/plain", GRPC] {
+            let response = world.ask(http, post(path, kind, ""));
+            let host = response.headers().get("x-host");
+            let host = host.map(|host| host.to_str().unwrap());
+            assert_eq!(host, Some("shop.example"), "{path}, {kind}");
+        }
+    }
 }
