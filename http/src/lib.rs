@@ -62,4 +62,6 @@ pub use body::{Body, BoxError, WHOLE_BYTES};
 pub use forward::splice;
 pub use layer::{DEFAULT_DEADLINE, ShardLayer, Sharded};
 pub use outcome::{EPOCH, EXECUTED, OWNER, SHARD};
+#[doc(hidden)]
+pub use outcome::{Failure, is_grpc};
 pub use shard::Shard;

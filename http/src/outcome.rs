@@ -24,7 +24,8 @@ const TRY_AGAIN_AFTER: u64 = 1;
 /// What stands percent-encoded in a `grpc-message`.
 const IN_GRPC_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+/// Whether these are the headers of a gRPC call.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
@@ -55,7 +56,7 @@ pub(crate) fn sign(response: &mut Response<Body>, owner: &NodeId, shard: ShardId
 
 /// Why there is no response of the application.
 #[derive(Clone, Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// Certainly not executed; it may go well later.
     NotExecuted(String),
     /// The request's own body did not arrive.
@@ -82,7 +83,8 @@ impl Failure {
         }
     }
 
-    pub(crate) fn response(self, is_grpc: bool) -> Response<Body> {
+    /// What the client is told: a gRPC status if it speaks gRPC, otherwise one of HTTP.
+    pub fn response(self, is_grpc: bool) -> Response<Body> {
         let (status, grpc, executed, text) = match self {
             Self::NotExecuted(reason) => (StatusCode::SERVICE_UNAVAILABLE, 14, "no", reason),
             Self::SlowRequest(within) => (

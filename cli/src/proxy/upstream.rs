@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk_http::{Body, BoxError, EPOCH, EXECUTED, SHARD, Shard};
-use http::header::{CONTENT_TYPE, HOST, RETRY_AFTER, UPGRADE};
+use funk_http::{Body, BoxError, EPOCH, Failure, SHARD, Shard};
+use http::header::{CONTENT_TYPE, HOST, UPGRADE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
@@ -84,13 +84,16 @@ impl Upstream {
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
+        let is_grpc = funk_http::is_grpc(request.headers());
+        let failed =
+            |was_asked, reason: &str| Ok(self.failure(was_asked, reason).response(is_grpc));
         keep_host(&mut request);
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = self.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         let shard = request.extensions().get::<Shard>().cloned();
         if let Some(shard) = &shard {
             if !self.acquired.comes_up_to_date().await {
-                return Ok(self.failed(false, "it does not know of its shards yet"));
+                return failed(false, "it does not know of its shards yet");
             }
             let headers = request.headers_mut();
             headers.insert(SHARD, shard.shard().0.into());
@@ -100,8 +103,6 @@ impl Upstream {
             .headers()
             .contains_key(UPGRADE)
             .then(|| hyper::upgrade::on(&mut request));
-        let kind = request.headers().get(CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let client = if is_grpc { &self.http2 } else { &self.http1 };
         // What the client spoke with the proxy is another matter.
         *request.version_mut() = http::Version::HTTP_11;
@@ -112,9 +113,7 @@ impl Upstream {
             && let Some(again) = again
         {
             if shard.is_some() && !self.acquired.comes_up_to_date().await {
-                return Ok(
-                    self.failed(true, "it has restarted and does not know of its shards yet")
-                );
+                return failed(true, "it has restarted and does not know of its shards yet");
             }
             if let Ok(response) = client.request(again).await {
                 answered = Ok(response);
@@ -125,7 +124,7 @@ impl Upstream {
             Err(error) => {
                 let reason = std::error::Error::source(&error);
                 let reason = reason.map_or_else(|| error.to_string(), ToString::to_string);
-                return Ok(self.failed(!error.is_connect(), &reason));
+                return failed(!error.is_connect(), &reason);
             }
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
@@ -138,24 +137,13 @@ impl Upstream {
     }
 
     /// `was_asked`: it may have executed the request.
-    fn failed(&self, was_asked: bool, reason: &str) -> Response<Body> {
-        let (status, executed) = match was_asked {
-            true => (StatusCode::BAD_GATEWAY, "maybe"),
-            false => (StatusCode::SERVICE_UNAVAILABLE, "no"),
-        };
-        let text = format!(
-            "the program at {} did not answer: {reason}\n",
-            self.authority
-        );
+    fn failure(&self, was_asked: bool, reason: &str) -> Failure {
         tracing::warn!(upstream = %self.authority, reason, "the program did not answer a request");
-        let mut response = Response::new(body(text));
-        *response.status_mut() = status;
-        let headers = response.headers_mut();
-        headers.insert(EXECUTED, HeaderValue::from_static(executed));
-        if status == StatusCode::SERVICE_UNAVAILABLE {
-            headers.insert(RETRY_AFTER, 1.into());
+        let text = format!("the program at {} did not answer: {reason}", self.authority);
+        match was_asked {
+            true => Failure::Lost(text),
+            false => Failure::NotExecuted(text),
         }
-        response
     }
 
     /// Asks the program for something of the proxy's own; whether it answered with 2xx.

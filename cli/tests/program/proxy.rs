@@ -1,5 +1,6 @@
 //! `funk proxy` beside programs that know nothing of funk.
 
+mod failures;
 mod protocols;
 mod shards;
 mod world;

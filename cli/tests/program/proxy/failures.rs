@@ -1,0 +1,31 @@
+//! What clients see when the program fails.
+
+use super::world::{GRPC, World, post};
+use crate::common::until;
+
+#[test]
+fn clients_are_told_how_the_program_has_failed() {
+    let mut world = World::start::<1>("proxy-failures");
+    for path in ["/carts/eve/breaks", "/breaks"] {
+        assert_eq!(grpc_failure(&world, path), ["2", "maybe"]);
+    }
+
+    world.programs.clear();
+    for path in ["/carts/ann", "/without-key"] {
+        // The first may go out on a connection whose end the proxy has not seen yet.
+        let is_refused = |said: &[String; 2]| {
+            assert!(*said == ["14", "no"] || *said == ["2", "maybe"], "{said:?}");
+            said[1] == "no"
+        };
+        until(|| grpc_failure(&world, path), is_refused);
+    }
+}
+
+/// The status of a gRPC call that fails, and whether it may have been executed.
+fn grpc_failure(world: &World, path: &str) -> [String; 2] {
+    let response = world.ask(&world.http[0], post(path, GRPC, "apples"));
+    assert_eq!(response.status(), 200, "{path}: {response:?}");
+    let said = |name: &str| response.headers()[name].to_str().unwrap().to_owned();
+    assert_eq!(said("content-type"), GRPC);
+    [said("grpc-status"), said("funk-executed")]
+}
