@@ -67,6 +67,8 @@ pub enum Failure {
     Late,
     /// The application failed.
     Broken(String),
+    /// Not executed, and it never will be.
+    Forbidden(String),
 }
 
 impl Failure {
@@ -99,6 +101,7 @@ impl Failure {
                 (StatusCode::GATEWAY_TIMEOUT, 4, "maybe", text.to_owned())
             }
             Self::Broken(reason) => (StatusCode::INTERNAL_SERVER_ERROR, 13, "maybe", reason),
+            Self::Forbidden(reason) => (StatusCode::FORBIDDEN, 7, "no", reason),
         };
         let mut response = if is_grpc {
             let message = utf8_percent_encode(&text, IN_GRPC_MESSAGE).to_string();
@@ -144,6 +147,7 @@ mod tests {
             (Failure::of(ambiguous(), true), 504, "4", "maybe"),
             (Failure::SlowRequest(Duration::ZERO), 408, "4", "no"),
             (Failure::Broken("50 %".to_owned()), 500, "13", "maybe"),
+            (Failure::Forbidden("hook".to_owned()), 403, "7", "no"),
         ] {
             let name = format!("{failure:?}");
             let response = failure.clone().response(false);

@@ -3,6 +3,7 @@
 mod acquired;
 mod hooks;
 mod key;
+mod reserved;
 mod upstream;
 
 use std::net::SocketAddr;
@@ -25,6 +26,7 @@ use crate::node::{self, NodeArgs};
 use acquired::Acquired;
 use hooks::Hooks;
 use key::KeyIn;
+use reserved::Reserved;
 use upstream::Upstream;
 
 /// How long responses that are under way may take once the node has ended.
@@ -48,7 +50,8 @@ the proxy's own say in `funk-executed` whether the request may have been execute
 
 --acquire and --release are for programs that keep state by shard. The proxy posts {\"shards\":[{\"shard\":3,\"epoch\":17},..]} there:
 before it passes on requests for these shards, and after the last of them has ended, before another node gets them. If --acquire
-does not answer with a status of 2xx, it is tried again, and after a few failures the shards go elsewhere.
+does not answer with a status of 2xx, it is tried again, and after a few failures the shards go elsewhere. Clients that ask for one of
+these two paths get 403, whatever the method and the query.
 
 When the program restarts, its new process is told of all shards that it has before requests go on. If it does not take them within
 a few seconds, they go elsewhere. The proxy sees a restart by a connection that breaks or is refused. It keeps one open for that, on
@@ -100,7 +103,9 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let (listener, address) = web::listen("--http", &arguments.http).await?;
     let web = arguments.node_http.as_ref();
     let web = Web::bind("--node-http", web, arguments.node_http_host).await?;
-    let upstream = Upstream::new(arguments.upstream, Acquired::new(arguments.acquire));
+    let reserved = Reserved::new(arguments.acquire.iter().chain(&arguments.release));
+    let acquired = Acquired::new(arguments.acquire);
+    let upstream = Upstream::new(arguments.upstream, acquired, reserved);
     let hooks = Hooks {
         upstream: upstream.clone(),
         release: arguments.release,

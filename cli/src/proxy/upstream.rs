@@ -17,6 +17,7 @@ use hyper_util::rt::TokioExecutor;
 use tokio::net::TcpStream;
 
 use super::acquired::Acquired;
+use super::reserved::{Reserved, decline_upgrade_to_http};
 
 /// `--upstream`: an address without a path.
 pub(super) fn address(text: &str) -> Result<Uri, String> {
@@ -45,11 +46,12 @@ pub(super) struct Upstream {
     /// For gRPC, which needs it.
     http2: Client<HttpConnector, Body>,
     pub(super) acquired: Arc<Acquired>,
+    reserved: Arc<Reserved>,
 }
 
 impl Upstream {
     /// `address` has been [checked](address).
-    pub(super) fn new(address: Uri, acquired: Acquired) -> Self {
+    pub(super) fn new(address: Uri, acquired: Acquired, reserved: Reserved) -> Self {
         let authority = address.into_parts().authority;
         let builder = || Client::builder(TokioExecutor::new());
         Self {
@@ -57,6 +59,7 @@ impl Upstream {
             http1: builder().build_http(),
             http2: builder().http2_only(true).build_http(),
             acquired: Arc::new(acquired),
+            reserved: Arc::new(reserved),
         }
     }
 
@@ -85,6 +88,12 @@ impl Upstream {
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
         let is_grpc = funk_http::is_grpc(request.headers());
+        // Here, and not where the request arrives: that proxy may have been started with other paths.
+        if self.reserved.contains(request.uri().path()) {
+            let reason = "this path is reserved for the proxy".to_owned();
+            return Ok(Failure::Forbidden(reason).response(is_grpc));
+        }
+        decline_upgrade_to_http(request.headers_mut());
         let failed =
             |was_asked, reason: &str| Ok(self.failure(was_asked, reason).response(is_grpc));
         keep_host(&mut request);

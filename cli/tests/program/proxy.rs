@@ -1,6 +1,7 @@
 //! `funk proxy` beside programs that know nothing of funk.
 
 mod failures;
+mod hooks;
 mod protocols;
 mod shards;
 mod world;

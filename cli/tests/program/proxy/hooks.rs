@@ -1,0 +1,77 @@
+//! Only the proxy may tell the program which shards it has.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use super::world::{GRPC, World, post};
+use super::{ask, message};
+
+#[test]
+fn clients_do_not_reach_the_hooks() {
+    let world = World::start::<1>("proxy-hooks");
+    the_paths_are_refused_however_they_are_spelled(&world);
+    no_connection_is_upgraded_to_http2(&world);
+}
+
+fn the_paths_are_refused_however_they_are_spelled(world: &World) {
+    let http = &world.http[0];
+    for request in [
+        "POST /release",
+        "POST /acquire",
+        "PUT /acquire",
+        "POST /release?x=1",
+        "POST /release/",
+        "POST //release",
+        "POST /%72elease",
+        "POST /%2572elease",
+        "POST /%52ELEASE",
+        "POST /release%2F",
+        "POST /release%5C",
+        "POST /release;v=1",
+        "POST http://shop.example/release",
+        // These have a key.
+        "POST /./release",
+        "POST /carts/ann/../../release",
+        "POST /carts/%2e%2e/release",
+        "POST /carts/..;/release",
+        "POST /release/a%2f..%2f../..",
+        "POST //shop.example/release",
+    ] {
+        let (head, _) = ask(http, &format!("{request}\ninvented"));
+        assert!(head.starts_with("HTTP/1.1 403"), "{request}: {head}");
+        assert!(head.contains("funk-executed: no"), "{request}: {head}");
+    }
+    let response = world.ask(http, post("/release", GRPC, "invented"));
+    assert_eq!(response.headers()["grpc-status"], "7");
+    let heard = world.programs[0].heard("");
+    assert!(!heard.concat().contains("invented"), "{heard:?}");
+
+    for path in [
+        "/carts/release",
+        "/releases",
+        "/release/notes",
+        "/ready",
+        "/",
+        "/carts/../ann",
+        "/%ff%2",
+    ] {
+        let (head, _) = ask(http, &format!("GET {path}"));
+        assert!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
+    }
+}
+
+/// On such a connection the proxy would not see which paths are asked for.
+fn no_connection_is_upgraded_to_http2(world: &World) {
+    for path in ["/without-key", "/carts/ann"] {
+        for protocol in ["h2c", "other, H2C", "HTTP/2.0"] {
+            let mut stream = TcpStream::connect(&world.http[0]).unwrap();
+            let headers = format!("Host: shop\r\nConnection: upgrade\r\nUpgrade: {protocol}");
+            write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+            let (head, _) = message(&mut stream).unwrap();
+            assert!(
+                head.starts_with("HTTP/1.1 200"),
+                "{path} {protocol}: {head}"
+            );
+        }
+    }
+}
