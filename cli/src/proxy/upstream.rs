@@ -9,7 +9,7 @@ use http::header::{CONTENT_TYPE, HOST, UPGRADE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -115,7 +115,7 @@ impl Upstream {
         let client = if is_grpc { &self.http2 } else { &self.http1 };
         // What the client spoke with the proxy is another matter.
         *request.version_mut() = http::Version::HTTP_11;
-        let (request, again) = copy(request);
+        let (request, again) = funk_http::with_copy(request);
         let mut answered = client.request(request).await;
         // A program that restarts closes connections on which requests are on their way.
         if answered.as_ref().is_err_and(|error| !error.is_connect())
@@ -212,14 +212,6 @@ fn keep_host(request: &mut Request<Body>) {
     {
         request.headers_mut().entry(HOST).or_insert(host);
     }
-}
-
-/// The request, and the same once more if it has no body and may be executed twice.
-fn copy(request: Request<Body>) -> (Request<Body>, Option<Request<Body>>) {
-    let may_be = request.method().is_idempotent() && request.body().is_end_stream();
-    let (parts, sent) = request.into_parts();
-    let again = may_be.then(|| Request::from_parts(parts.clone(), body("")));
-    (Request::from_parts(parts, sent), again)
 }
 
 fn body(text: impl Into<Bytes>) -> Body {

@@ -1,11 +1,13 @@
 //! What clients see when the program fails.
 
+use super::ask;
 use super::world::{GRPC, World, post};
 use crate::common::until;
 
 #[test]
 fn clients_are_told_how_the_program_has_failed() {
     let mut world = World::start::<1>("proxy-failures");
+    a_small_idempotent_request_is_sent_again_when_its_connection_breaks(&world);
     for path in ["/carts/eve/breaks", "/breaks"] {
         assert_eq!(grpc_failure(&world, path), ["2", "maybe"]);
     }
@@ -28,4 +30,19 @@ fn grpc_failure(world: &World, path: &str) -> [String; 2] {
     let said = |name: &str| response.headers()[name].to_str().unwrap().to_owned();
     assert_eq!(said("content-type"), GRPC);
     [said("grpc-status"), said("funk-executed")]
+}
+
+fn a_small_idempotent_request_is_sent_again_when_its_connection_breaks(world: &World) {
+    let http = &world.http[0];
+    let (head, body) = ask(http, "PUT /carts/ann/breaks\napples");
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    assert_eq!(body, "apples");
+
+    let mut request = post("/carts/bob/breaks", "text/plain", "apples");
+    request.headers_mut().insert("idempotency-key", 1.into());
+    assert_eq!(world.ask(http, request).status(), 200);
+
+    let response = world.ask(http, post("/carts/joe/breaks", "text/plain", "apples"));
+    assert_eq!(response.status(), 502);
+    assert_eq!(world.programs[0].heard("POST /carts/joe").len(), 1);
 }
