@@ -113,14 +113,20 @@ impl Acquired {
         !*self.is_new.borrow()
     }
 
-    /// The same, after some patience.
-    pub(super) async fn comes_up_to_date(&self) -> bool {
+    /// Waits a little for a new process to take its shards; otherwise says why it cannot be asked.
+    pub(super) async fn comes_up_to_date(&self, program: &Upstream) -> Result<(), String> {
         if self.is_up_to_date() {
-            return true;
+            return Ok(());
         }
         let mut is_new = self.is_new.subscribe();
-        let told = async { is_new.wait_for(|is_new| !is_new).await.is_ok() };
-        Environment::current().timeout(WAIT, told).await == Some(true)
+        let told = async {
+            // The request holds its shard, so it does not wait for a process that is not there.
+            program.connect().await.map_err(|error| error.to_string())?;
+            let told = is_new.wait_for(|is_new| !is_new).await;
+            told.map(drop).map_err(|error| error.to_string())
+        };
+        let told = Environment::current().timeout(WAIT, told).await;
+        told.unwrap_or_else(|| Err("it does not know of its shards yet".to_owned()))
     }
 
     /// The process has ended: whatever answers next is a new one.

@@ -101,8 +101,8 @@ impl Upstream {
         *request.uri_mut() = self.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         let shard = request.extensions().get::<Shard>().cloned();
         if let Some(shard) = &shard {
-            if !self.acquired.comes_up_to_date().await {
-                return failed(false, "it does not know of its shards yet");
+            if let Err(reason) = self.acquired.comes_up_to_date(&self).await {
+                return failed(false, &reason);
             }
             let headers = request.headers_mut();
             headers.insert(SHARD, shard.shard().0.into());
@@ -121,8 +121,10 @@ impl Upstream {
         if answered.as_ref().is_err_and(|error| !error.is_connect())
             && let Some(again) = again
         {
-            if shard.is_some() && !self.acquired.comes_up_to_date().await {
-                return failed(true, "it has restarted and does not know of its shards yet");
+            if shard.is_some()
+                && let Err(reason) = self.acquired.comes_up_to_date(&self).await
+            {
+                return failed(true, &reason);
             }
             if let Ok(response) = client.request(again).await {
                 answered = Ok(response);

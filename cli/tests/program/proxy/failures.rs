@@ -21,6 +21,7 @@ fn clients_are_told_how_the_program_has_failed() {
         };
         until(|| grpc_failure(&world, path), is_refused);
     }
+    requests_do_not_wait_for_a_program_that_has_gone(&world);
 }
 
 /// The status of a gRPC call that fails, and whether it may have been executed.
@@ -45,4 +46,12 @@ fn a_small_idempotent_request_is_sent_again_when_its_connection_breaks(world: &W
     let response = world.ask(http, post("/carts/joe/breaks", "text/plain", "apples"));
     assert_eq!(response.status(), 502);
     assert_eq!(world.programs[0].heard("POST /carts/joe").len(), 1);
+}
+
+/// A request that waited would hold its shard.
+fn requests_do_not_wait_for_a_program_that_has_gone(world: &World) {
+    let (head, body) = ask(&world.http[0], "POST /carts/ann");
+    assert!(head.contains("funk-executed: "), "{head}");
+    // Only a wait that was in vain ends with these words.
+    assert!(!body.contains("does not know of its shards"), "{body}");
 }
