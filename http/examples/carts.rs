@@ -2,24 +2,27 @@
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-use axum::{Router, routing::get};
-use funk::{Cluster, FencedDir, NodeId};
+use axum::{Router, http::StatusCode, routing::get};
+use funk::{Cluster, FencedDir, FencedError, NodeId};
 use funk_http::{Shard, ShardLayer, key};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use tower::Layer;
 
-type Reply = Result<Vec<u8>, String>;
+type Reply = Result<Vec<u8>, (StatusCode, String)>;
+
+fn failed(error: FencedError) -> (StatusCode, String) {
+    (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+}
 
 async fn read(State(carts): State<FencedDir>, Path(user): Path<String>, shard: Shard) -> Reply {
     let cart = carts.read(&user, shard.epoch()).await;
-    Ok(cart.map_err(|error| error.to_string())?.unwrap_or_default())
+    Ok(cart.map_err(failed)?.unwrap_or_default())
 }
 
 // The folder refuses the token of an owner that was paused and has lost the cart meanwhile.
 async fn replace(carts: State<FencedDir>, user: Path<String>, shard: Shard, cart: String) -> Reply {
     let written = carts.write(&user, shard.epoch(), cart.clone()).await;
-    written.map_err(|error| error.to_string())?;
-    Ok(cart.into())
+    written.map(|()| cart.into()).map_err(failed)
 }
 
 #[tokio::main]

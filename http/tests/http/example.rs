@@ -24,7 +24,7 @@ fn readme_shows_the_example_as_it_is() {
         README.contains(&shown),
         "copy http/examples/carts.rs into README.md"
     );
-    assert!(EXAMPLE.lines().count() < 50);
+    assert!(EXAMPLE.lines().count() < 55);
 }
 
 /// Asks one node over a connection of its own, as curl does.
@@ -101,6 +101,20 @@ fn carts(n: u16) -> Command {
     let mut command = Command::new(profile.join("examples/carts"));
     command.arg(n.to_string());
     command
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_folder_refuses_is_an_error_for_the_client() {
+    let nodes = Nodes::start_all(carts, "shop").await;
+    let answer = ask(1, "PUT /carts/ann", "apples").unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    // As if a later owner had read the cart.
+    std::fs::write(nodes.dir.join("carts/.ann.token"), u64::MAX.to_string()).unwrap();
+    for (request, body) in [("PUT /carts/ann", "pears"), ("GET /carts/ann", "")] {
+        let answer = ask(1, request, body).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 500"), "{answer}");
+        assert!(answer.contains("too old"), "{answer}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
