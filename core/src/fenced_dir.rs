@@ -1,9 +1,13 @@
 //! [`FencedDir`]: files that several owners share, one after the other.
 
-use std::fs::{self, File, OpenOptions};
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
 
 use crate::ids::Epoch;
 use crate::runtime::Environment;
@@ -12,6 +16,10 @@ use crate::runtime::Environment;
 const MAX_FILE_NAME_BYTES: usize = 240;
 /// Digits of a token in its file: always as many, so that one write replaces them all.
 const DIGITS: usize = 20;
+/// How soon a file that is locked is tried again. Its owner usually needs no longer than the disk.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+/// The pause doubles up to this, because an owner that stands still may keep the lock for a long time.
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// A folder of files that only the newest owner of a shard can change: a store that checks fencing tokens.
 ///
@@ -20,6 +28,10 @@ const DIGITS: usize = 20;
 /// whole, and are on the disk when [`write`](Self::write) returns.
 ///
 /// All nodes need the same folder, for example on NFS 4: its file system must have locks and replace files atomically.
+///
+/// A file is locked while it is read or written. If a process is paused just then, the next owner waits for that one file
+/// until the process goes on or ends, or NFS takes its lock away. To give up, drop the future, as the deadline of a request
+/// does. A write whose future was dropped may still happen, but never after a read or write that was begun later.
 ///
 /// ```
 /// # async fn carts(request: funk::ServiceRequest) -> Result<(), funk::FencedError> {
@@ -31,7 +43,14 @@ const DIGITS: usize = 20;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct FencedDir(Arc<PathBuf>);
+pub struct FencedDir {
+    path: Arc<PathBuf>,
+    /// By the names of the files that are in use.
+    queues: Arc<Mutex<BTreeMap<String, Weak<Queue>>>>,
+}
+
+/// Those who want one file take turns, so that only the first of them tries its lock and needs a thread.
+type Queue = tokio::sync::Mutex<()>;
 
 /// Why a [`FencedDir`] did not do it.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +89,10 @@ impl FencedDir {
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, FencedError> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(io_error(&dir))?;
-        Ok(Self(Arc::new(dir)))
+        Ok(Self {
+            path: Arc::new(dir),
+            queues: Arc::default(),
+        })
     }
 
     /// Reads a file, `None` if there is none, and refuses older tokens from now on.
@@ -109,29 +131,70 @@ impl FencedDir {
         &self,
         name: &str,
         token: Epoch,
-        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+        work: impl Fn(&Path) -> io::Result<T> + Send + Sync + 'static,
     ) -> Result<T, FencedError> {
         let file = file_name(name).ok_or_else(|| FencedError::Name(name.to_owned()))?;
-        let path = self.0.join(&file);
+        let path = self.path.join(&file);
         // A name of a user never begins with a dot.
-        let token_path = self.0.join(format!(".{file}.token"));
-        let job = move || {
-            let _lock = claim(&token_path, token)?;
-            work(&path).map_err(io_error(&path))
-        };
-        let done = Environment::current().blocking(job).await;
-        let no_thread = || io::Error::other("no thread could be started for it");
-        done.unwrap_or_else(|| Err(io_error(&self.0)(no_thread())))
+        let token_path = self.path.join(format!(".{file}.token"));
+        let turn = self.queue(file).lock_owned().await;
+        // The receiver goes with this future, and the thread sees that.
+        let (caller, _waiting) = oneshot::channel::<()>();
+        let attempt = Arc::new(move || {
+            // A thread outlives a future that is dropped. It keeps the turn, so that threads do not pile up on a slow disk.
+            let _turn = &turn;
+            let Some(mut lock) = try_lock(&token_path).map_err(io_error(&token_path))? else {
+                return Ok(None);
+            };
+            // Asked only under the lock: if the caller gives up after this, whatever it does next has to wait for this work.
+            if caller.is_closed() {
+                return Ok(None);
+            }
+            claim(&mut lock, &token_path, token)?;
+            work(&path).map(Some).map_err(io_error(&path))
+        });
+        let (environment, mut pause) = (Environment::current(), FIRST_PAUSE);
+        loop {
+            let attempt = attempt.clone();
+            let tried = environment.blocking(move || attempt()).await;
+            let no_thread = || io::Error::other("no thread could be started for it");
+            if let Some(done) = tried.unwrap_or_else(|| Err(io_error(&self.path)(no_thread())))? {
+                return Ok(done);
+            }
+            environment.sleep(pause).await;
+            pause = LONGEST_PAUSE.min(2 * pause);
+        }
+    }
+
+    fn queue(&self, file: String) -> Arc<Queue> {
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        queues
+            .get(&file)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                queues.retain(|_, queue| queue.strong_count() > 0);
+                let queue = Arc::default();
+                queues.insert(file, Arc::downgrade(&queue));
+                queue
+            })
     }
 }
 
-/// Locks the file and notes the token, unless it has seen a newer one. The lock ends when the file is dropped.
-fn claim(path: &Path, token: Epoch) -> Result<File, FencedError> {
-    let claim = || {
-        let mut options = OpenOptions::new();
-        let options = options.read(true).write(true).create(true).truncate(false);
-        let mut file = options.open(path)?;
-        file.lock()?;
+/// Opens and locks the file of a token, or returns `None` if somebody else has the lock. It ends when the file is dropped.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let mut options = OpenOptions::new();
+    let options = options.read(true).write(true).create(true).truncate(false);
+    let file = options.open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Notes the token in its locked file, unless that has seen a newer one.
+fn claim(file: &mut File, path: &Path, token: Epoch) -> Result<(), FencedError> {
+    let mut claim = || {
         let mut text = String::new();
         file.read_to_string(&mut text)?;
         let newest = match text.trim_end() {
@@ -145,15 +208,15 @@ fn claim(path: &Path, token: Epoch) -> Result<File, FencedError> {
             file.write_all(format!("{:0DIGITS$}\n", token.0).as_bytes())?;
             file.sync_all()?;
         }
-        Ok((file, Epoch(newest)))
+        Ok(Epoch(newest))
     };
-    let (file, newest) = claim().map_err(io_error(path))?;
+    let newest = claim().map_err(io_error(path))?;
     match newest > token {
         true => Err(FencedError::Stale {
             used: token,
             newest,
         }),
-        false => Ok(file),
+        false => Ok(()),
     }
 }
 
@@ -193,7 +256,17 @@ fn file_name(name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::Barrier;
+
+    use futures_util::FutureExt;
+    use futures_util::future::try_join_all;
+    use tokio::sync::mpsc;
+
     use super::*;
+
+    /// Only a hang takes so long.
+    const PATIENCE: Duration = Duration::from_secs(30);
 
     struct Scratch(FencedDir);
 
@@ -207,7 +280,7 @@ mod tests {
 
     impl Drop for Scratch {
         fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&*self.0.0);
+            let _ = fs::remove_dir_all(&*self.0.path);
         }
     }
 
@@ -239,6 +312,81 @@ mod tests {
             .unwrap();
     }
 
+    /// Locks "ann", as an owner does that is then paused.
+    fn lock_elsewhere(dir: &FencedDir) -> File {
+        let file = File::create(dir.path.join(".ann.token")).unwrap();
+        file.lock().unwrap();
+        file
+    }
+
+    /// Starts to work on "ann" and gives up at once. The channel gets a message if the work is done all the same, and is
+    /// closed when no thread has the work any more.
+    fn abandon_work(dir: &FencedDir) -> mpsc::UnboundedReceiver<()> {
+        let (sender, worked) = mpsc::unbounded_channel();
+        let work = move |_: &Path| sender.send(()).map_err(io::Error::other);
+        assert!(dir.on_file("ann", Epoch(1), work).now_or_never().is_none());
+        worked
+    }
+
+    #[tokio::test]
+    async fn no_thread_waits_for_a_lock_on_behalf_of_a_dropped_future() {
+        let scratch = Scratch::new("fenced-threads");
+        let _paused = lock_elsewhere(&scratch.0);
+        let mut worked = abandon_work(&scratch.0);
+        let ended = Environment::current().timeout(PATIENCE, worked.recv());
+        assert_eq!(ended.await, Some(None));
+    }
+
+    #[tokio::test]
+    async fn work_that_was_dropped_before_it_had_the_lock_is_never_done() {
+        let scratch = Scratch::new("fenced-dropped");
+        let paused = lock_elsewhere(&scratch.0);
+        let mut worked = abandon_work(&scratch.0);
+        drop(paused);
+        assert_eq!(worked.recv().await, None);
+    }
+
+    #[tokio::test]
+    async fn a_write_that_was_dropped_midway_ends_before_the_next_begins() {
+        let scratch = Scratch::new("fenced-midway");
+        let (dir, token) = (&scratch.0, Epoch(1));
+        let (sender, mut begun) = mpsc::unbounded_channel();
+        let slow_disk = Arc::new(Barrier::new(2));
+        let disk = slow_disk.clone();
+        let slow = dir.on_file("ann", token, move |path| {
+            sender.send(()).unwrap();
+            disk.wait();
+            replace(path, b"dropped")
+        });
+        tokio::select! {
+            _ = slow => unreachable!("the disk has not answered"),
+            _ = begun.recv() => {}
+        }
+        // Opened anew, so that only the lock on the file stands between the two.
+        let other = FencedDir::open(&*dir.path).unwrap();
+        let mut later = pin!(other.write("ann", token, "acknowledged"));
+        let tried = Environment::current().timeout(Duration::from_millis(20), &mut later);
+        assert!(tried.await.is_none());
+        slow_disk.wait();
+        later.await.unwrap();
+        let content = dir.read("ann", token).await.unwrap();
+        assert_eq!(content.unwrap(), b"acknowledged");
+    }
+
+    #[tokio::test]
+    async fn writes_that_wait_for_a_lock_keep_their_order() {
+        let scratch = Scratch::new("fenced-order");
+        let (dir, token) = (&scratch.0, Epoch(1));
+        let paused = lock_elsewhere(dir);
+        let writes = (0..5).map(|n| dir.write("ann", token, n.to_string()));
+        let mut writes = pin!(try_join_all(writes));
+        assert!((&mut writes).now_or_never().is_none());
+        dir.write("bob", token, "need not wait").await.unwrap();
+        drop(paused);
+        writes.await.unwrap();
+        assert_eq!(dir.read("ann", token).await.unwrap().unwrap(), b"4");
+    }
+
     #[tokio::test]
     async fn any_text_is_a_name() {
         let scratch = Scratch::new("fenced-names");
@@ -261,7 +409,7 @@ mod tests {
     async fn a_token_that_cannot_be_read_is_an_error() {
         let scratch = Scratch::new("fenced-damaged");
         let dir = &scratch.0;
-        fs::write(dir.0.join(".ann.token"), "nonsense").unwrap();
+        fs::write(dir.path.join(".ann.token"), "nonsense").unwrap();
         let refused = dir.write("ann", Epoch(1), "x").await.unwrap_err();
         assert!(refused.to_string().contains(".ann.token"), "{refused}");
     }
