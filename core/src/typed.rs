@@ -39,7 +39,7 @@
 //!
 //! Errors of your own are typed, too: let the reply be a `Result`.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::IntoFuture;
@@ -73,6 +73,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     type Reply: Serialize + DeserializeOwned + Send;
 
     /// Tells messages to one service apart: the name of the type, without its module, if you do not give another.
+    ///
+    /// Give another if two types, such as `cart::Add` and `stock::Add`, would have the same.
     fn name() -> &'static str {
         let name = type_name::<Self>();
         let module_ends = name.split('<').next().and_then(|name| name.rfind("::"));
@@ -122,17 +124,24 @@ type Answer<K> = fn(Arc<K>, SharedState<K>, ServiceRequest) -> BoxFuture<'static
 type Answered = Result<Bytes, ServiceError>;
 type SharedState<K> = Arc<<K as Keeper>::State>;
 
+/// The type that a name stands for, and what answers it.
+struct Handler<K: Keeper> {
+    type_id: TypeId,
+    type_name: &'static str,
+    answer: Answer<K>,
+}
+
 /// Makes a [`Service`] of a [`Keeper`] and the messages that it handles.
 pub struct Typed<K: Keeper> {
     keeper: Arc<K>,
-    answers: BTreeMap<&'static str, Answer<K>>,
+    handlers: BTreeMap<&'static str, Handler<K>>,
     /// By the epoch for which each was opened: what is left of an earlier one is not the shard's state any more.
     states: RwLock<BTreeMap<ShardId, (Epoch, SharedState<K>)>>,
 }
 
 impl<K: Keeper> fmt::Debug for Typed<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.answers.keys().collect();
+        let names: Vec<_> = self.handlers.keys().collect();
         write!(f, "Typed({} of {names:?})", type_name::<K>())
     }
 }
@@ -142,17 +151,31 @@ impl<K: Keeper> Typed<K> {
     pub fn new(keeper: K) -> Self {
         Self {
             keeper: Arc::new(keeper),
-            answers: BTreeMap::new(),
+            handlers: BTreeMap::new(),
             states: RwLock::default(),
         }
     }
 
     /// Adds a type of messages.
+    ///
+    /// # Panics
+    ///
+    /// If another type of the same [name](Message::name) was added: the messages of one would be read as the other.
     pub fn handles<M: Message>(mut self) -> Self
     where
         K: Handle<M>,
     {
-        self.answers.insert(M::name(), |keeper, state, request| {
+        if let Some(other) = self.handlers.get(M::name()) {
+            assert!(
+                other.type_id == TypeId::of::<M>(),
+                "the messages {} and {} are both called {:?}: give one of them another name, with \
+                 `fn name() -> &'static str` in its `impl Message`",
+                other.type_name,
+                type_name::<M>(),
+                M::name(),
+            );
+        }
+        let answer: Answer<K> = |keeper, state, request| {
             Box::pin(async move {
                 let message: Option<(&str, M)> = decode(&request.body);
                 let (_, message) = message.ok_or_else(|| {
@@ -166,7 +189,13 @@ impl<K: Keeper> Typed<K> {
                     ))
                 })
             })
-        });
+        };
+        let handler = Handler {
+            type_id: TypeId::of::<M>(),
+            type_name: type_name::<M>(),
+            answer,
+        };
+        self.handlers.insert(M::name(), handler);
         self
     }
 
@@ -203,13 +232,13 @@ impl<K: Keeper> Typed<K> {
 impl<K: Keeper> Service for Typed<K> {
     async fn call(&self, request: ServiceRequest) -> Answered {
         let name: &str = postcard::take_from_bytes(&request.body).map_or("", |(name, _)| name);
-        let answer = self.answers.get(name);
-        let answer = answer.ok_or_else(|| {
+        let handler = self.handlers.get(name);
+        let handler = handler.ok_or_else(|| {
             ServiceError::from(format!("the owner handles no messages called {name:?}"))
         })?;
         let state = self.state(request.guard.shard(), request.guard.epoch());
         let state = state.ok_or("the shard has no state")?;
-        answer(self.keeper.clone(), state, request).await
+        (handler.answer)(self.keeper.clone(), state, request).await
     }
 
     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
@@ -398,5 +427,54 @@ mod tests {
     fn a_message_is_named_like_its_type() {
         assert_eq!(Add::name(), "Add");
         assert!(Wrapped::<Vec<Add>>::name().starts_with("Wrapped<"));
+    }
+
+    mod stock {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        pub(super) struct Add(u64);
+
+        impl super::Message for Add {
+            type Reply = i64;
+        }
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Renamed(i64);
+
+    impl Message for Renamed {
+        type Reply = i64;
+
+        fn name() -> &'static str {
+            "stock.Add"
+        }
+    }
+
+    struct Shop;
+
+    impl Keeper for Shop {
+        type State = ();
+
+        async fn open(&self, _: OwnedShard) -> Result<(), AcquireError> {
+            Ok(())
+        }
+    }
+
+    impl<M: Message<Reply = i64>> Handle<M> for Shop {
+        async fn handle(&self, (): &(), _: M, _: &ServiceRequest) -> i64 {
+            0
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "tests::stock::Add are both called \"Add\"")]
+    fn two_types_of_one_name_are_refused() {
+        Typed::new(Shop).handles::<Add>().handles::<stock::Add>();
+    }
+
+    #[test]
+    fn one_type_may_be_added_twice() {
+        let shop = Typed::new(Shop).handles::<Add>().handles::<Renamed>();
+        let names: Vec<_> = shop.handles::<Add>().handlers.into_keys().collect();
+        assert_eq!(names, ["Add", "stock.Add"]);
     }
 }
