@@ -9,6 +9,7 @@ use funk::typed::{AskError, Handle, Keeper, Message, Typed};
 use funk::{AcquireError, OwnedShard, ServiceRequest, ShardId, Storage};
 use serde::{Deserialize, Serialize};
 
+use crate::clients::client;
 use crate::common::{World, simulate};
 
 #[derive(Serialize, Deserialize)]
@@ -115,6 +116,33 @@ fn messages_and_replies_have_types_and_state_goes_with_its_shard() {
             Ok(Ok(1)),
             "the next owner has what this one had"
         );
+    });
+}
+
+#[test]
+fn a_client_asks_as_a_node_does() {
+    simulate(async {
+        let mut world = World::new(3);
+        let disk = Disk::default();
+        for n in 1..=3 {
+            let counters = Typed::new(Counters(disk.clone()));
+            let service = counters.handles::<Add>().handles::<Take>();
+            let describe = |builder: funk::Builder| builder.service(service);
+            world.start_with(n, Storage::memory(), describe).await;
+        }
+        world.settled().await;
+        let (client, cluster) = (client(&world, &[1]), world.node(2).cluster.clone());
+        assert_eq!(client.ask("apples", Add(3)).await, Ok(3));
+        assert_eq!(cluster.ask("apples", Add(4)).await, Ok(7));
+        let too_many = client.ask("apples", Take { count: 8 }).await;
+        assert_eq!(too_many, Ok(Err(TooFew { there: 7 })));
+        let unknown = client.ask("apples", Unknown).await.unwrap_err();
+        assert!(matches!(&unknown, AskError::NotUnderstood(what) if what.contains("Unknown")));
+
+        let shard = cluster.shard_of(b"apples").unwrap();
+        let owner = cluster.route(shard).owner.unwrap().node;
+        cluster.drain(&owner).await.unwrap();
+        assert_eq!(client.ask("apples", Add(1)).await, Ok(8), "it follows");
     });
 }
 
