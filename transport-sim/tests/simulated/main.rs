@@ -5,3 +5,4 @@ mod conformance;
 mod determinism;
 mod faults;
 mod quic;
+mod typed;
