@@ -4,6 +4,7 @@
 #[path = "../../../http/tests/http/processes.rs"]
 mod processes;
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -19,6 +20,7 @@ use funk_example_grpc::proto::{Reading, WatchRequest};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use futures_util::stream;
 use tokio::net::TcpListener;
+use tonic::transport::channel::Change;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
@@ -129,6 +131,58 @@ async fn all_kinds_of_calls_reach_the_owner_through_any_node() {
     drained.unwrap();
 
     for (cluster, _) in nodes {
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_balanced_channel_follows_the_endpoints_of_the_cluster() {
+    let nodes = start(3).await;
+    let (channel, changes) = Channel::balance_channel(64);
+    let (mut endpoints, mut offered) = (nodes[0].0.endpoints("grpc"), BTreeSet::new());
+    let mut follow_until = async |wanted: &[&str]| {
+        while !offered
+            .iter()
+            .map(NodeId::as_str)
+            .eq(wanted.iter().copied())
+        {
+            let change = tokio::time::timeout(PATIENCE, endpoints.next()).await;
+            let change = change.unwrap().unwrap();
+            let change = match change.endpoint {
+                Some(url) => {
+                    offered.insert(change.node.clone());
+                    Change::Insert(change.node, url.parse().unwrap())
+                }
+                None => {
+                    offered.remove(&change.node);
+                    Change::Remove(change.node)
+                }
+            };
+            changes.send(change).await.unwrap();
+        }
+    };
+    let mut client = MetersClient::new(channel);
+    let mut call_often = async || {
+        for n in 0..20 {
+            let mut reading = of("meter", Reading { amount: 1 });
+            reading.metadata_mut().insert("idempotency-key", n.into());
+            client.add(reading).await.unwrap();
+        }
+    };
+
+    for (cluster, addr) in &nodes {
+        let url = format!("http://{addr}");
+        cluster.set_endpoint("grpc", &url).await.unwrap();
+    }
+    follow_until(&["n1", "n2", "n3"]).await;
+    call_often().await;
+
+    // Its server stays, and would refuse each call that the channel still sent there.
+    nodes[2].0.shutdown(PATIENCE).await;
+    follow_until(&["n1", "n2"]).await;
+    call_often().await;
+
+    for (cluster, _) in &nodes[..2] {
         cluster.stop().await;
     }
 }
