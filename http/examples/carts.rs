@@ -26,6 +26,7 @@ async fn replace(carts: State<FencedDir>, user: Path<String>, shard: Shard, cart
 }
 
 #[tokio::main]
+#[allow(clippy::disallowed_methods, reason = "this is not simulated")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let n: u16 = std::env::args().nth(1).map_or(Ok(1), |n| n.parse())?;
     let (name, address) = (format!("n{n}"), |n| ([127, 0, 0, 1], 7400 + n).into());
@@ -42,10 +43,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let carts = carts.with_state(FencedDir::open("carts")?);
     let carts = ShardLayer::new(cluster.clone(), key::path_segment(1)).layer(carts);
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await?;
+    let (signal, stop) = (cluster.shutdown_signal()?, cluster.shutdown_signal()?);
     let server = axum::serve(listener, carts.into_make_service());
-    server
-        .with_graceful_shutdown(cluster.shutdown_signal()?)
-        .await?;
+    let server = tokio::spawn(server.with_graceful_shutdown(stop).into_future());
+    signal.await;
+    let _ = tokio::time::timeout(Duration::from_secs(1), server).await; // A client may stall.
     cluster.shutdown(Duration::from_secs(8)).await;
     Ok(())
 }

@@ -7,7 +7,7 @@ mod processes;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use axum::Router;
 use funk::transport::Transport;
 use funk::{Cluster, NodeId};
 use funk_example_grpc::proto::meters_client::MetersClient;
-use funk_example_grpc::proto::{Reading, WatchRequest};
+use funk_example_grpc::proto::{Reading, Sum, WatchRequest};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use futures_util::stream;
 use tokio::net::TcpListener;
 use tonic::transport::channel::Change;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request};
+use tonic::{Code, Request, Streaming};
 
 use processes::{Answers, Nodes};
 
@@ -255,14 +255,15 @@ async fn read_meter(meter: String, answers: Answers, is_over: Arc<AtomicBool>) -
     unanswered
 }
 
+fn program(n: u16) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_funk-example-grpc"));
+    command.arg(n.to_string());
+    command
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_that_may_be_repeated_fails_while_nodes_restart_and_crash() {
-    let start = |n: u16| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_funk-example-grpc"));
-        command.arg(n.to_string());
-        command
-    };
-    let mut nodes = Nodes::start_all(start, "meters").await;
+    let mut nodes = Nodes::start_all(program, "meters").await;
     let (answers, is_over) = (Answers::default(), Arc::new(AtomicBool::new(false)));
     let readers = (0..READERS).map(|n| {
         let reader = read_meter(format!("meter-{n}"), answers.clone(), is_over.clone());
@@ -275,4 +276,52 @@ async fn no_call_that_may_be_repeated_fails_while_nodes_restart_and_crash() {
         println!("{:?}", reader.await.unwrap());
     }
     answers.check();
+}
+
+/// A process that does not outlive a test that fails.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Asks n4 to watch one meter after the other, until one has such an owner: the node may not have joined yet.
+async fn watch_at_n4(is_wanted: fn(&str) -> bool) -> Streaming<Sum> {
+    let channel = Endpoint::from_static("http://127.0.0.1:8084").connect_lazy();
+    let (mut client, begun) = (MetersClient::new(channel), Instant::now());
+    let mut n = 0;
+    loop {
+        let watched = client.watch(of(&format!("meter-{n}"), WatchRequest {}));
+        if let Ok(watched) = watched.await
+            && let Some(owner) = watched.metadata().get("funk-owner")
+            && is_wanted(owner.to_str().unwrap())
+        {
+            return watched.into_inner();
+        }
+        assert!(begun.elapsed() < PATIENCE, "no meter has such an owner");
+        tokio::time::sleep(EVERY).await;
+        n += 1;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_ends_on_sigterm_while_it_serves_and_forwards_streams() {
+    let others = Nodes::start_all(program, "meters").await;
+    let mut command = program(4);
+    command.env("XDG_DATA_HOME", others.dir.join("data"));
+    let mut node = Process(command.spawn().unwrap());
+    let _served = watch_at_n4(|owner| owner == "n4").await;
+    let _forwarded = watch_at_n4(|owner| owner != "n4").await;
+
+    let sent = Command::new("kill").arg(node.0.id().to_string()).status();
+    assert!(sent.unwrap().success());
+    let begun = Instant::now();
+    while node.0.try_wait().unwrap().is_none() {
+        assert!(begun.elapsed() < PATIENCE, "the node does not end");
+        tokio::time::sleep(EVERY).await;
+    }
+    assert!(node.0.wait().unwrap().success());
 }

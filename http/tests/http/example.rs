@@ -133,7 +133,11 @@ async fn no_request_for_a_cart_fails_while_nodes_restart_and_crash() {
         thread::spawn(move || customer.shop(&is_over))
     });
     let customers: Vec<_> = customers.collect();
-    nodes.disturb(&answers).await;
+    // A client that stalls within its request must not keep the node from ending.
+    let mut stalled = TcpStream::connect(("127.0.0.1", 8081)).unwrap();
+    stalled.write_all(b"GET /carts/ann HTTP/1.1\r\n").unwrap();
+    let disturbed = tokio::time::timeout(3 * PATIENCE, nodes.disturb(&answers));
+    disturbed.await.expect("a node does not end");
     is_over.store(true, Ordering::SeqCst);
     let broken = customers.into_iter().map(|one| one.join().unwrap());
     println!("{} connections broke", broken.sum::<usize>());
