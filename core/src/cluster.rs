@@ -441,34 +441,6 @@ impl Cluster {
         async move { while events.next().await.is_some() {} }
     }
 
-    /// Returns a future that completes on SIGTERM or Ctrl-C (see [`Signals`](crate::Signals)), or when the node has
-    /// stopped by itself.
-    ///
-    /// Pass it to your server's graceful shutdown, then call [`shutdown`](Self::shutdown):
-    ///
-    /// ```ignore
-    /// let server = axum::serve(listener, router).with_graceful_shutdown(cluster.shutdown_signal()?);
-    /// server.await?;
-    /// cluster.shutdown(Duration::from_secs(8)).await;
-    /// ```
-    ///
-    /// Needs the feature `signal`. From this call on these signals do not kill the process any more.
-    ///
-    /// # Panics
-    ///
-    /// Outside a tokio runtime.
-    #[cfg(feature = "signal")]
-    pub fn shutdown_signal(&self) -> std::io::Result<impl Future<Output = ()> + Send + use<>> {
-        let mut signals = crate::Signals::new()?;
-        let ended = self.ended();
-        Ok(async move {
-            tokio::select! {
-                () = signals.next() => {}
-                () = ended => {}
-            }
-        })
-    }
-
     /// Why the node stopped because of an error, and what to do about it: its store failed, or this program is too old
     /// for an entry of its log.
     ///

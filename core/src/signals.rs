@@ -1,12 +1,82 @@
-//! The signals that ask a program to end.
+//! The signals that ask a program to end, and how a node with a server ends on them.
 
+use std::error::Error;
 use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::maybe_done;
+
+use crate::cluster::Cluster;
+use crate::node::Ending;
+
+/// A server has this part of the time for its short requests, and as much again for the ends of its streams.
+const SERVER_PART: u32 = 8;
+
+impl Cluster {
+    /// Returns a future that completes on SIGTERM or Ctrl-C (see [`Signals`]), or when the node has stopped by itself.
+    ///
+    /// Call [`shutdown`](Self::shutdown) then. If the program has a server, see [`run_server`](Self::run_server).
+    ///
+    /// Needs the feature `signal`. From this call on these signals do not kill the process any more.
+    ///
+    /// # Panics
+    ///
+    /// Outside a tokio runtime.
+    pub fn shutdown_signal(&self) -> io::Result<impl Future<Output = ()> + Send + use<>> {
+        let mut signals = Signals::new()?;
+        let ended = self.ended();
+        Ok(async move {
+            tokio::select! {
+                () = signals.next() => {}
+                () = ended => {}
+            }
+        })
+    }
+
+    /// Runs a server until [`shutdown_signal`](Self::shutdown_signal) or its own end, then shuts the node down. Takes `within`
+    /// for that at most, or little more. Needs the feature `signal`.
+    ///
+    /// ```ignore
+    /// let server = axum::serve(listener, router).with_graceful_shutdown(cluster.shutdown_signal()?);
+    /// cluster.run_server(server, Duration::from_secs(8)).await?;
+    /// ```
+    ///
+    /// Awaiting the server and then calling [`shutdown`](Self::shutdown) can hang: the server waits for its streams, and these
+    /// wait for [`draining`](crate::ShardGuard::draining), which only the shutdown causes. So the server gets an eighth of the
+    /// time before the node hands its shards over, and another eighth afterwards.
+    ///
+    /// # Errors
+    ///
+    /// The server's, after the node has shut down; or the signals cannot be received.
+    pub async fn run_server<E: Into<Box<dyn Error + Send + Sync>>>(
+        &self,
+        server: impl IntoFuture<Output = Result<(), E>>,
+        within: Duration,
+    ) -> io::Result<Ending> {
+        let signal = self.shutdown_signal()?;
+        let mut server = pin!(maybe_done(server.into_future()));
+        tokio::select! {
+            () = signal => {}
+            () = &mut server => {}
+        }
+        let (environment, part) = (&self.node().environment, within / SERVER_PART);
+        environment.timeout(part, &mut server).await;
+        let mut shutdown = pin!(self.shutdown(within - 2 * part));
+        let ending = tokio::select! {
+            ending = &mut shutdown => ending,
+            () = &mut server => shutdown.await,
+        };
+        environment.timeout(part, &mut server).await;
+        let served = server.take_output().unwrap_or(Ok(()));
+        served.map(|()| ending).map_err(io::Error::other)
+    }
+}
 
 /// Waits for the signals that ask a program to end. Needs the feature `signal`.
 ///
 /// These are SIGTERM and SIGINT (Ctrl-C); on Windows Ctrl-C, Ctrl-Break, the closing of the console, and the shutdown
-/// of the system. For a server that shuts down gracefully see
-/// [`Cluster::shutdown_signal`](crate::Cluster::shutdown_signal).
+/// of the system. For a server that shuts down gracefully see [`Cluster::run_server`].
 #[derive(Debug)]
 pub struct Signals {
     #[cfg(unix)]

@@ -1,8 +1,7 @@
 //! Carts over HTTP. Any node can be asked; the one that owns the cart answers.
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{Router, extract::Path, extract::State, http::StatusCode, routing::get};
 use funk::{Cluster, FencedDir, FencedError, NodeId};
 use funk_http::{Shard, ShardLayer, key};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
@@ -16,7 +15,7 @@ fn failed(error: FencedError) -> (StatusCode, String) {
 
 async fn read(State(carts): State<FencedDir>, Path(user): Path<String>, shard: Shard) -> Reply {
     let cart = carts.read(&user, shard.epoch()).await;
-    Ok(cart.map_err(failed)?.unwrap_or_default())
+    cart.map(Option::unwrap_or_default).map_err(failed)
 }
 
 // The folder refuses the token of an owner that was paused and has lost the cart meanwhile.
@@ -26,7 +25,6 @@ async fn replace(carts: State<FencedDir>, user: Path<String>, shard: Shard, cart
 }
 
 #[tokio::main]
-#[allow(clippy::disallowed_methods, reason = "this is not simulated")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let n: u16 = std::env::args().nth(1).map_or(Ok(1), |n| n.parse())?;
     let (name, address) = (format!("n{n}"), |n| ([127, 0, 0, 1], 7400 + n).into());
@@ -43,11 +41,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let carts = carts.with_state(FencedDir::open("carts")?);
     let carts = ShardLayer::new(cluster.clone(), key::path_segment(1)).layer(carts);
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await?;
-    let (signal, stop) = (cluster.shutdown_signal()?, cluster.shutdown_signal()?);
-    let server = axum::serve(listener, carts.into_make_service());
-    let server = tokio::spawn(server.with_graceful_shutdown(stop).into_future());
-    signal.await;
-    let _ = tokio::time::timeout(Duration::from_secs(1), server).await; // A client may stall.
-    cluster.shutdown(Duration::from_secs(8)).await;
+    let stop = cluster.shutdown_signal()?;
+    let server = axum::serve(listener, carts.into_make_service()).with_graceful_shutdown(stop);
+    cluster.run_server(server, Duration::from_secs(8)).await?;
     Ok(())
 }

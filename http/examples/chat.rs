@@ -80,7 +80,6 @@ pub fn rooms(cluster: &Cluster) -> Sharded {
 }
 
 #[tokio::main]
-#[allow(clippy::disallowed_methods, reason = "this is not simulated")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let n: u16 = std::env::args().nth(1).map_or(Ok(1), |n| n.parse())?;
     let (name, address) = (format!("n{n}"), |n| ([127, 0, 0, 1], 7400 + n).into());
@@ -94,11 +93,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .await?;
 
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await?;
-    let (signal, stop) = (cluster.shutdown_signal()?, cluster.shutdown_signal()?);
     let server = axum::serve(listener, Router::new().fallback_service(rooms(&cluster)));
-    let server = tokio::spawn(server.with_graceful_shutdown(stop).into_future());
-    signal.await;
-    let _ = tokio::time::timeout(Duration::from_secs(1), server).await; // A client may stall.
-    cluster.shutdown(Duration::from_secs(8)).await;
+    let server = server.with_graceful_shutdown(cluster.shutdown_signal()?);
+    cluster.run_server(server, Duration::from_secs(8)).await?;
     Ok(())
 }

@@ -24,7 +24,7 @@ fn readme_shows_the_example_as_it_is() {
         README.contains(&shown),
         "copy http/examples/carts.rs into README.md"
     );
-    assert!(EXAMPLE.lines().count() < 55);
+    assert!(EXAMPLE.lines().count() < 50);
 }
 
 /// Asks one node over a connection of its own, as curl does.

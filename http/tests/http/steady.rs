@@ -67,8 +67,8 @@ async fn node() {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await;
     let server = axum::serve(listener.unwrap(), Router::new().fallback_service(app));
     let server = server.with_graceful_shutdown(cluster.shutdown_signal().unwrap());
-    server.await.unwrap();
-    cluster.shutdown(Duration::from_secs(8)).await;
+    let within = Duration::from_secs(8);
+    cluster.run_server(server, within).await.unwrap();
 }
 
 fn start(n: u16) -> Command {
