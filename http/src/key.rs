@@ -55,12 +55,16 @@ pub fn cookie(name: &str) -> impl Key + use<> {
     let name = name.to_owned();
     move |request: &Parts| {
         let headers = request.headers.get_all(COOKIE).iter();
-        let mut cookies = headers.filter_map(|value| value.to_str().ok());
-        let value = cookies.find_map(|cookies| {
-            let mut pairs = cookies.split(';').filter_map(|pair| pair.split_once('='));
-            pairs.find_map(|(found, value)| (found.trim() == name).then_some(value.trim()))
+        // As bytes: browsers send cookies that are not ASCII.
+        let mut pairs = headers.flat_map(|value| value.as_bytes().split(|&byte| byte == b';'));
+        let mut value = pairs.find_map(|pair| {
+            let rest = pair.trim_ascii().strip_prefix(name.as_bytes())?;
+            Some(rest.trim_ascii().strip_prefix(b"=")?.trim_ascii())
         })?;
-        bytes(value.trim_matches('"').as_bytes().into())
+        while let [b'"', rest @ ..] | [rest @ .., b'"'] = value {
+            value = rest;
+        }
+        bytes(value.into())
     }
 }
 
@@ -77,7 +81,7 @@ mod tests {
     fn request(uri: &str, cookies: &[&str]) -> Parts {
         let mut request = Request::get(uri).header("X-User", "ann");
         for cookie in cookies {
-            request = request.header(COOKIE, *cookie);
+            request = request.header(COOKIE, cookie.as_bytes());
         }
         request.body(()).unwrap().into_parts().0
     }
@@ -107,6 +111,12 @@ mod tests {
         );
         let closure = |request: &Parts| Some(request.method.as_str().to_owned().into());
         assert_eq!(found(closure, &cart), some("GET"));
+    }
+
+    #[test]
+    fn cookies_need_not_be_ascii() {
+        let request = request("/", &["name=Jürgen; sessions=1; session = é"]);
+        assert_eq!(found(cookie("session"), &request).unwrap(), "é");
     }
 
     #[test]
