@@ -27,6 +27,11 @@ use crate::tunnel::{BodySender, accept_bodies, accept_upgrade};
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// How long the end of a body is waited for whose length nobody has said: that of a single gRPC message is there at once.
 const END_WITHIN: Duration = Duration::from_millis(1);
+/// The same for a request that may be sent again, which takes its whole body. Headers and body may come in different packets, or a
+/// busy machine reads them far apart. An idempotent stream begins this much later.
+const IDEMPOTENT_END_WITHIN: Duration = Duration::from_millis(250);
+/// It never waits for more than this part of its time.
+const WAITS_FOR_END: u32 = 4;
 /// How often it is seen whether an owner that does not run the application yet does so now.
 const TRY_EVERY: Duration = Duration::from_millis(50);
 /// The part of a request's time in which an owner may end it before the time is up here: clocks err, and it was told a
@@ -94,7 +99,8 @@ pub(crate) async fn forward(
         (Some(outer), message, content)
     } else {
         let (parts, body) = request.into_parts();
-        let (gathered, room) = shared.gather(&parts.headers, body, within).await?;
+        let gathered = shared.gather(&parts.headers, body, within, is_idempotent);
+        let (gathered, room) = gathered.await?;
         _room = room;
         let (whole, content) = match gathered {
             Ok(whole) => (whole, RequestContent::Whole),
@@ -139,6 +145,7 @@ impl Shared {
         headers: &HeaderMap,
         body: Body,
         within: Duration,
+        is_idempotent: bool,
     ) -> Result<(Result<Whole, Body>, Option<OwnedSemaphorePermit>), Failure> {
         if body.is_end_stream() {
             return Ok((Ok(Whole::default()), self.room_for(Some(0))));
@@ -148,7 +155,11 @@ impl Shared {
             return Ok((Err(body), None));
         };
         let mut gathering = Gathering::new(body);
-        let patience = length.map_or(END_WITHIN, |_| within);
+        let patience = match length {
+            Some(_) => within,
+            None if is_idempotent => IDEMPOTENT_END_WITHIN.min(within / WAITS_FOR_END),
+            None => END_WITHIN,
+        };
         let environment = self.cluster.environment();
         let filled = environment.timeout(patience, gathering.fill()).await;
         if filled.is_none() && length.is_some() {

@@ -295,7 +295,7 @@ impl Shared {
         within: Duration,
     ) -> Result<(Request<Body>, Option<Replay>), Failure> {
         let (parts, body) = request.into_parts();
-        let (gathered, room) = self.gather(&parts.headers, body, within).await?;
+        let (gathered, room) = self.gather(&parts.headers, body, within, true).await?;
         let whole = match gathered {
             Ok(whole) => whole,
             Err(body) => return Ok((Request::from_parts(parts, body), None)),

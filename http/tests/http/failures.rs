@@ -42,6 +42,15 @@ fn app(busy: &Arc<AtomicUsize>) -> Router {
         .route("/fine/{key}", any(async || "fine"))
 }
 
+/// One byte that comes after this time.
+fn late_body(after: Duration) -> funk_http::Body {
+    let late = futures_util::stream::once(async move {
+        tokio::time::sleep(after).await;
+        Ok(http_body::Frame::data(bytes::Bytes::from("x")))
+    });
+    http_body_util::BodyExt::boxed_unsync(http_body_util::StreamBody::new(late))
+}
+
 #[test]
 fn a_handler_that_hangs_is_ended_before_the_client_hears_of_it() {
     simulate(async {
@@ -126,25 +135,29 @@ fn when_the_owner_dies_only_what_may_be_repeated_is() {
         .await;
         let key = world.key_of(0);
         let app = world.nodes[1].app.clone();
-        let ask = |method: &str, repeat: bool| {
+        let ask = |method: &str, repeat: bool, body| {
             let mut request = Request::builder()
                 .method(method)
                 .uri(format!("/carts/{key}"));
             if repeat {
                 request = request.header("idempotency-key", "7");
             }
-            let request = request.body(body("x")).unwrap();
+            let request = request.body(body).unwrap();
             tokio::spawn(tower::ServiceExt::oneshot(app.clone(), request))
         };
-        let [once, again, put] = [ask("POST", false), ask("POST", true), ask("PUT", false)];
-        while busy.load(Ordering::SeqCst) != 3 {
+        let once = ask("POST", false, body("x"));
+        let again = ask("POST", true, body("x"));
+        let put = ask("PUT", false, body("x"));
+        // As a gRPC call over a slow link: no length, and the message well behind the headers.
+        let late = ask("POST", true, late_body(Duration::from_millis(100)));
+        while busy.load(Ordering::SeqCst) != 4 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         world.kill(0).await;
         let once = once.await.unwrap().unwrap();
         assert_eq!(once.status(), StatusCode::BAD_GATEWAY);
         assert_eq!(header(&once, &EXECUTED), "maybe");
-        for response in [again, put] {
+        for response in [again, put, late] {
             let response = response.await.unwrap().unwrap();
             assert_ne!(header(&response, &OWNER), "n1");
             assert_eq!(text(response).await, "fine");
@@ -180,16 +193,11 @@ fn the_upload_counts_towards_the_deadline_on_every_node() {
         let world = World::start_with(app, |layer| layer.deadline(Duration::from_secs(3))).await;
         let key = world.key_of(0);
         for (asked, method) in [(0, "PUT"), (0, "POST"), (1, "PUT"), (1, "POST")] {
-            let late = futures_util::stream::once(async move {
-                slow().await;
-                Ok(http_body::Frame::data(bytes::Bytes::from("x")))
-            });
-            let late = http_body_util::StreamBody::new(late);
             let request = Request::builder()
                 .method(method)
                 .uri(format!("/slow/{key}"))
                 .header("content-length", 1)
-                .body(http_body_util::BodyExt::boxed_unsync(late));
+                .body(late_body(Duration::from_secs(2)));
             let status = world.nodes[asked].ask(request.unwrap()).await.status();
             assert_eq!(status, StatusCode::GATEWAY_TIMEOUT, "{method} on {asked}");
         }
