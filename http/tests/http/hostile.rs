@@ -25,6 +25,8 @@ const PART: usize = 1 << 20;
 const PARTS: usize = 1 << 10;
 /// Parts of a body that may be on their way between two nodes: what the windows of the streams allow.
 const MAX_ON_THE_WAY: usize = 64;
+/// Bytes of bodies that a node keeps for requests that wait; the rest stays with their senders.
+const MAX_KEPT: usize = 64 << 20;
 
 #[test]
 fn a_body_of_a_gigabyte_goes_through_and_is_nowhere_kept() {
@@ -110,8 +112,14 @@ fn ten_thousand_requests_for_a_shard_that_moves_wait_and_hold_up_nobody_else() {
             while world.nodes[1].cluster.pending_map().is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
+            let read = Arc::new(AtomicUsize::new(0));
             let ask = async |_| {
-                let request = Request::post(format!("/carts/{moves}")).body(body(content.clone()));
+                let read = read.clone();
+                let counted = body(content.clone()).map_frame(move |frame| {
+                    read.fetch_add(frame.data_ref().map_or(0, Bytes::len), Ordering::SeqCst);
+                    frame
+                });
+                let request = Request::post(format!("/carts/{moves}")).body(counted.boxed_unsync());
                 let response = world.nodes[1].ask(request.unwrap()).await;
                 (response.status(), text(response).await)
             };
@@ -119,6 +127,8 @@ fn ten_thousand_requests_for_a_shard_that_moves_wait_and_hold_up_nobody_else() {
             let others = async {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 assert!(world.nodes[1].cluster.pending_map().is_some());
+                let kept = read.load(Ordering::SeqCst);
+                assert!((1..=MAX_KEPT).contains(&kept), "{kept} bytes are kept");
                 for asked in &world.nodes {
                     let path = format!("/carts/{stays}");
                     let response = asked.get(&path);
