@@ -126,7 +126,7 @@ fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
 }
 
 /// Takes away what concerns the connection that a message came by.
-pub(crate) fn remove_hops(headers: &mut HeaderMap) {
+pub fn remove_hops(headers: &mut HeaderMap) {
     if !has_hops(headers) {
         return;
     }

@@ -53,6 +53,8 @@ pub mod key;
 mod layer;
 mod outcome;
 mod owner;
+#[doc(hidden)]
+pub mod proxy;
 mod shard;
 mod trace;
 mod tunnel;
@@ -62,21 +64,4 @@ pub use body::{Body, BoxError, WHOLE_BYTES};
 pub use forward::splice;
 pub use layer::{DEFAULT_DEADLINE, ShardLayer, Sharded};
 pub use outcome::{EPOCH, EXECUTED, OWNER, SHARD};
-#[doc(hidden)]
-pub use outcome::{Failure, is_grpc};
 pub use shard::Shard;
-
-/// For `funk proxy`: the request, and the same once more if it may be executed twice and its body is small and here already.
-#[doc(hidden)]
-pub fn with_copy(
-    request: http::Request<Body>,
-) -> (http::Request<Body>, Option<http::Request<Body>>) {
-    if !forward::is_idempotent(&request) {
-        return (request, None);
-    }
-    let (parts, sent) = request.into_parts();
-    let sent = body::at_once(sent);
-    let whole = sent.as_ref().ok();
-    let copy = whole.map(|whole| http::Request::from_parts(parts.clone(), whole.clone().into()));
-    (http::Request::from_parts(parts, body::either(sent)), copy)
-}

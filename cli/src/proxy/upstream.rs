@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk_http::{Body, BoxError, EPOCH, Failure, SHARD, Shard};
+use funk_http::proxy::{Failure, is_grpc, remove_hops, with_copy};
+use funk_http::{Body, BoxError, EPOCH, SHARD, Shard};
 use http::header::{CONTENT_TYPE, HOST, UPGRADE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
@@ -87,13 +88,17 @@ impl Upstream {
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
-        let is_grpc = funk_http::is_grpc(request.headers());
+        let is_grpc = is_grpc(request.headers());
         // Here, and not where the request arrives: that proxy may have been started with other paths.
         if self.reserved.contains(request.uri().path()) {
             let reason = "this path is reserved for the proxy".to_owned();
             return Ok(Failure::Forbidden(reason).response(is_grpc));
         }
         decline_upgrade_to_http(request.headers_mut());
+        // The layer leaves requests without a key as they are, and their responses too.
+        if !request.headers().contains_key(UPGRADE) {
+            remove_hops(request.headers_mut());
+        }
         let failed =
             |was_asked, reason: &str| Ok(self.failure(was_asked, reason).response(is_grpc));
         keep_host(&mut request);
@@ -115,7 +120,7 @@ impl Upstream {
         let client = if is_grpc { &self.http2 } else { &self.http1 };
         // What the client spoke with the proxy is another matter.
         *request.version_mut() = http::Version::HTTP_11;
-        let (request, again) = funk_http::with_copy(request);
+        let (request, again) = with_copy(request);
         let mut answered = client.request(request).await;
         // A program that restarts closes connections on which requests are on their way.
         if answered.as_ref().is_err_and(|error| !error.is_connect())
@@ -143,6 +148,8 @@ impl Upstream {
         {
             let theirs = hyper::upgrade::on(&mut response);
             tokio::spawn(funk_http::splice(ours, theirs));
+        } else {
+            remove_hops(response.headers_mut());
         }
         Ok(response.map(|body| body.map_err(BoxError::from).boxed_unsync()))
     }

@@ -1,5 +1,7 @@
 //! What the proxy carries besides plain HTTP/1. Every proxy is asked: one owns the key, and the others forward.
 
+use std::io::Write;
+
 use futures_util::{SinkExt, StreamExt};
 use http::HeaderMap;
 use http_body_util::BodyExt;
@@ -7,6 +9,7 @@ use hyper::body::Frame;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
 
+use super::message;
 use super::world::{GRPC, World, open_body, post};
 
 #[test]
@@ -23,6 +26,7 @@ fn http2_and_websockets_pass_through_whichever_proxy_is_asked() {
     }
     for http in &world.http {
         the_program_sees_the_host_that_the_client_named(&world, http);
+        headers_of_one_connection_stay_there(http);
     }
 }
 
@@ -67,6 +71,20 @@ fn the_program_sees_the_host_that_the_client_named(world: &World, http: &str) {
             let host = response.headers().get("x-host");
             let host = host.map(|host| host.to_str().unwrap());
             assert_eq!(host, Some("shop.example"), "{path}, {kind}");
+        }
+    }
+}
+
+/// The program would send `x-hop` back, and answers `x-keep` with `keep-alive`.
+fn headers_of_one_connection_stay_there(http: &str) {
+    for path in ["/carts/ann", "/without-key"] {
+        let mut stream = std::net::TcpStream::connect(http).unwrap();
+        let headers = "Host: shop\r\nConnection: x-hop\r\nx-hop: 1\r\nx-keep: timeout=5";
+        write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        let (head, _) = message(&mut stream).unwrap();
+        assert!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
+        for name in ["x-hop", "keep-alive"] {
+            assert!(!head.contains(name), "{path}: {head}");
         }
     }
 }

@@ -82,6 +82,8 @@ async fn answer(State(memory): State<Arc<Memory>>, mut request: Request<Body>) -
     }
     for (asked, answered) in [
         ("host", "x-host"),
+        ("x-hop", "x-hop"),
+        ("x-keep", "keep-alive"),
         ("content-type", "content-type"),
         ("trailer", "trailer"),
         ("upgrade", "upgrade"),
