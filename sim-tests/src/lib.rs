@@ -13,6 +13,10 @@ pub mod sweep;
 pub mod tally;
 mod watchdog;
 
+/// Simulations spend a tenth of their time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// What a panic said.
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();

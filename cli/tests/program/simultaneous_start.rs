@@ -74,9 +74,7 @@ async fn start(count: usize) {
         "{count} nodes formed {} clusters: {ids:?}",
         ids.len()
     );
-    for cluster in clusters {
-        cluster.stop().await;
-    }
+    futures_util::future::join_all(clusters.iter().map(Cluster::stop)).await;
 }
 
 fn rounds(count: usize) {

@@ -1,17 +1,12 @@
 //! Random schedules of the engine simulator: I1 to I5, I7 and I8, at every step.
 //!
-//! By default as many as fit, on two cores; `FUNK_SEEDS=A..B` runs just those, all of them. `FUNK_SEED_BASE=N`
-//! begins elsewhere, for sweeps that go on from night to night.
-
-use std::time::Duration;
+//! `FUNK_SEEDS=A..B` runs other seeds. `FUNK_SEED_BASE=N` begins elsewhere, for sweeps that go on from night to night.
 
 use funk_sim_tests::pinned::{PINNED, Pin, Simulator};
 use funk_sim_tests::sweep::{Seeds, Sweep};
 
-/// What fits into CI's share.
-const BUDGET: Duration = Duration::from_secs(60);
-/// Schedules at most.
-const SCHEDULES: u64 = 2_000;
+/// The same on every machine, however slow. CI runs the next 1,600.
+const SCHEDULES: u64 = 1_000;
 /// So many schedules reach every situation often enough.
 const ENOUGH: u64 = 300;
 /// Situations that must have been reached, each more than a hundred times.
@@ -51,10 +46,8 @@ fn random_schedules_hold() {
         from: base,
         to: base + SCHEDULES,
     });
-    let budget = asked.is_none().then_some(BUDGET);
     println!("base seed {}", seeds.from);
     let report = Sweep {
-        budget,
         stop_at_failure: true,
         ..Sweep::new(seeds)
     }

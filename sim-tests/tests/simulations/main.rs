@@ -1,6 +1,7 @@
 //! Schedules, scenarios and seeds that must hold, and the program `sim`. One test program: each more would take a while to build.
 
 mod engine_schedules;
+mod idle_raft;
 mod program;
 mod scenarios;
 mod stack_swarm;
