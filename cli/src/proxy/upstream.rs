@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use funk_http::proxy::{Failure, is_grpc, remove_hops, with_copy};
 use funk_http::{Body, BoxError, EPOCH, SHARD, Shard};
-use http::header::{CONTENT_TYPE, HOST, UPGRADE};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -120,7 +120,10 @@ impl Upstream {
         let client = if is_grpc { &self.http2 } else { &self.http1 };
         // What the client spoke with the proxy is another matter.
         *request.version_mut() = http::Version::HTTP_11;
-        let (request, again) = with_copy(request);
+        let (mut request, again) = with_copy(request);
+        if !is_grpc {
+            announce_chunks(&mut request);
+        }
         let mut answered = client.request(request).await;
         // A program that restarts closes connections on which requests are on their way.
         if answered.as_ref().is_err_and(|error| !error.is_connect())
@@ -214,7 +217,16 @@ impl Upstream {
     }
 }
 
-/// In HTTP/2 the host stands in the address, which is about to become that of the program.
+/// Hyper sends no body of unknown length with a GET, unless the request says that one follows.
+fn announce_chunks(request: &mut Request<Body>) {
+    let is_unknown = !request.is_end_stream() && request.size_hint().exact().is_none();
+    if is_unknown && !request.headers().contains_key(CONTENT_LENGTH) {
+        let chunked = HeaderValue::from_static("chunked");
+        request.headers_mut().insert(TRANSFER_ENCODING, chunked);
+    }
+}
+
+/// In HTTP/2 the host is part of the URI, which is about to become that of the program.
 fn keep_host(request: &mut Request<Body>) {
     if let Some(authority) = request.uri().authority()
         && let Ok(host) = HeaderValue::from_str(authority.as_str())

@@ -27,6 +27,7 @@ fn http2_and_websockets_pass_through_whichever_proxy_is_asked() {
     for http in &world.http {
         the_program_sees_the_host_that_the_client_named(&world, http);
         headers_of_one_connection_stay_there(http);
+        a_get_keeps_its_streamed_body(&world, http);
     }
 }
 
@@ -86,5 +87,18 @@ fn headers_of_one_connection_stay_there(http: &str) {
         for name in ["x-hop", "keep-alive"] {
             assert!(!head.contains(name), "{path}: {head}");
         }
+    }
+}
+
+fn a_get_keeps_its_streamed_body(world: &World, http: &str) {
+    for path in ["/carts/ann", "/without-key"] {
+        let (sender, body) = open_body();
+        let mut request = post(path, "text/plain", body);
+        *request.method_mut() = http::Method::GET;
+        let echo = world.ask(http, request).into_body();
+        let _ = sender.send(Frame::data("query".into()));
+        drop(sender);
+        let echo = world.wait(echo.collect()).unwrap();
+        assert_eq!(echo.to_bytes(), "query", "{path}");
     }
 }
