@@ -131,7 +131,7 @@ impl FencedDir {
         &self,
         name: &str,
         token: Epoch,
-        work: impl Fn(&Path) -> io::Result<T> + Send + Sync + 'static,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, FencedError> {
         let file = file_name(name).ok_or_else(|| FencedError::Name(name.to_owned()))?;
         let path = self.path.join(&file);
@@ -140,30 +140,16 @@ impl FencedDir {
         let turn = self.queue(file).lock_owned().await;
         // The receiver goes with this future, and the thread sees that.
         let (caller, _waiting) = oneshot::channel::<()>();
-        let attempt = Arc::new(move || {
+        let job = move || {
             // A thread outlives a future that is dropped. It keeps the turn, so that threads do not pile up on a slow disk.
-            let _turn = &turn;
-            let Some(mut lock) = try_lock(&token_path).map_err(io_error(&token_path))? else {
-                return Ok(None);
-            };
-            // Asked only under the lock: if the caller gives up after this, whatever it does next has to wait for this work.
-            if caller.is_closed() {
-                return Ok(None);
-            }
+            let _turn = turn;
+            let mut lock = lock(&token_path, &caller).map_err(io_error(&token_path))?;
             claim(&mut lock, &token_path, token)?;
-            work(&path).map(Some).map_err(io_error(&path))
-        });
-        let (environment, mut pause) = (Environment::current(), FIRST_PAUSE);
-        loop {
-            let attempt = attempt.clone();
-            let tried = environment.blocking(move || attempt()).await;
-            let no_thread = || io::Error::other("no thread could be started for it");
-            if let Some(done) = tried.unwrap_or_else(|| Err(io_error(&self.path)(no_thread())))? {
-                return Ok(done);
-            }
-            environment.sleep(pause).await;
-            pause = LONGEST_PAUSE.min(2 * pause);
-        }
+            work(&path).map_err(io_error(&path))
+        };
+        let done = Environment::current().blocking(job).await;
+        let no_thread = || io::Error::other("no thread could be started for it");
+        done.unwrap_or_else(|| Err(io_error(&self.path)(no_thread())))
     }
 
     fn queue(&self, file: String) -> Arc<Queue> {
@@ -180,15 +166,24 @@ impl FencedDir {
     }
 }
 
-/// Opens and locks the file of a token, or returns `None` if somebody else has the lock. It ends when the file is dropped.
-fn try_lock(path: &Path) -> io::Result<Option<File>> {
+/// Opens and locks the file of a token, unless the caller gives up first. The lock ends when the file is dropped.
+#[allow(clippy::disallowed_methods, reason = "on a thread of its own")]
+fn lock(path: &Path, caller: &oneshot::Sender<()>) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).create(true).truncate(false);
-    let file = options.open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(error),
+    let (file, mut pause) = (options.open(path)?, FIRST_PAUSE);
+    loop {
+        let tried = file.try_lock();
+        // Asked after the lock was taken: if the caller gives up later, whatever it does next has to wait for this work.
+        if caller.is_closed() {
+            return Err(ErrorKind::Interrupted.into());
+        }
+        match tried {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(pause),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+        pause = LONGEST_PAUSE.min(2 * pause);
     }
 }
 
