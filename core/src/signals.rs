@@ -37,6 +37,8 @@ impl Cluster {
     /// Runs a server until [`shutdown_signal`](Self::shutdown_signal) or its own end, then shuts the node down. Takes `within`
     /// for that at most, or little more. Needs the feature `signal`.
     ///
+    /// Give the server a `shutdown_signal` too, so that it stops accepting connections:
+    ///
     /// ```ignore
     /// let server = axum::serve(listener, router).with_graceful_shutdown(cluster.shutdown_signal()?);
     /// cluster.run_server(server, Duration::from_secs(8)).await?;
@@ -48,7 +50,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// The server's, after the node has shut down; or the signals cannot be received.
+    /// Returns the server's error once the node has shut down, or an error if signal handlers cannot be installed.
     pub async fn run_server<E: Into<Box<dyn Error + Send + Sync>>>(
         &self,
         server: impl IntoFuture<Output = Result<(), E>>,

@@ -39,7 +39,7 @@ pub struct Timing {
     /// How long a live node may take to *apply* a new shard map before it counts as silent (rule L5).
     pub ack_timeout: Duration,
     /// How long the leader waits for the requests on a shard that is to move. After that the shard stays, and the move
-    /// is tried again later (rule P4). Counts as two heartbeats if it is shorter.
+    /// is tried again later (rule P4). Counts as twice the configured `heartbeat` if it is shorter.
     pub drain_timeout: Duration,
     /// How long one run of the [`acquire`](crate::Service::acquire) hook may take.
     pub acquire_timeout: Duration,

@@ -30,8 +30,8 @@ const END_WITHIN: Duration = Duration::from_millis(1);
 /// The same for a request that may be sent again, which takes its whole body. Headers and body may come in different packets, or a
 /// busy machine reads them far apart. An idempotent stream begins this much later.
 const IDEMPOTENT_END_WITHIN: Duration = Duration::from_millis(250);
-/// It never waits for more than this part of its time.
-const WAITS_FOR_END: u32 = 4;
+/// It waits for at most a quarter of its deadline.
+const END_WAIT_DIVISOR: u32 = 4;
 /// How often it is seen whether an owner that does not run the application yet does so now.
 const TRY_EVERY: Duration = Duration::from_millis(50);
 /// The part of a request's time in which an owner may end it before the time is up here: clocks err, and it was told a
@@ -157,7 +157,7 @@ impl Shared {
         let mut gathering = Gathering::new(body);
         let patience = match length {
             Some(_) => within,
-            None if is_idempotent => IDEMPOTENT_END_WITHIN.min(within / WAITS_FOR_END),
+            None if is_idempotent => IDEMPOTENT_END_WITHIN.min(within / END_WAIT_DIVISOR),
             None => END_WITHIN,
         };
         let environment = self.cluster.environment();

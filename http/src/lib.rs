@@ -36,7 +36,7 @@
 //! | 408 | `no` | `DEADLINE_EXCEEDED` | the request's own body did not arrive in time |
 //!
 //! After a change of owner a request is sent again by itself if its method is idempotent (RFC 9110) or it has an
-//! `Idempotency-Key`, and its body has at most [`WHOLE_BYTES`].
+//! `Idempotency-Key`, and its body has at most [`WHOLE_BYTES`]. A body without `Content-Length` must also end within 250 ms.
 
 mod application;
 mod body;

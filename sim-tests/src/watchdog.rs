@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A step that is seen this often in a row never ends; ordinary ones take less than a millisecond. Looks are counted rather than
-/// time, so that a process may be suspended, or stopped in a debugger.
+/// time, so that a process may be suspended.
 const LOOKS: u32 = 60;
 
 /// Watches the steps of one run until it is dropped.
@@ -29,7 +29,7 @@ impl Watchdog {
             // Not `eprintln`: what a test prints that way is lost when the process exits.
             let _ = writeln!(
                 std::io::stderr(),
-                "{run} FAILED: one step has not ended in {limit:?}, so a node is in an endless loop. Replay it in a debugger"
+                "{run} FAILED: one step has not ended in {limit:?}, so a node is in an endless loop. Replay it, and take a backtrace with a debugger"
             );
             std::process::exit(1);
         })

@@ -184,7 +184,7 @@ struct Backup {
 
 impl Backup {
     /// Whether other voters hold all that was committed. After the loss of another store they may not, until a leader is back.
-    fn is_spared(&self, sim: &SimCluster, names: &[NodeId], record: &Record) -> bool {
+    fn others_hold_log(&self, sim: &SimCluster, names: &[NodeId], record: &Record) -> bool {
         let is_served = || {
             let all: Vec<_> = (0..names.len()).collect();
             let clocks: Vec<_> = names.iter().map(|name| sim.clock(name)).collect();
@@ -210,7 +210,7 @@ impl Backup {
             disks_work && !leaves && record.now > record.troubled_until + LOOK_EVERY
         };
         let all_run = names.iter().all(|name| sim.handle(name).is_some());
-        if !is_calm || !all_run || !self.is_spared(sim, &names, &shared.lock()) {
+        if !is_calm || !all_run || !self.others_hold_log(sim, &names, &shared.lock()) {
             return sim.at(sim.elapsed() + LOOK_EVERY, move |sim| {
                 self.restore_when_calm(sim, names, shared);
             });
