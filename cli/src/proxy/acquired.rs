@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use funk::runtime::Environment;
+use funk::runtime::{Environment, Task};
 use funk::{Epoch, OwnedShard, ShardId};
 use funk_http::Body;
 use http::header::CONNECTION;
@@ -107,7 +107,7 @@ impl Acquired {
             Ok(bytes) => bytes == 0,
             Err(error) => error.kind() != io::ErrorKind::WouldBlock,
         };
-        if lock(&self.kept).take_if(|kept| is_closed(kept)).is_some() {
+        if lock(&self.kept).as_ref().is_some_and(is_closed) {
             self.has_ended();
         }
         !*self.is_new.borrow()
@@ -154,45 +154,56 @@ impl Acquired {
 
     /// Uses one connection until it ends. `Ok`: the program is one that closes connections, which says nothing of its end.
     async fn follow(&self, program: &Upstream, path: &str) -> Result<(), String> {
-        let environment = Environment::current();
-        let failed = |error: io::Error| error.to_string();
-        let stream = program.connect().await.map_err(failed)?;
-        let stream = stream.into_std().map_err(failed)?;
-        let kept = stream.try_clone().map_err(failed)?;
-        let stream = TcpStream::from_std(stream).map_err(failed)?;
-        let connected = handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = connected.map_err(|error| error.to_string())?;
-        let mut connection = environment.spawn(connection);
-        let mut is_kept = self.tell(program, path, &mut sender).await?;
-        // Some programs close it without a word.
-        is_kept = is_kept && self.tell(program, path, &mut sender).await.unwrap_or(false);
-        *lock(&self.kept) = Some(kept).filter(|_| is_kept);
-        while is_kept {
-            let told = tokio::select! {
-                _ = &mut connection => Err("it closed the connection".to_owned()),
-                () = environment.sleep(USE_EVERY) => self.tell(program, path, &mut sender).await,
-            };
-            if told.is_err() {
-                *lock(&self.kept) = None;
-                self.has_ended();
+        let mut line = Line::open(program).await?;
+        // Found out before it is told of its shards, so that a restart right after that is not taken for a habit. Some programs
+        // close connections without a word, which shows only at the second request.
+        let is_kept = line.ping(program, path).await? && line.ping(program, path).await == Ok(true);
+        if !is_kept {
+            if !self.is_up_to_date() {
+                let mut line = Line::open(program).await?;
+                self.tell(program, path, &mut line.sender).await?;
             }
-            is_kept = told?;
+            return Ok(());
+        }
+        let kept = line.stream.try_clone();
+        *lock(&self.kept) = Some(kept.map_err(|error| error.to_string())?);
+        let used = self.keep_in_use(program, path, &mut line).await;
+        if used.is_err() {
+            self.has_ended();
         }
         *lock(&self.kept) = None;
+        used
+    }
+
+    /// Returns when the connection breaks, or the program says that it closes it.
+    async fn keep_in_use(
+        &self,
+        program: &Upstream,
+        path: &str,
+        line: &mut Line,
+    ) -> Result<(), String> {
+        let mut is_kept = true;
+        while is_kept {
+            if !self.is_up_to_date() {
+                is_kept = self.tell(program, path, &mut line.sender).await?;
+                continue;
+            }
+            tokio::select! {
+                _ = &mut line.task => return Err("it closed the connection".to_owned()),
+                () = Environment::current().sleep(USE_EVERY) => {}
+            }
+            is_kept = line.ping(program, path).await?;
+        }
         Ok(())
     }
 
-    /// Tells a new process of all shards, and one that knows them of no more. Whether the connection is kept open.
+    /// Tells a new process of all shards. Whether the connection is kept open.
     async fn tell(
         &self,
         program: &Upstream,
         path: &str,
         sender: &mut SendRequest<Body>,
     ) -> Result<bool, String> {
-        if self.is_up_to_date() {
-            let response = program.ask_by(sender, path, list(&[])).await?;
-            return Ok(stays_open(&response));
-        }
         let acquired = self.shards.write().await;
         let owned = |(&shard, &epoch)| OwnedShard { shard, epoch };
         let shards: Vec<_> = lock(&acquired).iter().map(owned).collect();
@@ -207,6 +218,36 @@ impl Acquired {
             shards = shards.len(),
             "a new process of the program was told of its shards"
         );
+        Ok(stays_open(&response))
+    }
+}
+
+/// A connection of the proxy's own to the program.
+struct Line {
+    sender: SendRequest<Body>,
+    /// Ends with the connection.
+    task: Task<hyper::Result<()>>,
+    stream: std::net::TcpStream,
+}
+
+impl Line {
+    async fn open(program: &Upstream) -> Result<Self, String> {
+        let failed = |error: io::Error| error.to_string();
+        let stream = program.connect().await.map_err(failed)?;
+        let stream = stream.into_std().map_err(failed)?;
+        let used = TcpStream::from_std(stream.try_clone().map_err(failed)?).map_err(failed)?;
+        let connected = handshake(TokioIo::new(used)).await;
+        let (sender, connection) = connected.map_err(|error| error.to_string())?;
+        Ok(Self {
+            sender,
+            task: Environment::current().spawn(connection),
+            stream,
+        })
+    }
+
+    /// Posts an empty list. Whether the connection is kept open.
+    async fn ping(&mut self, program: &Upstream, path: &str) -> Result<bool, String> {
+        let response = program.ask_by(&mut self.sender, path, list(&[])).await?;
         Ok(stays_open(&response))
     }
 }

@@ -90,7 +90,8 @@ impl Drop for Program {
     }
 }
 
-/// Answers one request; whether the connection is kept for more. `p2` keeps none, and `refuses` takes no shards.
+/// Answers one request; whether the connection is kept for more. `p2` keeps none, and `refuses` takes no shards. Once `p5` has
+/// its shards it answers no further empty list, as if it ended right after taking them.
 fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> bool {
     let Some((head, body)) = message(stream) else {
         return false;
@@ -108,6 +109,12 @@ fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> boo
         heard.iter().filter(|earlier| **earlier == line).count() == 1
     };
     if is_first && line.contains("/breaks") {
+        return false;
+    }
+    let names_shards = |line: &String| line.contains("\"shard\":");
+    let has_shards = heard.lock().unwrap().iter().any(names_shards);
+    if name == "p5" && is_hook && has_shards && !names_shards(&line) {
+        let _ = stream.read(&mut [0]);
         return false;
     }
     let (status, connection) = match name {
