@@ -166,6 +166,8 @@ mutants! {
     SentToFormerOwner = "sent-to-former-owner",
     /// A voter is replaced after `replace_after` although it still counts as live (rule M2).
     LiveVotersReplaced = "live-voters-replaced",
+    /// A call to an owner that this node cannot reach is not relayed (rule C8).
+    NeverRelays = "never-relays",
     /// A request that was sent and not answered is taken for one that was not sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
 }
