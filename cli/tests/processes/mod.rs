@@ -8,4 +8,5 @@ pub(crate) mod place;
 pub(crate) mod process;
 pub(crate) mod records;
 pub(crate) mod settings;
+pub(crate) mod skip;
 mod transcript;

@@ -2,7 +2,7 @@
 //!
 //! With `FUNK_SCREENSHOTS=DIR` it leaves pictures of each state there.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::common::Scratch;
+use crate::skip::skip;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -209,10 +210,6 @@ fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
 
 /// A browser, and where it takes commands. `None`: there is none, which has been said.
 fn browser() -> Option<(Running, String)> {
-    let skipped = |why: &str| {
-        // Unlike that of `eprintln!`, this is shown also if the test succeeds.
-        let _ = writeln!(std::io::stderr(), "SKIPPED, nothing was tested: {why}");
-    };
     let Ok(browser) = Command::new("chromium")
         .args([
             "--headless=new",
@@ -232,13 +229,13 @@ fn browser() -> Option<(Running, String)> {
         .stdout(Stdio::null())
         .spawn()
     else {
-        skipped("there is no Chromium");
+        skip("chromium", "there is no Chromium");
         return None;
     };
     let mut browser = Running(browser);
     let said = line_with(browser.0.stderr.take().unwrap(), "DevTools listening on");
     if said.is_none() {
-        skipped("Chromium does not start here");
+        skip("chromium", "Chromium does not start here");
     }
     Some((browser, said?))
 }

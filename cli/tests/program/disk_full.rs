@@ -1,5 +1,5 @@
 //! A node whose disk is full, or cannot be written to at all, on a real file system: a small one in a mount namespace of its
-//! own. Where the machine does not allow that, the test says so and passes: core's tests have the same on a simulated
+//! own. Where the machine does not allow that, the test is skipped: core's tests have the same on a simulated
 //! disk.
 #![cfg(target_os = "linux")]
 
@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
 use crate::common::{Node, Ran, Scratch, free, until};
+use crate::skip::skip;
 
 /// Keeps a mount namespace with a small file system in it.
 struct SmallDisk {
@@ -157,15 +158,7 @@ impl<'a> Three<'a> {
 /// 1 MiB; `None`, and said so: not on this machine.
 fn small_disk(scratch: &Scratch) -> Option<SmallDisk> {
     let mounted = SmallDisk::mount(&scratch.join("small"));
-    mounted
-        .inspect_err(|why| {
-            // Not by a macro, whose words are shown only if a test fails.
-            let _ = writeln!(
-                std::io::stderr(),
-                "SKIPPED: no small file system for this test: {why}"
-            );
-        })
-        .ok()
+    mounted.inspect_err(|why| skip("tmpfs", why)).ok()
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 
 use crate::common::{Node, Scratch, free};
+use crate::skip::skip;
 
 #[test]
 fn a_node_that_finds_no_cluster_says_so_and_is_not_ready() {
@@ -70,7 +71,7 @@ fn when_most_nodes_have_lost_their_memory_it_is_said_and_the_last_one_has_everyt
 #[test]
 fn commands_reach_nodes_at_ipv6_addresses() {
     if UdpSocket::bind("[::1]:0").is_err() {
-        eprintln!("SKIPPED: this machine has no IPv6");
+        skip("ipv6", "this machine has no IPv6");
         return;
     }
     let scratch = Scratch::new("ipv6");
