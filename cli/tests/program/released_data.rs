@@ -1,14 +1,21 @@
 //! What earlier releases have stored opens whole.
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::BufReader;
 use std::path::Path;
 
-use crate::common::Scratch;
+use funk::{Epoch, FencedDir, FencedError};
 use serde_json::{Value, json};
 
+use crate::common::Scratch;
+
 /// Three nodes of the first release (store format 1) after 10,600 increments, 212 to each of 50 counters.
-const STORE_1: &str = "store-1.tar.xz";
+const STORE_OF_7B1E7F9: &str = "store-1-7b1e7f9.tar.xz";
+/// Three nodes of the second release (store format 1), and the file `values` with a line for each of their 50 counters.
+const STORE_OF_98A61C3: &str = "store-1-98a61c3.tar.xz";
+/// The folder `counters` of a `FencedDir` of the second release.
+const FENCED_DIR_OF_98A61C3: &str = "fenced-dir-98a61c3.tar.xz";
 
 fn unpack(name: &str, into: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
@@ -19,9 +26,9 @@ fn unpack(name: &str, into: &Path) {
 }
 
 #[test]
-fn data_of_store_format_1_opens_whole() {
+fn the_store_of_7b1e7f9_opens_whole() {
     let scratch = Scratch::new("store-1");
-    unpack(STORE_1, scratch.path());
+    unpack(STORE_OF_7B1E7F9, scratch.path());
     for (node, first) in [("n1", 5_014), ("n2", 5_019), ("n3", 5_014)] {
         let inspect = ["inspect", "--data-dir", &scratch.join(node), "--json"];
         let found = scratch.funk(&inspect).json().remove(0);
@@ -42,8 +49,72 @@ fn data_of_store_format_1_opens_whole() {
         );
     }
 
-    // One of them goes on with all that the three have counted.
-    let dir = scratch.join("n1");
+    let values: Vec<u64> = recovered_counters(&scratch, "n1").into_values().collect();
+    assert_eq!(values, [212; 50]);
+}
+
+#[test]
+fn the_store_of_98a61c3_opens_whole() {
+    let scratch = Scratch::new("store-98a61c3");
+    unpack(STORE_OF_98A61C3, scratch.path());
+    let values = fs::read_to_string(scratch.join("values")).unwrap();
+    let expected: BTreeMap<String, u64> = values
+        .lines()
+        .map(|line| line.split_once(' ').unwrap())
+        .map(|(key, value)| (key.to_owned(), value.parse().unwrap()))
+        .collect();
+    assert_eq!(expected.len(), 50);
+    for node in ["n1", "n2", "n3"] {
+        let inspect = ["inspect", "--data-dir", &scratch.join(node), "--json"];
+        let found = scratch.funk(&inspect).json().remove(0);
+        assert_eq!(found["node"], node);
+        assert_eq!(found["format_version"], 1);
+        assert_eq!(found["torn_bytes"], 0);
+        assert_eq!(found["snapshot"]["last"], 10_003);
+        assert_eq!(recovered_counters(&scratch, node), expected, "{node}");
+    }
+}
+
+#[tokio::test]
+async fn the_fenced_dir_of_98a61c3_opens_whole() {
+    const TOKEN: Epoch = Epoch(1_798_236_696_515_074);
+    let (older, newer) = (Epoch(TOKEN.0 - 1), Epoch(TOKEN.0 + 1));
+    let scratch = Scratch::new("fenced-dir-98a61c3");
+    unpack(FENCED_DIR_OF_98A61C3, scratch.path());
+    let open = || FencedDir::open(scratch.join("counters")).unwrap();
+    let names = ["ann", "Bob", "a/b", "café"];
+
+    let dir = open();
+    for name in names {
+        // First, so that only the stored token can reject it.
+        let stale = dir.write(name, older, "stale").await;
+        assert!(
+            matches!(stale, Err(FencedError::Stale { newest: TOKEN, .. })),
+            "{name}: {stale:?}"
+        );
+        assert_eq!(dir.read(name, TOKEN).await.unwrap().unwrap(), b"2");
+        dir.write(name, newer, name).await.unwrap();
+    }
+    drop(dir);
+
+    let dir = open();
+    for name in names {
+        let stale = dir.read(name, TOKEN).await;
+        assert!(
+            matches!(stale, Err(FencedError::Stale { newest, .. }) if newest == newer),
+            "{name}: {stale:?}"
+        );
+        let content = dir.read(name, newer).await.unwrap().unwrap();
+        assert_eq!(content, name.as_bytes());
+        // The released content must not come back.
+        dir.remove(name, newer).await.unwrap();
+        assert_eq!(dir.read(name, newer).await.unwrap(), None, "{name}");
+    }
+}
+
+/// Forms a new cluster from the directory of one node, and reads the counters `k-0` to `k-49`.
+fn recovered_counters(scratch: &Scratch, name: &str) -> BTreeMap<String, u64> {
+    let dir = scratch.join(name);
     let recover = [
         "recover",
         "--data-dir",
@@ -54,7 +125,7 @@ fn data_of_store_format_1_opens_whole() {
     scratch.funk(&recover).succeeds();
     let mut node = scratch.node(&[
         "--name",
-        "n1",
+        name,
         "--listen",
         "127.0.0.1:0",
         "--data-dir",
@@ -78,6 +149,9 @@ fn data_of_store_format_1_opens_whole() {
     let mut calls = scratch.funk(&all).json();
     let summary = calls.pop().unwrap();
     assert_eq!(summary["summary"]["ok"], 50);
-    let values: Vec<&Value> = calls.iter().map(|call| &call["value"]).collect();
-    assert_eq!(values, vec![&json!(212); 50]);
+    let counter = |call: &Value| {
+        let key = call["key"].as_str().unwrap();
+        (key.to_owned(), call["value"].as_u64().unwrap())
+    };
+    calls.iter().map(counter).collect()
 }
