@@ -18,6 +18,7 @@ mod kill_loop;
 mod names;
 mod replicas;
 mod rolling;
+mod upgrade;
 
 #[path = "../processes/mod.rs"]
 mod processes;

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::place::Place;
-use super::process::{PATIENCE, Process};
+use super::process::{FUNK, PATIENCE, Process};
 use crate::arguments;
 
 /// Where a node runs.
@@ -55,6 +55,8 @@ pub(crate) struct Fleet<'a> {
     durable: bool,
     /// How long leaving may take, in seconds; `None`: as long as the program has it.
     leaves_within: Option<u32>,
+    /// The build of `funk` that the next processes run.
+    program: String,
 }
 
 impl<'a> Fleet<'a> {
@@ -79,6 +81,7 @@ impl<'a> Fleet<'a> {
             shards: None,
             durable: false,
             leaves_within: None,
+            program: FUNK.to_owned(),
         };
         for site in sites {
             fleet.add(site);
@@ -109,6 +112,11 @@ impl<'a> Fleet<'a> {
     /// What the next processes are told.
     pub(crate) fn leaves_within(&mut self, seconds: u32) {
         self.leaves_within = Some(seconds);
+    }
+
+    /// Sets the build of `funk` that the next processes run.
+    pub(crate) fn use_program(&mut self, program: &str) {
+        program.clone_into(&mut self.program);
     }
 
     /// The same with data directories and so many shards.
@@ -173,7 +181,7 @@ impl<'a> Fleet<'a> {
             let dir = self.place.folder().join(format!("disk-{name}"));
             arguments.extend(arguments!["--data-dir", dir.display()]);
         }
-        Process::start_by(&site.way, self.place, name, &arguments)
+        Process::start_program(&self.program, &site.way, self.place, name, &arguments)
     }
 
     pub(crate) fn start(&mut self, node: usize) {

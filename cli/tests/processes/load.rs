@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::fleet::Fleet;
 use super::place::Place;
-use super::process::{PATIENCE, Process};
+use super::process::{FUNK, PATIENCE, Process};
 use super::records::{Recording, is_answer, parse};
 use crate::arguments;
 
@@ -70,6 +70,17 @@ impl Load {
         tls: Option<&PathBuf>,
         shape: Shape,
     ) -> Self {
+        Self::from_program(FUNK, addresses, place, tls, shape)
+    }
+
+    /// The same with any build of `funk` as the client.
+    pub(crate) fn from_program(
+        program: &str,
+        addresses: &str,
+        place: &Place,
+        tls: Option<&PathBuf>,
+        shape: Shape,
+    ) -> Self {
         let mut arguments = arguments![
             "call",
             "--connect",
@@ -96,7 +107,7 @@ impl Load {
             arguments.extend(arguments!["--tls", tls.display()]);
         }
         Self {
-            process: Process::start(place, "load", &arguments),
+            process: Process::start_program(program, place.way(), place, "load", &arguments),
         }
     }
 

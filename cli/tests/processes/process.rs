@@ -11,6 +11,9 @@ use super::transcript::Transcript;
 /// How long a process may take for anything that is not its work: only against tests that hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The program under test.
+pub(crate) const FUNK: &str = env!("CARGO_BIN_EXE_funk");
+
 /// One process, killed when it is dropped.
 pub(crate) struct Process {
     child: Child,
@@ -32,8 +35,18 @@ impl Process {
         name: &str,
         arguments: &[String],
     ) -> Self {
-        let funk = env!("CARGO_BIN_EXE_funk").to_owned();
-        let words = [way, &[funk], arguments].concat();
+        Self::start_program(FUNK, way, place, name, arguments)
+    }
+
+    /// The same with any build of `funk`.
+    pub(crate) fn start_program(
+        program: &str,
+        way: &[String],
+        place: &Place,
+        name: &str,
+        arguments: &[String],
+    ) -> Self {
+        let words = [way, &[program.to_owned()], arguments].concat();
         let mut child = Command::new(&words[0])
             .args(&words[1..])
             .env("XDG_DATA_HOME", place.folder().join("data"))

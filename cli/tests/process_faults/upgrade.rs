@@ -1,0 +1,172 @@
+//! A rolling upgrade from the last release under load, and back: no call fails.
+
+use funk_history::report::{BUDGET, Report};
+use serde_json::json;
+
+use crate::arguments;
+use crate::fleet::Fleet;
+use crate::load::{Load, Shape, read_all};
+use crate::place::Place;
+use crate::process::{FUNK, Process};
+
+/// With three, the two nodes that remain during a restart are both needed for a quorum, whatever their releases.
+const NODES: usize = 3;
+const SHARDS: u32 = 20;
+/// Answers that each load must get after each step.
+const ANSWERS: usize = 50;
+/// The newest protocol version of the last release.
+const RELEASED_VERSION: u8 = 3;
+
+/// A build of `funk`.
+#[derive(Clone, Copy)]
+struct Release<'a> {
+    program: &'a str,
+    /// The newest protocol version that it speaks.
+    version: u8,
+}
+
+/// A cluster that clients of both releases call.
+struct Rollout<'a> {
+    place: &'a Place,
+    fleet: Fleet<'a>,
+    loads: [(Shape, Load); 2],
+}
+
+impl Rollout<'_> {
+    fn wait_answers(&self, when: &str) {
+        for (_, load) in &self.loads {
+            load.wait_answers(ANSWERS, when);
+        }
+    }
+
+    /// Restarts a node with another release, as docs/upgrades.md says.
+    fn replace(&mut self, node: usize, release: Release<'_>) {
+        self.fleet.leave(node);
+        self.wait_answers("after a node left");
+        self.start(node, release);
+    }
+
+    /// Returns when the node votes and owns shards.
+    fn start(&mut self, node: usize, release: Release<'_>) {
+        self.fleet.use_program(release.program);
+        self.fleet.start(node);
+        self.fleet.wait_whole();
+        let name = self.fleet.name(node);
+        let newest = self.fleet.wait_status(node, "it owns shards", |status| {
+            let members = status["members"].as_array()?;
+            let member = members.iter().find(|member| member["node"] == name)?;
+            let is_settled = member["shards"].as_u64()? > 0 && status["pending"].is_null();
+            is_settled.then(|| status["versions"]["newest"].clone())
+        });
+        assert_eq!(newest, release.version, "{}", release.program);
+        self.wait_answers("after a node came back");
+    }
+
+    fn make_leader(&self, node: usize) {
+        if self.fleet.leader(node) != node {
+            let (name, addresses) = (self.fleet.name(node), self.fleet.addresses());
+            let order = arguments!["ctl", "step-down", "--to", name, "--connect", addresses];
+            let mut ctl = Process::start(self.place, "step-down", &order);
+            assert!(ctl.wait().success(), "{}", ctl.describe());
+        }
+        self.wait_answers("under another leader");
+    }
+
+    fn wait_cluster_version(&self, version: u8) {
+        let what = format!("the cluster has version {version}");
+        for node in 0..NODES {
+            self.fleet.wait_status(node, &what, |status| {
+                (status["cluster_version"] == version).then_some(())
+            });
+        }
+    }
+
+    /// No call has failed, and every increment was applied once.
+    fn judge(self) {
+        for (shape, load) in self.loads {
+            let mut recording = load.stop_recording();
+            let last = read_all(self.place, &self.fleet, shape, None);
+            recording.calls.extend(last.calls);
+            let (report, summary) = (Report::new(&recording.calls, BUDGET), recording.summary);
+            println!("{}", json!({"client": shape.name, "load": summary}));
+            assert!(report.is_good(), "{report}\n{}", self.fleet.describe());
+            assert!(
+                summary["failed"] == 0 && summary["ambiguous"] == 0,
+                "{summary}\n{}",
+                self.fleet.describe()
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
+fn upgraded_and_rolled_back_under_load_no_call_fails() {
+    let released = std::env::var("FUNK_RELEASED_PROGRAM")
+        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release");
+    let old = Release {
+        program: &released,
+        version: RELEASED_VERSION,
+    };
+    let new = Release {
+        program: FUNK,
+        version: funk::versions::VersionRange::SPOKEN.newest,
+    };
+    let place = Place::new("upgrade");
+    let mut fleet = Fleet::new(&place, NODES, None).durable(SHARDS);
+    fleet.use_program(old.program);
+    fleet.start_all();
+    fleet.wait_whole();
+    let loads = [("old", old), ("new", new)].map(|(name, client)| {
+        let shape = Shape {
+            name,
+            keys: 128,
+            concurrency: 64,
+            longest_seconds: 900,
+            ..Shape::USUAL
+        };
+        let load = Load::from_program(client.program, &fleet.addresses(), &place, None, shape);
+        (shape, load)
+    });
+    let mut rollout = Rollout {
+        place: &place,
+        fleet,
+        loads,
+    };
+    rollout.wait_cluster_version(old.version);
+
+    // All but the last node, under an old leader.
+    rollout.make_leader(2);
+    rollout.replace(0, new);
+    rollout.replace(1, new);
+    // And back, under new leaders: the old release reads what they have written.
+    rollout.make_leader(1);
+    rollout.replace(0, old);
+    rollout.replace(1, old);
+    rollout.wait_cluster_version(old.version);
+
+    for node in 0..NODES {
+        rollout.replace(node, new);
+    }
+    rollout.wait_cluster_version(new.version);
+
+    // Now it is too late to go back. The old program says so, and leaves the directory usable.
+    rollout.fleet.leave(0);
+    rollout.fleet.use_program(old.program);
+    rollout.fleet.start(0);
+    let mut refused = rollout.fleet.take(0);
+    let status = refused.wait();
+    let said = refused.stderr.lines().join("\n");
+    assert!(
+        matches!(status.code(), Some(1 | 6))
+            && said.contains(&format!("protocol version {}", new.version))
+            && said.contains("upgrade this node")
+            && !said.contains("panicked"),
+        "{status}\n{}",
+        refused.describe()
+    );
+    println!("the old program ended with {status}: {said}");
+    rollout.start(0, new);
+
+    rollout.judge();
+}
