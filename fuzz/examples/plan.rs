@@ -1,4 +1,4 @@
-//! Prints the plan in a file of the target `engine`: `cargo run --example plan -- FILE`; then runs it.
+//! Prints the plan in a file of the target `engine`: `cargo run -p funk-fuzz --example plan -- FILE`; then runs it.
 
 use arbitrary::{Arbitrary, Unstructured};
 use funk_fuzz::engine::plan::Plan;

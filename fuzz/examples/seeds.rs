@@ -1,4 +1,4 @@
-//! Writes the seed corpora: `cargo run --example seeds [-- FOLDER]`, in this folder.
+//! Writes the seed corpora: `cargo run -p funk-fuzz --example seeds [-- FOLDER]`.
 //!
 //! Messages, entries, maps and snapshots are those of a small cluster at work. Runs of the engine are those that bring
 //! about something new: the shortest of those in FOLDER, if one is named (what the fuzzer has learnt), then the first random
