@@ -1,7 +1,48 @@
 # Alerts for Prometheus, from what a node shows at /metrics. Each says where to look.
+# They take each `job` for one cluster. `promtool test rules alerts.test.yaml` tests them.
 groups:
   - name: funk
     rules:
+      # Two views of a dead node: that of the others, which needs no scrape target, and that of Prometheus, which lasts longer.
+      - alert: FunkNodeFailed
+        expr: max by (job) (funk_members{state="failed"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Nodes of {{ $labels.job }} that stopped answering without leaving: {{ $value }}"
+          description: "`funk ctl nodes` names them. Restart or replace them."
+      - alert: FunkNodeDown
+        expr: up == 0 and on (job, instance) last_over_time(funk_ready[1d])
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node at {{ $labels.instance }} cannot be scraped"
+          description: "Restart or replace it. If it is gone for good, remove it from the targets of Prometheus."
+      # A dead cluster has no series, so no other alert on its metrics can fire. The second half never expires, but knows no job.
+      - alert: FunkClusterDown
+        expr: >-
+          (group by (job) (last_over_time(funk_ready[1d])) unless group by (job) (funk_ready))
+          or on () absent(funk_ready)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of {{ or $labels.job \"any cluster\" }} reports metrics"
+          description: "All nodes are down, or Prometheus cannot reach them."
+      # One or two voters never tolerate a failure. Such a cluster alerts only for a day after it had more, because it may have
+      # shrunk by losing nodes. Nodes that are not ready may have an outdated view.
+      - alert: FunkNoFaultTolerance
+        expr: >-
+          min by (job) (funk_fault_tolerance and funk_ready == 1) == 0
+          and max by (job) (max_over_time(funk_voters[1d])) >= 3
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} stops if one more voter fails"
+          description: "Stop no node now. `funk ctl nodes` shows which are missing: restart them, or add new ones. After scaling down to one or two nodes on purpose, silence this for a day."
       - alert: FunkNodeNotReady
         expr: funk_ready == 0
         for: 1m

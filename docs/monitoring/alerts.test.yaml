@@ -1,0 +1,133 @@
+# Cases for `promtool test rules`. Most list all alerts that fire, so an unexpected one fails, too. Samples are a minute apart.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+
+tests:
+  - name: a healthy cluster restarts a node, beside a dead target of another job
+    interval: 1m
+    input_series:
+      - { series: 'up{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'up{job="shop",instance="b"}', values: 1x9 0 0 1x18 }
+      - { series: 'up{job="database",instance="c"}', values: 0x30 }
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_ready{job="shop",instance="b"}', values: 1x9 stale _ 1x18 }
+      - { series: 'funk_members{job="shop",instance="a",state="failed"}', values: 0x30 }
+      - { series: 'funk_members{job="shop",instance="a",state="left"}', values: 0x9 1 1 0x18 }
+      - { series: 'funk_voters{job="shop",instance="a"}', values: 3x30 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="a"}', values: 1x9 0 0 1x18 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[30m])
+        eval_time: 30m
+        exp_samples: []
+
+  - name: one of five nodes is dead
+    interval: 1m
+    input_series:
+      - { series: 'up{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'up{job="shop",instance="b"}', values: 1x9 0x20 }
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_ready{job="shop",instance="b"}', values: 1x9 stale }
+      - { series: 'funk_members{job="shop",instance="a",state="failed"}', values: 0x9 1x9 0x10 }
+      - { series: 'funk_voters{job="shop",instance="a"}', values: 5x30 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="a"}', values: 2x9 1x20 }
+    promql_expr_test:
+      - expr: &firing count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 13m
+        exp_samples:
+          - { labels: '{alertname="FunkNodeFailed",job="shop"}', value: 1 }
+          - { labels: '{alertname="FunkNodeDown",job="shop",instance="b"}', value: 1 }
+      # The others have forgotten it.
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="FunkNodeDown",job="shop",instance="b"}', value: 1 }
+
+  - name: one of three nodes is dead, and service discovery has removed its target
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_members{job="shop",instance="a",state="failed"}', values: 0x9 1x20 }
+      - { series: 'funk_voters{job="shop",instance="a"}', values: 3x30 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="a"}', values: 1x9 0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="FunkNodeFailed",job="shop"}', value: 1 }
+          - { labels: '{alertname="FunkNoFaultTolerance",job="shop"}', value: 1 }
+
+  - name: a node that is cut off does not speak for the cluster
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_ready{job="shop",instance="b"}', values: 0x30 }
+      - { series: 'funk_voters{job="shop",instance="a"}', values: 5x30 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="b"}', values: 0x30 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="FunkNodeNotReady",job="shop",instance="b"}', value: 1 }
+
+  - name: every node is dead, and no series is left
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x9 stale }
+      - { series: 'funk_ready{job="shop",instance="b"}', values: 1x9 stale }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{alertname="FunkClusterDown",job="shop"}', value: 1 }
+    alert_rule_test:
+      - alertname: FunkClusterDown
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: No node of any cluster reports metrics
+              description: All nodes are down, or Prometheus cannot reach them.
+
+  - name: every node of one cluster is dead, and another cluster runs
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x9 stale }
+      - { series: 'funk_ready{job="chat",instance="b"}', values: 1x30 }
+    alert_rule_test:
+      - alertname: FunkClusterDown
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop }
+            exp_annotations:
+              summary: No node of shop reports metrics
+              description: All nodes are down, or Prometheus cannot reach them.
+
+  - name: clusters of one and of two nodes never alert
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="one",instance="a"}', values: 1x30 }
+      - { series: 'funk_voters{job="one",instance="a"}', values: 1x30 }
+      - { series: 'funk_fault_tolerance{job="one",instance="a"}', values: 0x30 }
+      - { series: 'funk_ready{job="two",instance="b"}', values: 1x30 }
+      - { series: 'funk_voters{job="two",instance="b"}', values: 2x30 }
+      - { series: 'funk_fault_tolerance{job="two",instance="b"}', values: 0x30 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[30m])
+        eval_time: 30m
+        exp_samples: []
+
+  - name: a cluster that shrinks from three voters to two alerts for a day
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x1500 }
+      - { series: 'funk_voters{job="shop",instance="a"}', values: 3x9 2x1490 }
+      - { series: 'funk_fault_tolerance{job="shop",instance="a"}', values: 1x9 0x1490 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples:
+          - { labels: '{alertname="FunkNoFaultTolerance",job="shop"}', value: 1 }
+      - expr: *firing
+        eval_time: 25h
+        exp_samples: []
