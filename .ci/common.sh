@@ -1,0 +1,36 @@
+# Sourced by .ci/run and .ci/full. Both build with the same settings, so that each reuses what the other has built.
+# shellcheck shell=bash
+
+export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
+# The workspace's own flags are in .cargo/config.toml; a variable would replace them.
+unset RUSTFLAGS RUSTDOCFLAGS CARGO_ENCODED_RUSTFLAGS CARGO_ENCODED_RUSTDOCFLAGS CARGO_BUILD_RUSTFLAGS
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
+# A panic names its line without debug information, too.
+export CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0 CARGO_PROFILE_RELEASE_DEBUG=0
+
+# provide PROGRAM PACKAGE: installs the Debian package if the program is missing. Fails if it is still missing.
+provide() {
+    if ! command -v "$1" >/dev/null && command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
+        { apt-get update --quiet && DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --no-install-recommends "$2"; } >/dev/null || true
+    fi
+    if ! command -v "$1" >/dev/null; then
+        echo "$1 is missing: install the package $2" >&2
+        return 1
+    fi
+}
+
+# export_commit COMMIT FOLDER: unpacks the files of a commit. Fetches it first if the clone is shallow and lacks it.
+export_commit() {
+    if ! git cat-file -e "$1^{commit}" 2>/dev/null; then
+        if [ "$(git rev-parse --is-shallow-repository)" != true ] || ! git fetch --quiet --depth 1 origin "$1"; then
+            echo "commit $1 is not in this clone and cannot be fetched: use a clone with the whole history" >&2
+            return 1
+        fi
+    fi
+    mkdir -p "$2"
+    git archive "$1" | tar -x -C "$2"
+}
+
+# The released commits, oldest first.
+# shellcheck disable=SC2034
+readonly RELEASES=(7b1e7f90d96fb3b77315d49b76543933e74c0a48 98a61c3ed1c221b8b9f7e670ae0a99aa494eb3dc)
