@@ -8,11 +8,16 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
 # A panic names its line without debug information, too.
 export CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0 CARGO_PROFILE_RELEASE_DEBUG=0
 
+# install_package PACKAGE: installs a Debian package where that is possible. The caller checks the result.
+install_package() {
+    if command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
+        { apt-get update --quiet && DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --no-install-recommends "$1"; } >/dev/null || true
+    fi
+}
+
 # provide PROGRAM PACKAGE: installs the Debian package if the program is missing. Fails if it is still missing.
 provide() {
-    if ! command -v "$1" >/dev/null && command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
-        { apt-get update --quiet && DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --no-install-recommends "$2"; } >/dev/null || true
-    fi
+    command -v "$1" >/dev/null || install_package "$2"
     if ! command -v "$1" >/dev/null; then
         echo "$1 is missing: install the package $2" >&2
         return 1

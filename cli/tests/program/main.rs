@@ -22,6 +22,8 @@ mod proxy;
 mod reference;
 mod released_data;
 mod simultaneous_start;
+#[path = "../processes/skip.rs"]
+mod skip;
 #[cfg(target_os = "linux")]
 mod supervisor;
 mod waiting;

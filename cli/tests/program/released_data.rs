@@ -70,7 +70,8 @@ fn the_store_of_98a61c3_opens_whole() {
         assert_eq!(found["node"], node);
         assert_eq!(found["format_version"], 1);
         assert_eq!(found["torn_bytes"], 0);
-        assert_eq!(found["snapshot"]["last"], 10_003);
+        assert_eq!(found["snapshot"]["last"], 10_002);
+        assert_eq!(found["log"]["last"], 12_011);
         assert_eq!(recovered_counters(&scratch, node), expected, "{node}");
     }
 }
