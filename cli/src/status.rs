@@ -95,6 +95,9 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     writeln!(out, "cluster   {} (id {id})", status.cluster)?;
     writeln!(out, "state     {}, {}", status.state, status.role)?;
     writeln!(out, "leader    {leader}, term {}", status.term)?;
+    if let Some(tolerance) = fault_tolerance(status) {
+        writeln!(out, "voters    {tolerance}")?;
+    }
     match status.pending {
         Some(pending) => writeln!(out, "map       {}, pending {pending}", status.map_index)?,
         None => writeln!(out, "map       {}", status.map_index)?,
@@ -112,6 +115,15 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     }
     writeln!(out)?;
     members(out, &status.members)
+}
+
+/// How many more voters can fail, and why none should be stopped.
+pub(crate) fn fault_tolerance(status: &NodeStatus) -> Option<String> {
+    let tolerance = format!("{} more can fail", status.fault_tolerance?);
+    Some(match &status.quorum_risk {
+        Some(risk) => format!("{tolerance}; {risk}"),
+        None => tolerance,
+    })
 }
 
 /// What operators have ordered that still stands, in short.

@@ -44,12 +44,18 @@ impl NodeStatus {
         if is_up && (self.lease_left_ms > 0 || self.role == Role::NonMember) {
             return Ok(());
         }
-        let why = self.waits_for.clone();
-        Err(why.unwrap_or_else(|| format!("the node is {}", self.state)))
+        let Some(waits_for) = &self.waits_for else {
+            return Err(format!("the node is {}", self.state));
+        };
+        // The transport may know the cause, such as a refused certificate or a small MTU.
+        let reasons = std::iter::once(waits_for).chain(&self.warnings);
+        Err(reasons.map(String::as_str).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Whether no shard has to move, as far as the node knows: each node that may own shards has its share, and no other has
-    /// any. A rolling restart waits for this before it stops the next node.
+    /// Whether it is safe to stop the next node, as far as this one knows. A rolling restart waits for that.
+    ///
+    /// No shard has to move: each node that may own shards has its share, and no other has any. And the cluster
+    /// [tolerates](Self::fault_tolerance) the loss of a voter, or has only one or two, which are all there.
     ///
     /// # Errors
     ///
@@ -65,6 +71,9 @@ impl NodeStatus {
             if let Some(why) = unsettled(member) {
                 return Err(format!("{} {why}", member.node));
             }
+        }
+        if let Some(risk) = &self.quorum_risk {
+            return Err(risk.clone());
         }
         let owned: usize = self.members.iter().map(|member| member.shards).sum();
         let shards = self.shards as usize;

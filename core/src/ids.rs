@@ -37,9 +37,37 @@ number_type! {
     StoreId(u64), "{:016x}"
 }
 number_type! {
-    /// Id of a cluster, chosen at random when the cluster is formed.
+    /// Id of a cluster, chosen at random when the cluster is formed. That of a recovered cluster is derived from its
+    /// predecessor's (rule B4a).
     ClusterId(u128), "{:032x}"
 }
+
+impl ClusterId {
+    /// The lowest bits, which tell two recoveries of one cluster apart. Above them are the generation (16 bits) and the lineage.
+    const RANDOM_BITS: u32 = 48;
+
+    fn lineage(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+
+    fn generation(self) -> u16 {
+        (self.0 >> Self::RANDOM_BITS) as u16
+    }
+
+    /// The id of a cluster that is recovered from this one.
+    pub(crate) fn successor(self, random: u64) -> Self {
+        let generation = u64::from(self.generation().wrapping_add(1)) << Self::RANDOM_BITS;
+        let low = generation | random & ((1 << Self::RANDOM_BITS) - 1);
+        Self(u128::from(self.lineage()) << 64 | u128::from(low))
+    }
+
+    /// Whether this cluster is a later generation of `other`. The first generation is random, so generations wrap around.
+    pub(crate) fn replaces(self, other: Self) -> bool {
+        let ahead = self.generation().wrapping_sub(other.generation()) as i16;
+        self.lineage() == other.lineage() && ahead > 0
+    }
+}
+
 number_type! {
     /// Number of a shard, counted from 0.
     ShardId(u32), "{}"
@@ -129,4 +157,21 @@ pub enum MemberKind {
     NonVoter,
     /// Sees the cluster through gossip and calls its services. Owns no shards and has no log.
     NonMember,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovered_cluster_replaces_its_ancestors_and_no_other() {
+        for first in [ClusterId(7), ClusterId(u128::MAX)] {
+            let (second, sibling) = (first.successor(u64::MAX), first.successor(1));
+            let third = second.successor(2);
+            assert!(second.replaces(first) && third.replaces(second) && third.replaces(first));
+            assert!(!first.replaces(second) && !first.replaces(first));
+            assert!(second != sibling && !second.replaces(sibling) && !sibling.replaces(second));
+            assert!(!second.replaces(ClusterId(first.0 ^ 1 << 64)));
+        }
+    }
 }

@@ -166,6 +166,20 @@ mutants! {
     SentToFormerOwner = "sent-to-former-owner",
     /// A voter is replaced after `replace_after` although it still counts as live (rule M2).
     LiveVotersReplaced = "live-voters-replaced",
+    /// A voter loses its vote whenever it leaves (rule M5).
+    RestartCostsVote = "restart-costs-vote",
+    /// A voter is dismissed with its vote although those that stay are no quorum (rule M5).
+    DismissedWithoutQuorum = "dismissed-without-quorum",
+    /// A newcomer takes a free place beside a dead voter (rule M3).
+    FreePlaceBeforeDeadVoter = "free-place-before-dead-voter",
+    /// Absent voters keep their votes although that raises the quorum (rule M3a).
+    AbsentVotersKept = "absent-voters-kept",
+    /// A cluster is settled whatever its fault tolerance (rule M17).
+    SettledWithoutTolerance = "settled-without-tolerance",
+    /// Transports compare node names without comparing clusters first (rule B4).
+    NamesBeforeClusters = "names-before-clusters",
+    /// A cluster keeps serving after it has met its recovered successor (rule B4a).
+    SuccessorIgnored = "successor-ignored",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).
     NeverRelays = "never-relays",
     /// A request that was sent and not answered is taken for one that was not sent.

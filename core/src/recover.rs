@@ -12,6 +12,7 @@ use crate::storage::StorageError;
 use crate::store;
 use crate::store::disk::{Disk, LOCK_FILE};
 use crate::store::files::Files;
+use crate::store::sim_disk::SimDisk;
 
 pub use crate::engine::replicated::EPOCH_LEAP;
 pub use crate::raft::recover::{RecoverError, Recovered};
@@ -19,7 +20,7 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 /// Makes the directory's node the only member of a new cluster, with everything that its log holds, committed or not.
 ///
 /// What only the lost nodes had is lost. The other nodes of the old cluster must join the new one with empty
-/// directories: it has another id, and refuses them with their old ones.
+/// directories: it has another id, and with their old ones they stop as soon as they meet it.
 ///
 /// `state` is an empty state of the same kind as the application's: the log is applied to it. Without one at hand call
 /// [`force_new_cluster_of_any`]. The directory is first copied to `DIR.backup-STORE` (or `DIR.backup-STORE-2` and so on, if an
@@ -37,6 +38,14 @@ pub fn force_new_cluster(
 /// it starts, before it does anything else. Releases before protocol version 2 cannot do that, and refuse to start.
 pub fn force_new_cluster_of_any(dir: &Path) -> Result<Recovered, RecoverError> {
     recover(dir, None)
+}
+
+/// The same on a simulated disk, without a backup.
+#[doc(hidden)]
+pub fn force_new_cluster_on(disk: SimDisk) -> Result<Recovered, RecoverError> {
+    let (files, dir): (Arc<dyn Files>, _) = (Arc::new(disk), Path::new(""));
+    let found = crate::raft::recover::read(&files, dir)?;
+    crate::raft::recover::rewrite(&files, dir, found, None, PathBuf::new())
 }
 
 fn recover(dir: &Path, state: Option<Box<dyn ReplicatedState>>) -> Result<Recovered, RecoverError> {
@@ -83,7 +92,6 @@ fn fill(files: &dyn Files, dir: &Path, backup: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::sim_disk::SimDisk;
 
     #[test]
     fn half_a_copy_is_not_left_behind() {

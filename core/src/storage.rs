@@ -200,6 +200,34 @@ impl Storage {
         }
     }
 
+    /// Whether opening it creates nothing: it is in memory, or a node has used the directory.
+    pub(crate) async fn exists(&self, environment: &Environment) -> bool {
+        let Medium::Files(place) = self.medium.clone() else {
+            return true;
+        };
+        let has_identity = |files: &dyn Files| files.open(store::identity::IDENTITY_FILE).is_ok();
+        let job = move || match place {
+            Place::Simulated(disk) => has_identity(&disk),
+            Place::Dir(dir) => Disk::open(&dir).is_ok_and(|disk| has_identity(&disk)),
+        };
+        environment.blocking(job).await.unwrap_or(false)
+    }
+
+    /// Records that a recovered cluster has replaced the one in this store (rule B4a).
+    pub(crate) async fn record_successor(&self, environment: &Environment, successor: ClusterId) {
+        let Medium::Files(place) = self.medium.clone() else {
+            return;
+        };
+        let job = move || {
+            let files = place.open()?;
+            let written = store::note::write_successor(&*files, successor);
+            written.map_err(StorageError::io("write", &files.path("")))
+        };
+        if let Some(Err(error)) = environment.blocking(job).await {
+            tracing::warn!(%error, "the data directory could not be marked as replaced; do not start a node on it again");
+        }
+    }
+
     /// Throws everything away: an empty store with another id.
     pub(crate) async fn begin_anew(
         &self,
@@ -268,6 +296,17 @@ impl Storage {
             None => store::lock(&*files)?,
         };
         let (id, stores) = open(&files)?;
+        if let Some(own) = stores.established_cluster()
+            && let Some(successor) = store::note::read_successor(&*files)
+            && successor.replaces(own)
+        {
+            stores.close();
+            return Err(StorageError::OtherCluster {
+                dir: files.path(""),
+                found: own.to_string(),
+                expected: format!("{successor}, which has replaced it by recovery"),
+            });
+        }
         *slot = Some(Open {
             id,
             stores: stores.clone(),

@@ -18,9 +18,12 @@ use crate::ids::{BootId, ClusterName, Instance, PeerAddr};
 use crate::versions::VersionRange;
 
 pub mod conformance;
+mod gate;
 pub mod memory;
 #[doc(hidden)]
 pub mod pipes;
+
+pub use gate::{ClusterGate, ForeignCluster};
 
 /// A boxed future, as methods of trait objects such as [`Transport`] return it.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -172,6 +175,10 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// The channel is bounded: if it is full, datagrams are dropped and counted, and streams wait.
     fn start(&self, local: LocalNode) -> Result<mpsc::Receiver<Incoming>, TransportError>;
+
+    /// Gives a node's transport the gate that keeps other clusters of the same name out. Called once, before
+    /// [`start`](Self::start). Ignored by default: a node of another cluster can then supersede one of the same name.
+    fn set_gate(&self, _gate: ClusterGate) {}
 
     /// The address where peers reach this node. Known before [`start`](Self::start). It may change while the node runs.
     fn local_addr(&self) -> SocketAddr;

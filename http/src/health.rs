@@ -28,7 +28,7 @@ use crate::console;
 /// | --- | --- | --- |
 /// | `/livez` | the node runs, or was told to stop | it has stopped because of an error: restart the process |
 /// | `/readyz` | it serves: [`NodeStatus::ready`](funk::NodeStatus::ready) | send requests elsewhere |
-/// | `/settledz` | no shard has to move: [`NodeStatus::settled`](funk::NodeStatus::settled) | do not stop the next node yet |
+/// | `/settledz` | it is safe to stop the next node: [`NodeStatus::settled`](funk::NodeStatus::settled) | do not stop the next node yet |
 /// | `/status` | its [status](funk::NodeStatus) as JSON | |
 /// | `/console` | a page that shows the cluster: nodes, shards on their way, and why they moved | |
 ///

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::ids::{BootId, Instance, PeerAddr};
 use funk::limits::MAX_DATAGRAM_BYTES;
-use funk::transport::{Incoming, LocalNode, Peer, PeerKind, Stream, TransportError};
+use funk::transport::{ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, TransportError};
 use quinn::{Connection, ConnectionError, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -55,6 +55,7 @@ const OPEN_ATTEMPTS: usize = 2;
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     local: LocalNode,
+    gate: ClusterGate,
     own: Arc<OwnAddress>,
     config: QuicConfig,
     reset_keys: Arc<ResetKeys>,
@@ -90,6 +91,7 @@ struct State {
 /// What an endpoint is made of.
 pub(crate) struct Parts {
     pub(crate) local: LocalNode,
+    pub(crate) gate: ClusterGate,
     pub(crate) own: Arc<OwnAddress>,
     pub(crate) credentials: Credentials,
     pub(crate) config: QuicConfig,
@@ -111,6 +113,7 @@ impl Endpoint {
     ) -> Result<(Arc<Self>, mpsc::Receiver<Incoming>), TransportError> {
         let Parts {
             local,
+            gate,
             own,
             credentials,
             config,
@@ -164,6 +167,7 @@ impl Endpoint {
                 refusals: Refusals::default(),
             }),
             local,
+            gate,
             own,
             config,
             reset_keys,

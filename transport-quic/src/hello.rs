@@ -10,6 +10,7 @@
 //! boot id:       u64
 //! dial number:   u64     counts the dials of this run; of two connections one way, the later one is kept
 //! oldest, newest version of the protocol that it speaks: u8 each
+//! cluster id:    u128    since version 4, and only from a node that has joined a cluster; 0 stands for none
 //! anything else: ignored, for later versions
 //! ```
 //!
@@ -18,7 +19,7 @@
 //!
 //! The address that peers listen on is not in it: there is one socket, and packets come from that address.
 
-use funk::ids::{BootId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterId, ClusterName, Instance, NodeId};
 use funk::versions::VersionRange;
 
 /// Longest hello, without its length: two names, two numbers and room for later fields.
@@ -33,6 +34,7 @@ pub(crate) struct Hello {
     pub(crate) dial: u64,
     /// The versions of the protocol that it speaks.
     pub(crate) versions: VersionRange,
+    pub(crate) cluster_id: Option<ClusterId>,
 }
 
 /// Why a hello could not be read.
@@ -59,6 +61,9 @@ impl Hello {
         body.extend_from_slice(&self.instance.boot.0.to_be_bytes());
         body.extend_from_slice(&self.dial.to_be_bytes());
         body.extend([self.versions.oldest, self.versions.newest]);
+        if let Some(id) = self.cluster_id {
+            body.extend_from_slice(&id.0.to_be_bytes());
+        }
         let mut frame = (body.len() as u16).to_be_bytes().to_vec();
         frame.append(&mut body);
         frame
@@ -73,11 +78,13 @@ impl Hello {
         let boot = BootId(number(&mut body)?);
         let dial = number(&mut body)?;
         let [oldest, newest] = [take(&mut body, 1)?[0], take(&mut body, 1)?[0]];
+        let cluster_id = body.first_chunk().map(|id| u128::from_be_bytes(*id));
         Ok(Self {
             cluster,
             instance: Instance { node, boot },
             dial,
             versions: VersionRange { oldest, newest },
+            cluster_id: cluster_id.filter(|id| *id != 0).map(ClusterId),
         })
     }
 
@@ -138,6 +145,7 @@ mod tests {
                 oldest: 1,
                 newest: 3,
             },
+            cluster_id: None,
         }
     }
 
@@ -147,6 +155,13 @@ mod tests {
             b"\x00\x1a\x04test\x02n1\x01\x02\x03\x04\x05\x06\x07\x08\0\0\0\0\0\0\0\x09\x01\x03";
         assert_eq!(hello().encode(), expected);
         assert_eq!(Hello::decode(&expected[2..]).unwrap(), hello());
+        let joined = Hello {
+            cluster_id: Some(ClusterId(0x0a0b)),
+            ..hello()
+        };
+        let expected = [b"\x00\x2a", &expected[2..], &[0; 14], b"\x0a\x0b"].concat();
+        assert_eq!(joined.encode(), expected);
+        assert_eq!(Hello::decode(&expected[2..]).unwrap(), joined);
     }
 
     #[test]
@@ -179,6 +194,7 @@ mod tests {
                 oldest: 0,
                 newest: u8::MAX,
             },
+            cluster_id: Some(ClusterId(u128::MAX)),
         };
         let bytes = hello.encode();
         assert!(bytes.len() <= MAX_HELLO_BYTES + 2);

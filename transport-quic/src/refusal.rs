@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use funk::ids::{BootId, ClusterName, Instance, NodeId};
+use funk::transport::ForeignCluster;
 use funk::versions::NoCommonVersion;
 use quinn::{ConnectionError, VarInt};
 
@@ -102,6 +103,8 @@ pub(crate) enum Refusal {
     #[error("this process waits until {theirs}, which has its name, is gone")]
     Waits { theirs: Instance },
     #[error("{0}")]
+    Foreign(ForeignCluster),
+    #[error("{0}")]
     BadHello(HelloError),
     #[error("this is the node itself")]
     Myself,
@@ -117,6 +120,7 @@ impl Refusal {
             } => GIVES_WAY,
             Self::SameName { ours, theirs, .. } if theirs.boot < ours.boot => NEWER_NAMESAKE,
             Self::Cluster { .. }
+            | Self::Foreign(_)
             | Self::Name { .. }
             | Self::Unexpected { .. }
             | Self::Waits { .. }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use funk::ids::PeerAddr;
 use funk::runtime::Environment;
 use funk::transport::{
-    BoxFuture, Incoming, LocalNode, Peer, PeerKind, Stream, Transport, TransportCounters,
-    TransportError,
+    BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
+    TransportCounters, TransportError,
 };
 use quinn::udp::{UdpSockRef, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime};
@@ -40,6 +40,7 @@ pub struct QuicTransport {
     counters: Arc<Counters>,
     /// Taken by `start`, or dropped by `close` and `abort`.
     socket: Mutex<Option<Socket>>,
+    gate: OnceLock<ClusterGate>,
     endpoint: OnceLock<Arc<Endpoint>>,
 }
 
@@ -117,6 +118,7 @@ impl QuicTransport {
             config,
             counters: Arc::default(),
             socket: Mutex::new(Some(socket)),
+            gate: OnceLock::new(),
             endpoint: OnceLock::new(),
         })
     }
@@ -201,6 +203,7 @@ impl Transport for QuicTransport {
         };
         let (endpoint, incoming) = Endpoint::start(Parts {
             local,
+            gate: self.gate.get().cloned().unwrap_or_default(),
             own: self.own.clone(),
             credentials: credentials.clone(),
             config: self.config.clone(),
@@ -211,6 +214,10 @@ impl Transport for QuicTransport {
         // The socket can be taken only once.
         let _ = self.endpoint.set(endpoint);
         Ok(incoming)
+    }
+
+    fn set_gate(&self, gate: ClusterGate) {
+        let _ = self.gate.set(gate);
     }
 
     fn local_addr(&self) -> SocketAddr {

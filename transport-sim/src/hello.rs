@@ -1,7 +1,7 @@
 //! How nodes introduce themselves to each other: at the head of a connection and of every datagram.
 
 use bytes::{Buf, BufMut};
-use funk::ids::{BootId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterId, ClusterName, Instance, NodeId};
 use funk::transport::PeerKind;
 use funk::versions::VersionRange;
 
@@ -17,6 +17,7 @@ pub(crate) const MAX_HELLO_BYTES: usize = 1_024;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Hello {
     pub(crate) cluster: ClusterName,
+    pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) instance: Instance,
     pub(crate) kind: PeerKind,
     /// The versions of the protocol that the speaker speaks.
@@ -35,6 +36,7 @@ impl Hello {
         bytes.put_slice(&[self.versions.oldest, self.versions.newest]);
         bytes.put_u64_le(self.instance.boot.0);
         bytes.put_u16_le(self.port);
+        bytes.put_u128_le(self.cluster_id.unwrap_or_default().0);
         let expected = self.expected.as_ref().map_or("", NodeId::as_str);
         for name in [self.cluster.as_str(), self.instance.node.as_str(), expected] {
             // Names have at most 63 bytes.
@@ -60,6 +62,7 @@ impl Hello {
         };
         let boot = BootId(bytes.try_get_u64_le().ok()?);
         let port = bytes.try_get_u16_le().ok()?;
+        let cluster_id = bytes.try_get_u128_le().ok()?;
         let cluster = ClusterName::new(name(bytes)?).ok()?;
         let node = NodeId::new(name(bytes)?).ok()?;
         let expected = match name(bytes)? {
@@ -68,6 +71,7 @@ impl Hello {
         };
         Some(Self {
             cluster,
+            cluster_id: (cluster_id != 0).then_some(ClusterId(cluster_id)),
             instance: Instance { node, boot },
             kind,
             versions,
@@ -117,6 +121,7 @@ mod tests {
         for expected in [None, Some(NodeId::new("bob").unwrap())] {
             let hello = Hello {
                 cluster: ClusterName::new("c").unwrap(),
+                cluster_id: expected.as_ref().map(|_| ClusterId(9)),
                 instance: Instance {
                     node: NodeId::new("alice").unwrap(),
                     boot: BootId(7),

@@ -131,7 +131,9 @@ impl SimNode {
             None => SimTransport::bind(addr, &self.network).await?,
             Some(identities) => identities.bind(addr, &self.network, kind, name).await?,
         };
-        if kind == PeerKind::Node {
+        // A host that claims the name of another host does not take over its DNS record.
+        let is_taken = || self.find(name).is_some_and(|at| at.ip() != addr.ip());
+        if kind == PeerKind::Node && (*name == self.name || !is_taken()) {
             self.network.listens(name, transport.local_addr());
         }
         Ok(transport)

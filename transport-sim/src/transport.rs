@@ -14,8 +14,8 @@ use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::pipes::{self, Pipes};
 use funk::transport::{
-    BoxFuture, Incoming, LocalNode, Peer, PeerKind, Stream, Transport, TransportCounters,
-    TransportError,
+    BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
+    TransportCounters, TransportError,
 };
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
@@ -55,6 +55,7 @@ struct State {
     /// Taken at the start by the task that accepts.
     listener: Arc<Socket<TcpListener>>,
     running: Option<Running>,
+    gate: ClusterGate,
     counters: TransportCounters,
     reach: Reach,
     tasks: Vec<AbortHandle>,
@@ -121,6 +122,7 @@ impl SimTransport {
                 udp,
                 listener,
                 running: None,
+                gate: ClusterGate::default(),
                 counters: TransportCounters::default(),
                 reach: Reach::default(),
                 tasks: Vec::new(),
@@ -149,6 +151,7 @@ impl Inner {
         let running = state.running.as_ref().ok_or(TransportError::Closed)?;
         Ok(Hello {
             cluster: running.local.cluster.clone(),
+            cluster_id: state.gate.cluster(),
             instance: running.local.instance.clone(),
             kind: running.local.kind,
             versions: running.local.versions,
@@ -205,7 +208,7 @@ impl Inner {
     fn admit(&self, hello: &Hello, ip: IpAddr) -> Result<Peer, String> {
         let Instance { node, boot } = &hello.instance;
         let is_believed = self.network.believes(node, ip);
-        let mut state = self.lock();
+        let state = &mut *self.lock();
         let running = state.running.as_mut().ok_or("the transport is closed")?;
         let ours = &running.local;
         if (hello.kind, ours.kind) == (PeerKind::Client, PeerKind::Client) {
@@ -220,6 +223,8 @@ impl Inner {
         if !is_believed {
             return Err(format!("{ip} is not the host of {node}"));
         }
+        let checked = state.gate.check(node, hello.cluster_id);
+        checked.map_err(|foreign| foreign.to_string())?;
         let expected = hello.expected.as_ref();
         if let Some(expected) = expected.filter(|expected| **expected != ours.instance.node) {
             return Err(format!("this is {}, not {expected}", ours.instance.node));
@@ -271,8 +276,26 @@ impl Inner {
             };
             match self.admit(&hello, from.ip()) {
                 Ok(from) => self.deliver_datagram(from, Bytes::copy_from_slice(content)),
-                Err(reason) => self.refuse(from, &reason),
+                Err(reason) => {
+                    self.refuse(from, &reason);
+                    self.introduce_to_foreign(&hello, content, &udp, from);
+                }
             }
+        }
+    }
+
+    /// Answers a node of another cluster with an empty datagram, so that both learn of each other as in a QUIC handshake.
+    fn introduce_to_foreign(
+        &self,
+        theirs: &Hello,
+        content: &[u8],
+        udp: &UdpSocket,
+        to: SocketAddr,
+    ) {
+        let Ok(ours) = self.hello(None) else { return };
+        let both = ours.cluster_id.zip(theirs.cluster_id);
+        if both.is_some_and(|(ours, theirs)| ours != theirs) && !content.is_empty() {
+            let _ = udp.try_send_to(&ours.encode(), to);
         }
     }
 
@@ -402,6 +425,10 @@ impl Transport for SimTransport {
             closing: Arc::default(),
         });
         Ok(receiver)
+    }
+
+    fn set_gate(&self, gate: ClusterGate) {
+        self.0.lock().gate = gate;
     }
 
     fn local_addr(&self) -> SocketAddr {

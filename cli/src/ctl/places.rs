@@ -39,11 +39,19 @@ pub(super) async fn nodes(asking: &Asking) -> Result<String, Failure> {
     let asked = asking.ask(async |client, addr| client.status(addr).await);
     let status = asked.await?;
     if asking.json {
-        return Ok(status.members.iter().map(json).collect());
+        let line = |member| {
+            let mut line = json!(member);
+            line["cluster_fault_tolerance"] = json!(status.fault_tolerance);
+            json(&line)
+        };
+        return Ok(status.members.iter().map(line).collect());
     }
     let mut out = String::new();
     // Writing to a string cannot fail.
     let _ = crate::status::members(&mut out, &status.members);
+    if let Some(tolerance) = crate::status::fault_tolerance(&status) {
+        let _ = writeln!(out, "\nvoters: {tolerance}");
+    }
     Ok(out)
 }
 

@@ -145,6 +145,7 @@ fn fields(event: &Event) -> Value {
         Event::ShardsGained(shards) | Event::ShardsLost(shards) => json!({"count": shards.len()}),
         Event::AcquireFailed { shard, epoch } => json!({"shard": shard.0, "epoch": epoch.0}),
         Event::ForeignClusterRefused(node) => json!({"node": node.to_string()}),
+        Event::ClusterReplaced { by } => json!({"by": by.to_string()}),
         Event::BootstrapMismatch {
             instance: other,
             expect,

@@ -22,7 +22,7 @@ pub(crate) use start::start;
 
 use crate::engine::membership::{TagError, Tags};
 use crate::engine::{Engine, Event, Input, LeaseView, Output};
-use crate::ids::ShardId;
+use crate::ids::{ClusterId, NodeId, ShardId};
 use crate::meters::Sample;
 use crate::node::{Command, Ending, Node, Status};
 use crate::observer::Observer;
@@ -81,6 +81,8 @@ struct Sources {
     facts: mpsc::UnboundedReceiver<Input>,
     datagrams: mpsc::Receiver<(Peer, Bytes)>,
     drained: mpsc::UnboundedReceiver<ShardId>,
+    /// Nodes of other clusters that the transport has refused.
+    refused: mpsc::Receiver<(NodeId, ClusterId)>,
 }
 
 /// What the loop woke up for.
@@ -217,6 +219,7 @@ impl Driver {
             },
             Some(input) = sources.facts.recv() => Wake::Input(input),
             Some((from, bytes)) = sources.datagrams.recv() => Wake::Datagram(from, bytes),
+            Some((node, cluster)) = sources.refused.recv() => Wake::Input(Input::ForeignCluster { node, cluster }),
             () = raft_failed => Wake::Timer,
             () = timer => Wake::Timer,
         }
@@ -455,6 +458,13 @@ impl Driver {
                     self.is_superseded = true;
                     self.node.lease.revoke();
                 }
+                if let Event::ClusterReplaced { by } = event {
+                    self.node.failure.get_or_init(|| event.to_string());
+                    self.node.lease.revoke();
+                    if let Some(raft) = &self.raft {
+                        raft.record_successor(by).await;
+                    }
+                }
                 self.news.push(event);
             }
             Output::Left => self.has_left = true,
@@ -529,13 +539,18 @@ impl Driver {
 
     /// Shows handles what the node is.
     fn publish(&mut self) {
+        self.node
+            .gate
+            .set_cluster(self.engine.established_cluster());
         let shown = self.node.status.load();
+        let quorum = self.engine.quorum();
         let same = shown.state == self.engine.state()
             && shown.role == self.engine.role()
             && shown.leader.as_ref() == self.engine.leader()
             && shown.term == self.engine.term()
             && shown.cluster == self.engine.cluster()
             && shown.cluster_version == self.engine.cluster_version()
+            && shown.quorum == quorum
             && shown.standstill.as_ref() == self.engine.standstill();
         if same && !self.members_changed {
             return;
@@ -560,6 +575,7 @@ impl Driver {
             held_back: self.engine.held_back(),
             cluster_version: self.engine.cluster_version(),
             standstill: self.engine.standstill().cloned(),
+            quorum,
         }));
         // For those who wait for what it shows.
         self.node.announce_change();
@@ -619,9 +635,12 @@ fn log(node: &Node, event: &Event) {
             node = %node.instance,
             cluster = %node.cluster,
             %other,
-            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or a \
-             new one was made from a data directory (`funk recover`). Stop the nodes of one of them, and start them again with empty data directories and the seeds of the other"
+            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or this \
+             one was recovered from the other (`funk recover`). Stop the nodes of one of them, and start them again with empty data directories and the seeds of the other"
         ),
+        Event::ClusterReplaced { .. } => {
+            tracing::error!(node = %node.instance, "the node stops: {event}");
+        }
         Event::Superseded { by } => {
             let by = by.map_or_else(|| "run".to_owned(), |by| format!("run {by}"));
             tracing::error!(

@@ -16,7 +16,7 @@ use crate::engine::{Engine, EngineConfig, Input, Routes};
 use crate::event_log::EventLog;
 use crate::extension::Extensions;
 use crate::history::History;
-use crate::ids::{ClusterName, Instance, LogIndex, MemberKind, PeerAddr, StoreId};
+use crate::ids::{ClusterId, ClusterName, Instance, LogIndex, MemberKind, PeerAddr, StoreId};
 use crate::limits::{DATAGRAM_QUEUE, EVENT_BUFFER, MAX_FRAME_BYTES, MAX_PROPOSALS_IN_FLIGHT};
 use crate::meters::Meters;
 use crate::node::{Node, OpenCalls, SharedCounters, Status, Traffic, Unacquired, WaitingCalls};
@@ -29,7 +29,7 @@ use crate::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::runtime::Environment;
 use crate::settings::Balance;
 use crate::storage::Storage;
-use crate::transport::{BoxFuture, Incoming, LocalNode, Peer, PeerKind};
+use crate::transport::{BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Transport};
 use crate::versions::FIRST;
 use crate::wire::{Conversations, Lost, NotSent, Rpc, RpcError, StreamKind};
 
@@ -73,19 +73,15 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         None => storage.next_run(&environment).await,
     };
     let instance = Instance { node, boot };
-    let incoming = transport.start(LocalNode {
+    let local = LocalNode {
         versions: settings.versions,
         kind: PeerKind::Node,
         cluster: cluster.clone(),
         instance: instance.clone(),
-    })?;
-    let (store, stores) = match storage.open(&environment, &cluster, &instance.node).await {
-        Ok(opened) => opened,
-        Err(error) => {
-            transport.close().await;
-            return Err(error.into());
-        }
     };
+    let (gate, refused) = ClusterGate::new();
+    let opened = open_and_listen(&environment, &storage, &*transport, &gate, local);
+    let (store, stores, incoming) = opened.await?;
     storage.note_run(&environment, boot).await;
     let config = EngineConfig {
         cluster: cluster.clone(),
@@ -132,6 +128,7 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         cluster,
         instance,
         transport,
+        gate,
         calls: Conversations::new(rpc.clone(), environment.clone(), StreamKind::Call),
         rpc,
         services: parts.services,
@@ -187,8 +184,43 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         facts,
         datagrams,
         drained,
+        refused,
     }));
     Ok(Cluster::new(node))
+}
+
+/// Opens the store and starts the transport.
+///
+/// A store that exists comes first: peers must learn the node's cluster together with its name (rule B4). A new one comes second,
+/// so that a start with the wrong credentials leaves no directory behind.
+async fn open_and_listen(
+    environment: &Environment,
+    storage: &Storage,
+    transport: &dyn Transport,
+    gate: &ClusterGate,
+    local: LocalNode,
+) -> Result<(StoreId, Stores, mpsc::Receiver<Incoming>), StartError> {
+    transport.set_gate(gate.clone());
+    let started = match storage.exists(environment).await {
+        true => None,
+        false => Some(transport.start(local.clone())?),
+    };
+    let opened = storage.open(environment, &local.cluster, &local.instance.node);
+    let (store, stores) = match opened.await {
+        Ok(opened) => opened,
+        Err(error) => {
+            transport.close().await;
+            return Err(error.into());
+        }
+    };
+    gate.set_cluster(stores.established_cluster());
+    match started.map_or_else(|| transport.start(local), Ok) {
+        Ok(incoming) => Ok((store, stores, incoming)),
+        Err(error) => {
+            storage.close(environment).await;
+            Err(error.into())
+        }
+    }
 }
 
 /// The tasks beside the driver: what peers ask, what services are ready for, and what a non-member is told of the cluster.
@@ -277,6 +309,11 @@ impl RaftMember {
                 ..
             })
         )
+    }
+
+    pub(super) async fn record_successor(&self, successor: ClusterId) {
+        let storage = &self.storage;
+        storage.record_successor(&self.environment, successor).await;
     }
 
     /// Stops the raft member and lets go of its store.

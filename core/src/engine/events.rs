@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::standstill::Standstill;
-use crate::ids::{BootId, Epoch, Instance, LogIndex, NodeId, ShardId};
+use crate::ids::{BootId, ClusterId, Epoch, Instance, LogIndex, NodeId, ShardId};
 
 /// State of a node: `Starting -> Joining -> { Voting | Resharding | Operational }* -> Stopping -> Invalid`.
 #[derive(
@@ -160,6 +160,12 @@ pub enum Event {
     /// This node met and refused a node of another cluster with the same name. The configuration is wrong, or the nodes
     /// formed two clusters when they were first started.
     ForeignClusterRefused(NodeId),
+    /// A cluster that was [recovered](crate::recover) from this node's cluster is running, so this node stops serving at once
+    /// and ends with a [failure](crate::Cluster::failure). To join the new cluster it needs an empty data directory.
+    ClusterReplaced {
+        /// Id of the new cluster.
+        by: ClusterId,
+    },
     /// A node has another [`bootstrap_expect`](crate::Builder::bootstrap_expect) than this one. No cluster is formed
     /// while it is there.
     BootstrapMismatch {
@@ -214,6 +220,7 @@ impl Event {
             Self::ShardsLost(_) => "shards_lost",
             Self::AcquireFailed { .. } => "acquire_failed",
             Self::ForeignClusterRefused(_) => "foreign_cluster_refused",
+            Self::ClusterReplaced { .. } => "cluster_replaced",
             Self::BootstrapMismatch { .. } => "bootstrap_mismatch",
             Self::Superseded { .. } => "superseded",
             Self::StoreIsOlder { .. } => "store_is_older",
@@ -251,6 +258,11 @@ impl fmt::Display for Event {
                     "{node} refused: it is in another cluster of the same name"
                 )
             }
+            Self::ClusterReplaced { by } => write!(
+                f,
+                "this node's cluster was replaced by cluster {by}, which was recovered from it (`funk recover`); move the data \
+                 directory away and start the node again to join that cluster"
+            ),
             Self::BootstrapMismatch { instance, expect } => {
                 write!(
                     f,

@@ -119,6 +119,13 @@ pub enum Input {
         /// The newer run, if the peer named it.
         by: Option<BootId>,
     },
+    /// The transport has refused a node of another cluster with the same name (rule B4).
+    ForeignCluster {
+        /// The node.
+        node: NodeId,
+        /// Its cluster.
+        cluster: ClusterId,
+    },
     /// The application asks for these weights, checked by the caller: one for each shard, or `None`: all weigh the same.
     /// On the leader they come with the next map; on any other node nothing happens.
     SetWeights(Option<Arc<[u32]>>),

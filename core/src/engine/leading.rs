@@ -158,6 +158,8 @@ pub(super) struct Leading {
     /// When the map in force was applied here, or this leader became ready.
     in_force_since: Time,
     changing_members: bool,
+    /// Voters that are leaving and keep their votes (rule M5).
+    may_exit_as_voters: BTreeSet<NodeId>,
     /// When a configuration change may be tried again: the last one was refused.
     change_members_at: Time,
     /// It speaks a newer version than some member, which was counted.
@@ -206,6 +208,7 @@ impl Leading {
             next_clearing: now,
             in_force_since: now,
             changing_members: false,
+            may_exit_as_voters: BTreeSet::new(),
             change_members_at: now,
             holds_version_back: false,
             has_news: true,

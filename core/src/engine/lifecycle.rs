@@ -100,6 +100,9 @@ impl Engine {
                 MembershipOutput::ForeignCluster { node, cluster } => {
                     self.meet_foreign_cluster(node, cluster)
                 }
+                MembershipOutput::Replaced(by) => {
+                    self.yield_to_successor(by);
+                }
                 MembershipOutput::Superseded(by) => self.handle_superseded(Some(by)),
             }
         }
@@ -121,6 +124,9 @@ impl Engine {
     /// is no cluster yet and gives way. Never both: such a log is not announced, so that one that is heard of has more.
     fn meet_foreign_cluster(&mut self, node: NodeId, heard: ClusterId) {
         self.counters.add("foreign clusters refused");
+        if self.yield_to_successor(heard) {
+            return;
+        }
         match self.log {
             Some(LogState::OnlyOwnInitialisation) if self.cluster != Some(heard) => {
                 self.abandon_own_initialisation()
@@ -287,7 +293,7 @@ impl Engine {
         self.leaving_since.is_some()
     }
 
-    /// Rule M5: the leader drains a leaving node by an ordinary map change, removes it from raft, then dismisses it.
+    /// Rule M5: the leader drains a leaving node by an ordinary map change, then dismisses it.
     pub(super) fn handle_leave(&mut self) {
         if self.is_leaving() {
             return;
@@ -371,7 +377,7 @@ impl Engine {
             let member = members.get(&id.node);
             id.node != self.config.instance.node
                 && to.is_none_or(|to| id.node == *to)
-                && member.is_none_or(|member| member.state != MemberState::Leaving)
+                && member.is_none_or(|member| !member.is_going())
                 && leading.answers(&id.node, self.now, &self.config.settings.timing)
         };
         let progress = |id: &&RaftId| {
@@ -483,7 +489,7 @@ impl Engine {
         }
     }
 
-    fn set_state(&mut self, state: NodeState) {
+    pub(super) fn set_state(&mut self, state: NodeState) {
         if state == self.state {
             return;
         }

@@ -56,7 +56,7 @@ pub struct Ping {
     pub boot: BootId,
     /// The lease, if the leader may grant one now.
     pub grant: Option<Grant>,
-    /// Nothing is held against the receiver's going any more: it owns nothing and is no raft member (rule M5).
+    /// The receiver may exit: it owns nothing, and the quorum does not need it (rule M5).
     pub dismissed: bool,
 }
 

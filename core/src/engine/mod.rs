@@ -40,7 +40,9 @@ mod own_shards;
 mod pacing;
 mod pings;
 pub mod placement;
+mod quorum;
 mod raft_members;
+mod replaced;
 pub mod replicated;
 mod serving;
 pub mod shard_map;
@@ -55,6 +57,7 @@ pub use membership::Tags;
 pub use message::Message;
 pub use orders::{Order, OrderError, Orders, Progress};
 pub use pings::MAX_UNACQUIRABLE;
+pub use quorum::Quorum;
 pub use standstill::Standstill;
 pub use timer::Timer;
 
@@ -155,6 +158,8 @@ pub struct Engine {
     /// Nothing is held against its going, but what it has still to put down.
     dismissed: bool,
     departed: bool,
+    /// When the node stops, because a recovered cluster has replaced its own (rule B4a).
+    replaced_until: Option<Time>,
     routes_changed: bool,
     /// The revision of the members that was shown last.
     shown_members: u64,
@@ -208,6 +213,7 @@ impl Engine {
             leaving_since: None,
             in_a_hurry: false,
             departed: false,
+            replaced_until: None,
             dismissed: false,
             routes_changed: true,
             shown_members: 0,
@@ -230,6 +236,9 @@ impl Engine {
         self.now = now.max(self.now);
         if self.state == NodeState::Invalid {
             return;
+        }
+        if self.replaced_until.is_some() {
+            return self.handle_input_when_replaced(input);
         }
         let is_news = self.is_news(&input);
         self.dispatch(input);
@@ -256,6 +265,10 @@ impl Engine {
     pub fn next_timer(&self) -> Option<(Time, Timer)> {
         let due = |at: Option<Time>, timer| at.map(|at| (at, timer));
         let later = |at: Option<Time>, timer| due(at.filter(|&at| at > self.now), timer);
+        if self.replaced_until.is_some() {
+            let gossip = due(self.membership.poll_timeout(), Timer::Gossip);
+            return earliest([gossip, later(self.replaced_until, Timer::ReplacedNodeStops)]);
+        }
         let lapse = self.lease.view().until;
         earliest([
             due(self.membership.poll_timeout(), Timer::Gossip),
@@ -365,6 +378,9 @@ impl Engine {
             }),
             Input::Observed { leader, map } => self.handle_observed(leader, map),
             Input::Superseded { by } => self.handle_superseded(by),
+            Input::ForeignCluster { node, cluster } => {
+                self.membership.report_foreign(self.now, &node, cluster);
+            }
             Input::SetWeights(weights) => self.with_leading(|leading, cx, _, counters| {
                 leading.handle_weights(cx, weights, counters);
             }),
@@ -392,6 +408,9 @@ impl Engine {
         self.tell_readiness();
         self.membership.handle_timeout(self.now);
         self.drain_membership();
+        if self.replaced_until.is_some() {
+            return;
+        }
         self.drive_bootstrap();
         let steps = self.serving.handle_timeout(self.now);
         self.take_steps(steps);
@@ -502,10 +521,9 @@ impl Engine {
     fn count_flaps(&mut self, next: &ShardMap) {
         let (cordons, members) = (&self.cordons, self.membership.members());
         let meant = |instance: &Instance| {
-            let leaves = members.get(&instance.node).is_some_and(|member| {
-                let going = matches!(member.state, MemberState::Leaving | MemberState::Left);
-                going && member.instance == *instance
-            });
+            let member = members.get(&instance.node);
+            let leaves =
+                member.is_some_and(|member| member.is_going() && member.instance == *instance);
             leaves || cordons.get(&instance.node) == Some(&Cordon::Drained)
         };
         let settle = self.config.settings.timing.settle_joins;
@@ -567,8 +585,7 @@ impl Engine {
             .map(|member| member.instance.node.clone())
             .collect();
         let members = self.membership.members().iter();
-        let leaving = members
-            .filter(|(_, member)| matches!(member.state, MemberState::Leaving | MemberState::Left));
+        let leaving = members.filter(|(_, member)| member.is_going());
         let leaving = leaving.map(|(node, _)| node.clone()).collect();
         self.outputs.push_back(Output::Routes(Routes {
             map: self.committed.clone(),

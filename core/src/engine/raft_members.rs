@@ -1,10 +1,11 @@
-//! The raft configuration that should be (rules M0 to M3): a pure function of what the leader knows.
+//! The raft configuration that should be (rules M0 to M5): a pure function of what the leader knows.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::io::{MemberChange, RaftMembers};
-use super::membership::{Member, MemberState, ZONE_TAG};
+use super::membership::{Member, ZONE_TAG};
 use crate::ids::{Instance, MemberKind, NodeId, RaftId};
 use crate::mutants::{Mutant, mutated};
 use crate::time::Time;
@@ -50,15 +51,29 @@ impl Situation<'_> {
     }
 
     fn is_going(&self, node: &NodeId) -> bool {
-        let going =
-            |member: &Member| matches!(member.state, MemberState::Leaving | MemberState::Left);
-        self.members.get(node).is_some_and(going)
+        self.members.get(node).is_some_and(Member::is_going)
+    }
+
+    /// Whether another node is leaving or has left, and owns nothing any more.
+    fn has_departed(&self, id: &RaftId) -> bool {
+        id.node != *self.me && self.is_going(&id.node) && !(self.owns)(&id.node)
+    }
+
+    fn is_silent(&self, id: &RaftId, timeout: Duration) -> bool {
+        id.node != *self.me && (self.silent_for)(&id.node) >= timeout
+    }
+
+    /// Whether a voter has been silent for long enough to lose its vote (rule M2).
+    fn is_dead(&self, id: &RaftId) -> bool {
+        if mutated(Mutant::LiveVotersReplaced) {
+            return self.is_silent(id, self.timing.replace_after);
+        }
+        // The pace stretches `dead_after` alone, and until then a silent node counts as live.
+        self.is_silent(id, self.timing.replace_after.max(self.timing.dead_after))
     }
 
     fn is_present(&self, node: &NodeId) -> bool {
-        let present =
-            |member: &Member| matches!(member.state, MemberState::Alive | MemberState::Suspect);
-        self.members.get(node).is_some_and(present)
+        self.members.get(node).is_some_and(Member::is_present)
     }
 
     /// What fails together with the node, as it says itself.
@@ -74,20 +89,44 @@ pub(super) fn next_change(s: &Situation<'_>) -> Option<MemberChange> {
         [before, wanted] => return end_joint_change(s, before, wanted),
         _ => return None,
     };
-    let mut next = MemberChange {
-        voters: current.clone(),
-        members: s.raft.members.clone(),
-    };
-    admit(s, &mut next);
-    let admitted = next.clone();
-    dismiss(s, &mut next);
-    choose_voters(s, &mut next);
+    let admitted = with_newcomers(s, current);
+    let next = wanted(s, admitted.clone());
     let is_new = |next: &MemberChange| next.voters != *current || next.members != s.raft.members;
     // Who cannot be dismissed safely keeps nobody out: with a newcomer it may become safe.
     [next, admitted]
         .into_iter()
         .filter(is_new)
         .find(|next| is_safe(s, next) && may_shrink(s, current, next))
+}
+
+/// The voters that are leaving and may exit with their votes (rule M5).
+pub(super) fn may_exit_as_voters(s: &Situation<'_>) -> BTreeSet<NodeId> {
+    let [current] = s.raft.voters.as_slice() else {
+        return BTreeSet::new();
+    };
+    let departed = current.iter().filter(|id| s.has_departed(id));
+    let departed: BTreeSet<NodeId> = departed.map(|id| id.node.clone()).collect();
+    if departed.is_empty() || mutated(Mutant::DismissedWithoutQuorum) {
+        return departed;
+    }
+    let stays = |id: &&RaftId| s.is_live(id) && !s.is_going(&id.node);
+    let has_quorum = current.iter().filter(stays).count() > current.len() / 2;
+    // A change that is due needs a quorum of the current voters, which may need their votes.
+    match has_quorum && wanted(s, with_newcomers(s, current)).voters == *current {
+        true => departed,
+        false => BTreeSet::new(),
+    }
+}
+
+/// The configuration to aim for, whether or not it is safe to propose now.
+fn wanted(s: &Situation<'_>, mut next: MemberChange) -> MemberChange {
+    dismiss(s, &mut next);
+    replace_voters(s, &mut next);
+    add_voters(s, &mut next);
+    shed_absent_voters(s, &mut next);
+    let MemberChange { voters, members } = &mut next;
+    members.retain(|id, _| voters.contains(id) || !s.has_departed(id));
+    next
 }
 
 /// The group shrinks by voters that leave only if a voter stays, and only when it is clear who leaves with them (rule M5).
@@ -105,8 +144,7 @@ fn may_shrink(s: &Situation<'_>, current: &BTreeSet<RaftId>, next: &MemberChange
         let member = s.members.get(&id.node);
         s.is_going(&id.node) && member.is_some_and(|member| s.now < member.since + TOGETHER)
     };
-    next.voters.iter().any(|id| !s.is_going(&id.node))
-        && !current.difference(&next.voters).any(said_so_lately)
+    next.voters.iter().any(|id| !s.is_going(&id.node)) && !current.iter().any(said_so_lately)
 }
 
 /// The leader that began this joint change is gone: it is brought to an end before anything else (rule M1),
@@ -125,8 +163,12 @@ fn end_joint_change(
         .find(|next| is_safe(s, next))
 }
 
-/// New nodes, and names that came back with a new store: as non-voters (rule M0).
-fn admit(s: &Situation<'_>, next: &mut MemberChange) {
+/// Adds new nodes, and names that came back with a new store, as non-voters (rule M0).
+fn with_newcomers(s: &Situation<'_>, voters: &BTreeSet<RaftId>) -> MemberChange {
+    let mut next = MemberChange {
+        voters: voters.clone(),
+        members: s.raft.members.clone(),
+    };
     for (node, member) in s.members {
         let may_join = member.kind != MemberKind::NonMember && (s.admits)(node);
         if !may_join || !s.is_present(node) || node == s.me {
@@ -142,46 +184,57 @@ fn admit(s: &Situation<'_>, next: &mut MemberChange) {
         }
         next.members.insert(id, member.addr);
     }
+    next
 }
 
-/// Nodes that left and own nothing any more, and those that are silent for `stale_after` (rules M2, M5).
+/// Drops nodes that an operator has removed, and those that are silent for `stale_after` (rules M2, M15).
 ///
 /// Not those that gossip sees: they would have been admitted just now. Only members are pinged, so one that was
 /// not, because it was new or had been away for long, would stay silent, and outside, for ever.
 fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
     let gone = |id: &RaftId| {
-        let left = s.is_going(&id.node);
-        let patience = match (s.is_removed)(&id.node) {
+        let is_removed = (s.is_removed)(&id.node);
+        let left = s.is_going(&id.node) && (is_removed || mutated(Mutant::RestartCostsVote));
+        let timeout = match is_removed {
             true => s.timing.dead_after,
             false => s.timing.stale_after,
         };
-        let stale = !s.is_present(&id.node) && (s.silent_for)(&id.node) >= patience;
+        let stale = !s.is_present(&id.node) && s.is_silent(id, timeout);
         id.node != *s.me && (left || stale) && !(s.owns)(&id.node)
     };
     next.members.retain(|id, _| !gone(id));
     next.voters.retain(|id| !gone(id));
 }
 
-/// Keeps as many voters as asked for, spread over zones: dead ones are replaced, free places filled (rule M3).
-fn choose_voters(s: &Situation<'_>, next: &mut MemberChange) {
-    // The pace stretches `dead_after` alone, and until then a silent node counts as live (rule M2).
-    let patience = match mutated(Mutant::LiveVotersReplaced) {
-        true => s.timing.replace_after,
-        false => s.timing.replace_after.max(s.timing.dead_after),
-    };
-    let is_dead = |id: &&RaftId| id.node != *s.me && (s.silent_for)(&id.node) >= patience;
-    while next.voters.len() < s.voters {
-        let Some(id) = promotable(s, next, None, false) else {
-            break;
-        };
-        next.voters.insert(id);
+/// Gives the places of absent voters to nodes that can take them (rule M3).
+fn replace_voters(s: &Situation<'_>, next: &mut MemberChange) {
+    // With a free place a silent voter loses nothing: it gets that place when it returns.
+    let has_free_place = next.voters.len() < s.voters;
+    if has_free_place && mutated(Mutant::FreePlaceBeforeDeadVoter) {
+        return;
     }
-    let dead: Vec<RaftId> = next.voters.iter().filter(is_dead).cloned().collect();
-    for dead in dead {
-        let Some(id) = promotable(s, next, Some(&dead), false) else {
+    let is_absent = |id: &RaftId| {
+        s.is_dead(id)
+            || s.has_departed(id)
+            || has_free_place && s.is_silent(id, s.timing.dead_after)
+    };
+    for absent in longest_absent_first(s, next, is_absent) {
+        let Some(id) = promotable(s, next, Some(&absent), false) else {
             return;
         };
-        next.voters.remove(&dead);
+        next.voters.remove(&absent);
+        next.voters.insert(id);
+    }
+}
+
+/// Fills free places, then spreads the voters over zones (rule M3).
+fn add_voters(s: &Situation<'_>, next: &mut MemberChange) {
+    // A voter that has not answered a new leader yet may be dead, and need the newcomer as its replacement.
+    let all_answer = next.voters.iter().all(|id| s.is_live(id));
+    while (all_answer || mutated(Mutant::FreePlaceBeforeDeadVoter))
+        && next.voters.len() < s.voters
+        && let Some(id) = promotable(s, next, None, false)
+    {
         next.voters.insert(id);
     }
     while next.voters.len() >= s.voters
@@ -190,6 +243,38 @@ fn choose_voters(s: &Situation<'_>, next: &mut MemberChange) {
         next.voters.remove(&crowded);
         next.voters.insert(id);
     }
+}
+
+/// Takes the votes of absent voters as far as that lowers the quorum (rule M3a).
+fn shed_absent_voters(s: &Situation<'_>, next: &mut MemberChange) {
+    if mutated(Mutant::AbsentVotersKept) {
+        return;
+    }
+    let is_live = |id: &&RaftId| s.is_live(id) && !s.has_departed(id);
+    let live = next.voters.iter().filter(is_live).count();
+    // Beside an even number of live voters, one more does not raise the quorum.
+    let ideal = live | 1;
+    let is_absent = |id: &RaftId| s.has_departed(id) || ideal >= 3 && s.is_dead(id);
+    let absent = longest_absent_first(s, next, is_absent);
+    let reachable = (next.voters.len() - absent.len()).max(ideal) | 1;
+    if live > reachable / 2 {
+        let excess = next.voters.len().saturating_sub(reachable);
+        absent.iter().take(excess).for_each(|id| {
+            next.voters.remove(id);
+        });
+    }
+}
+
+/// The voters that are absent, those least likely to return first.
+fn longest_absent_first(
+    s: &Situation<'_>,
+    next: &MemberChange,
+    is_absent: impl Fn(&RaftId) -> bool,
+) -> Vec<RaftId> {
+    let absent = next.voters.iter().filter(|id| is_absent(id));
+    let mut absent: Vec<RaftId> = absent.cloned().collect();
+    absent.sort_by_key(|id| Reverse((s.silent_for)(&id.node)));
+    absent
 }
 
 /// A node that may become a voter, of the zone that has the fewest of them, `without` this one; then by name. If

@@ -1,16 +1,24 @@
 //! What a node waits for when it has not become operational for a while, said to people. The protocol decides nothing by it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::membership::Member;
+use super::membership::{Member, MemberState};
 use super::{Engine, Event, NodeState, Timer};
 use crate::ids::{MemberKind, NodeId, RaftId};
 use crate::time::Time;
 
 /// How long nothing may happen before it is looked into, and how often it is looked at from then on.
 const LOOK_EVERY: Duration = Duration::from_secs(8);
+/// How long before each diagnosis the voters are probed directly, and how often.
+const PROBE_FOR: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that has missed so many of them is unreachable.
+const MISSED_PROBES: u32 = 3;
+/// Most members that are probed.
+const MAX_PROBED: usize = 9;
 /// When the same reason is told again; twice as long each time.
 const TELL_AGAIN: Duration = Duration::from_secs(60);
 const TELL_AGAIN_MAX: Duration = Duration::from_secs(3_600);
@@ -54,6 +62,17 @@ pub enum Standstill {
         gone: Vec<NodeId>,
         /// Those that came back without the data that they had.
         emptied: Vec<NodeId>,
+    },
+    /// Some nodes are alive, as others report, but do not answer this one. The leader may be among them.
+    Unreachable {
+        /// Those nodes.
+        nodes: Vec<NodeId>,
+    },
+    /// A majority of the voters that this node knows of answers, but elects no leader. The voters may have changed since this
+    /// node stopped, so that one of the missing ones is needed.
+    VotersMissing {
+        /// Those that do not answer.
+        gone: Vec<NodeId>,
     },
     /// A majority of the voters answers, and yet there is no leader.
     NoLeader {
@@ -112,6 +131,18 @@ impl fmt::Display for Standstill {
                      another node still has: see `funk recover --help`",
                 )
             }
+            Self::Unreachable { nodes } => write!(
+                f,
+                "this node cannot reach {} directly, though other nodes can, and so hears no leader; check routes and \
+                 firewalls for UDP between them, in both directions",
+                list(nodes)
+            ),
+            Self::VotersMissing { gone } => write!(
+                f,
+                "no leader is elected without {}; start them with the data that they had. After nodes were stopped one at a \
+                 time, the cluster needs the one that was stopped last",
+                list(gone)
+            ),
             Self::NoLeader { voters } => write!(
                 f,
                 "no leader stays elected, though most of the {voters} voters answer: the network or the disks may be too \
@@ -122,7 +153,7 @@ impl fmt::Display for Standstill {
 }
 
 /// At most a few, so that the line stays one.
-fn list<T: fmt::Display>(all: &[T]) -> String {
+pub(super) fn list<T: fmt::Display>(all: &[T]) -> String {
     const SHOWN: usize = 5;
     let mut shown: Vec<String> = all.iter().take(SHOWN).map(T::to_string).collect();
     if all.len() > SHOWN {
@@ -135,6 +166,9 @@ fn list<T: fmt::Display>(all: &[T]) -> String {
 #[derive(Debug)]
 pub(super) struct Watch {
     look_at: Time,
+    probe_at: Time,
+    /// Direct probes sent to each node since the last diagnosis.
+    probes: BTreeMap<NodeId, u32>,
     found: Option<Standstill>,
     tell_again_at: Time,
     tell_again: Duration,
@@ -144,6 +178,8 @@ impl Watch {
     pub(super) fn new(now: Time) -> Self {
         Self {
             look_at: now + LOOK_EVERY,
+            probe_at: now + (LOOK_EVERY - PROBE_FOR),
+            probes: BTreeMap::new(),
             found: None,
             tell_again_at: now,
             tell_again: TELL_AGAIN,
@@ -163,7 +199,8 @@ impl Engine {
 
     pub(super) fn standstill_timer(&self) -> Option<(Time, Timer)> {
         let waits = self.is_on_its_way();
-        waits.then_some((self.watch.look_at, Timer::StandstillIsTold))
+        let at = self.watch.look_at.min(self.watch.probe_at);
+        waits.then_some((at, Timer::StandstillIsTold))
     }
 
     pub(super) fn watch_standstill(&mut self) {
@@ -172,10 +209,12 @@ impl Engine {
             return;
         }
         if self.now < self.watch.look_at {
-            return;
+            return self.probe_possible_leaders();
         }
-        self.watch.look_at = self.now + LOOK_EVERY;
         let found = self.diagnose();
+        self.watch.look_at = self.now + LOOK_EVERY;
+        self.watch.probe_at = self.watch.look_at - PROBE_FOR;
+        self.watch.probes.clear();
         let is_news = found != self.watch.found;
         if is_news {
             self.watch.tell_again = TELL_AGAIN;
@@ -188,6 +227,47 @@ impl Engine {
             self.emit(Event::StandsStill(standstill.clone()));
         }
         self.watch.found = found;
+    }
+
+    /// Other nodes that gossip sees and that could lead: the voters, or all that may vote if this node knows no voters.
+    fn possible_leaders(&self) -> Vec<&Member> {
+        let voters = self.voters();
+        let could_lead = |member: &&Member| {
+            let node = &member.instance.node;
+            let votes =
+                voters.contains(node) || voters.is_empty() && member.kind == MemberKind::Voter;
+            votes && member.is_present() && *node != self.config.instance.node
+        };
+        let members = self.membership.members().values();
+        members.filter(could_lead).take(MAX_PROBED).collect()
+    }
+
+    /// Gossip hides a cut link, because it also probes through other members.
+    fn probe_possible_leaders(&mut self) {
+        if self.now < self.watch.probe_at {
+            return;
+        }
+        self.watch.probe_at = self.now + PROBE_INTERVAL;
+        let nodes = self.possible_leaders().into_iter();
+        let nodes: Vec<NodeId> = nodes.map(|member| member.instance.node.clone()).collect();
+        for node in nodes {
+            self.membership.probe_directly(&node);
+            *self.watch.probes.entry(node).or_default() += 1;
+        }
+        self.drain_membership();
+    }
+
+    /// Possible leaders that are alive, and have answered none of the direct probes.
+    fn unreachable(&self) -> Option<Standstill> {
+        let since = self.watch.look_at - PROBE_FOR;
+        let alive = self.possible_leaders().into_iter();
+        let alive = alive.filter(|member| member.state == MemberState::Alive);
+        let nodes = alive.map(|member| &member.instance.node).filter(|node| {
+            self.watch.probes.get(*node) >= Some(&MISSED_PROBES)
+                && !self.membership.has_answered(node, since)
+        });
+        let nodes: Vec<NodeId> = nodes.cloned().collect();
+        (!nodes.is_empty()).then_some(Standstill::Unreachable { nodes })
     }
 
     /// Whether so many voters are there, with what they had stored, that they could elect a leader.
@@ -216,12 +296,16 @@ impl Engine {
                 member.is_some_and(|member| member.store != id.store)
             };
             let emptied: Vec<_> = there.into_iter().filter(has_other_store).collect();
-            if (gone.len() + emptied.len()) * 2 < voters.len() {
-                return Some(Standstill::NoLeader {
-                    voters: voters.len(),
-                });
-            }
             let names = |ids: Vec<&RaftId>| ids.iter().map(|id| id.node.clone()).collect();
+            if (gone.len() + emptied.len()) * 2 < voters.len() {
+                let missing =
+                    (!gone.is_empty()).then(|| Standstill::VotersMissing { gone: names(gone) });
+                let voters = voters.len();
+                return self
+                    .unreachable()
+                    .or(missing)
+                    .or(Some(Standstill::NoLeader { voters }));
+            }
             return Some(Standstill::NoMajority {
                 voters: voters.len(),
                 gone: names(gone),
@@ -248,9 +332,10 @@ impl Engine {
             names.collect::<Vec<_>>()
         };
         if self.membership.heard_cluster().is_some() {
-            return Some(Standstill::NotTakenIn {
-                nodes: names(&others),
-            });
+            let nodes = names(&others);
+            return self
+                .unreachable()
+                .or(Some(Standstill::NotTakenIn { nodes }));
         }
         let may_found = |member: &&Member| member.kind == MemberKind::Voter && member.expect > 0;
         let here: Vec<&Member> = members

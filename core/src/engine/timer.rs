@@ -24,6 +24,8 @@ pub enum Timer {
     UnreadyIsTold,
     /// It is time to say what the node waits for.
     StandstillIsTold,
+    /// A node of a replaced cluster has told the others, and stops.
+    ReplacedNodeStops,
     /// The leader pings.
     Ping,
     /// An entry of the leader's seems lost.

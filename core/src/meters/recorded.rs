@@ -196,6 +196,10 @@ impl Meters {
             "funk_leader_known",
             f64::from(u8::from(status.leader.is_some())),
         );
+        if let Some(quorum) = sample.engine.quorum() {
+            set("funk_voters", quorum.voters as f64);
+            set("funk_fault_tolerance", f64::from(quorum.fault_tolerance));
+        }
         set("funk_raft_term", status.term.0 as f64);
         set("funk_map_index", status.map_index.0 as f64);
         set(
@@ -248,7 +252,12 @@ fn describe() {
         ),
         (
             "funk_settled",
-            "Whether no shard has to move, as /settledz says",
+            "Whether it is safe to stop the next node, as /settledz says",
+        ),
+        ("funk_voters", "Voters in the raft configuration"),
+        (
+            "funk_fault_tolerance",
+            "How many more voters can fail before the cluster stops",
         ),
         ("funk_leader_known", "Whether the node knows a leader"),
         ("funk_raft_term", "Raft term; it grows with each election"),

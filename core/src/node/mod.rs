@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::call::{Answer, CallError};
 use crate::engine::membership::{Member, Tags};
-use crate::engine::{Cordon, Event, NodeState, Order, Progress, Role, Routes, Standstill};
+use crate::engine::{Cordon, Event, NodeState, Order, Progress, Quorum, Role, Routes, Standstill};
 use crate::event_log::EventLog;
 use crate::extension::{AsService, Extensions};
 use crate::history::{History, Phase};
@@ -30,7 +30,7 @@ use crate::runtime::Environment;
 use crate::service::ErasedService;
 use crate::spans::Effort;
 use crate::time::Time;
-use crate::transport::Transport;
+use crate::transport::{ClusterGate, Transport};
 use crate::versions::VersionRange;
 use crate::wire::{Conversations, Rpc};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
@@ -49,6 +49,7 @@ pub(crate) struct Node {
     pub(crate) versions: VersionRange,
     pub(crate) environment: Environment,
     pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) gate: ClusterGate,
     pub(crate) rpc: Rpc,
     /// Streams to owners.
     pub(crate) calls: Conversations,
@@ -234,6 +235,7 @@ pub(crate) struct Status {
     pub(crate) cluster_version: u8,
     /// What it waits for, if it has waited for long.
     pub(crate) standstill: Option<Standstill>,
+    pub(crate) quorum: Option<Quorum>,
 }
 
 /// As long as one of these exists the node runs.

@@ -17,7 +17,7 @@ use super::durable::Whole;
 use super::journal::{Failure, Journal};
 use super::log_record::{Head, LogRecord, Origin, Replay};
 use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
-use crate::ids::{LogIndex, StoreId, Term};
+use crate::ids::{ClusterId, LogIndex, StoreId, Term};
 use crate::mutants::{Mutant, mutated};
 use crate::store::Durability;
 
@@ -274,6 +274,13 @@ impl Stores {
     pub(crate) fn origin(&self) -> Option<Origin> {
         let contents = self.contents();
         contents.last().and(contents.origin)
+    }
+
+    /// The same, unless the log holds only this node's own initialisation, which is no cluster yet (rule B3).
+    pub(crate) fn established_cluster(&self) -> Option<ClusterId> {
+        let contents = self.contents();
+        let (last, origin) = (contents.last()?, contents.origin?);
+        (!origin.own || last.index > 0).then_some(origin.cluster)
     }
 
     /// Says where the log that begins now belongs.

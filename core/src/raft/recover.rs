@@ -33,7 +33,7 @@ pub struct Recovered {
     pub node: NodeId,
     /// Id of its new store.
     pub store: StoreId,
-    /// Id of the new cluster, which refuses nodes of the old one.
+    /// Id of the new cluster. It refuses nodes of the old one, and those stop when they meet it.
     pub cluster_id: ClusterId,
     /// Index of the last entry that the directory held. It and all before it are in the new cluster.
     pub last: LogIndex,
@@ -127,8 +127,9 @@ pub(crate) fn rewrite(
     let (_, addr) = known.ok_or_else(unknown)?;
 
     let environment = Environment::current();
-    let wide = |high: u64, low: u64| ClusterId(u128::from(high) << 64 | u128::from(low));
-    let cluster = wide(environment.next_seed(), environment.next_seed());
+    let origin = contents.replay.head.origin;
+    let origin = origin.ok_or_else(|| RecoverError::NoLog { dir: dir_of() })?;
+    let cluster = origin.cluster.successor(environment.next_seed());
     let me = RaftId {
         node: node.clone(),
         store: StoreId(environment.next_seed()),

@@ -79,6 +79,13 @@ pub struct NodeStatus {
     /// Numbers of calls and requests since the node started.
     #[serde(default)]
     pub traffic: TrafficCounts,
+    /// How many more voters can fail before the cluster stops (rule M17). `None` if the node does not know the voters: it is a
+    /// non-member, has not joined yet, or speaks protocol version 3 or older.
+    #[serde(default)]
+    pub fault_tolerance: Option<u32>,
+    /// Why no voter should be stopped now, and what helps. See [`settled`](Self::settled).
+    #[serde(default)]
+    pub quorum_risk: Option<String>,
 }
 
 /// A member of the cluster, as the node that answers sees it.
@@ -237,6 +244,11 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         endpoints: endpoints(&status),
         orders: Orders::clone(&routes.orders),
         traffic: node.traffic.counts(),
+        fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
+        quorum_risk: status
+            .quorum
+            .as_ref()
+            .and_then(|quorum| quorum.risk.clone()),
     }
 }
 
@@ -286,33 +298,42 @@ pub(crate) fn serve(node: &Node, version: u8) -> Bytes {
     encode_for(of(node), version)
 }
 
+/// Later versions append fields, each of which is a zero byte when it is empty. A peer gets those that it knows.
 fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
-    if version >= SAYS_WHAT_IS_WRONG {
-        return encode(&status);
-    }
-    silence(&mut status);
+    let unknown = clear_fields_after(version, &mut status);
     let bytes = encode(&status);
-    bytes.slice(..bytes.len() - NOTHING.len())
+    bytes.slice(..bytes.len() - unknown)
 }
 
-/// Leaves out what nodes of version 1 do not say.
-fn silence(status: &mut NodeStatus) {
+/// Empties the fields that `version` does not know, and returns how many bytes they take then.
+fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
+    if version >= 4 {
+        return 0;
+    }
+    status.fault_tolerance = None;
+    status.quorum_risk = None;
+    if version >= 2 {
+        return BYTES_SINCE_VERSION_4;
+    }
     status.waits_for = None;
     status.warnings.clear();
     status.endpoints.clear();
     status.orders = Orders::default();
     status.traffic = TrafficCounts::default();
+    BYTES_SINCE_VERSION_2
 }
 
 /// The answer of a node of any version.
 pub(crate) fn read(answer: &[u8]) -> Option<NodeStatus> {
-    decode(answer).or_else(|| decode(&[answer, NOTHING].concat()))
+    let padded = |missing| decode(&[answer, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
+    decode(answer)
+        .or_else(|| padded(BYTES_SINCE_VERSION_4))
+        .or_else(|| padded(BYTES_SINCE_VERSION_2))
 }
 
-/// Version of the protocol from which on a status ends with [`NodeStatus::waits_for`] and all that follows it.
-const SAYS_WHAT_IS_WRONG: u8 = 2;
-/// All of them, if there is nothing to say.
-const NOTHING: &[u8] = &[0; 10];
+/// Size of the empty fields from [`NodeStatus::waits_for`] on, and from [`NodeStatus::fault_tolerance`] on.
+const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
+const BYTES_SINCE_VERSION_4: usize = 2;
 
 #[cfg(test)]
 mod tests {
@@ -343,17 +364,22 @@ mod tests {
             endpoints: [("http".to_owned(), BTreeMap::default())].into(),
             orders: Orders::default(),
             traffic: TrafficCounts::default(),
+            fault_tolerance: Some(0),
+            quorum_risk: Some("n2 is missing".to_owned()),
         };
         status.orders.frozen = true;
         status.traffic.local = 7;
-        let newer = encode_for(status.clone(), SAYS_WHAT_IS_WRONG);
+        let newest = encode_for(status.clone(), 4);
+        assert_eq!(read(&newest).as_ref(), Some(&status));
+        let newer = encode_for(status.clone(), 3);
+        (status.fault_tolerance, status.quorum_risk) = (None, None);
         assert_eq!(read(&newer).as_ref(), Some(&status));
-        let older = encode_for(status.clone(), SAYS_WHAT_IS_WRONG - 1);
-        silence(&mut status);
+        let older = encode_for(status.clone(), 1);
+        clear_fields_after(1, &mut status);
         assert_eq!(read(&older), Some(status));
         assert!(
-            newer.starts_with(&older),
-            "nodes of version 1 read what they always read"
+            newest.starts_with(&newer) && newer.starts_with(&older),
+            "older nodes read what they always read"
         );
         for length in 0..older.len() {
             assert_eq!(read(&older[..length]), None, "{length} bytes");

@@ -8,6 +8,7 @@
 //! | `record` | one record, its checksum, and the proof that an earlier one was durable |
 //! | `segments` | the log: reading it after a crash, appending, rolling over, letting go of old segments |
 //! | `identity` | whose directory it is |
+//! | `note`, `run` | small files beside the log: the latest run, and the cluster's successor |
 //! | `snapshot_file` | a snapshot of the state machine |
 //! | `error` | why a directory is not used |
 
@@ -16,6 +17,7 @@ mod error;
 pub mod files;
 pub(crate) mod identity;
 pub(crate) mod inspection;
+pub(crate) mod note;
 pub(crate) mod record;
 pub(crate) mod run;
 pub(crate) mod segments;

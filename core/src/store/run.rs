@@ -6,12 +6,9 @@
 use std::io;
 
 use super::files::Files;
-use super::record::{checksum, u32_at, u64_at};
-use super::sync_dir;
+use super::note;
 
 const RUN_FILE: &str = "run";
-/// What it is called until it is durable.
-const TEMPORARY: &str = "run.new";
 
 /// The number for a run that begins: `clock`, or one more than the latest, whichever is larger. Changes nothing.
 pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
@@ -20,21 +17,11 @@ pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
 
 /// Notes the number of the run that uses the directory now; durable on return.
 pub(crate) fn note(files: &dyn Files, run: u64) -> io::Result<()> {
-    let mut bytes = run.to_le_bytes().to_vec();
-    let crc = checksum(&[&bytes]);
-    bytes.extend_from_slice(&crc.to_le_bytes());
-    let mut file = files.create(TEMPORARY)?;
-    file.append(&bytes)?;
-    file.sync()?;
-    files.rename(TEMPORARY, RUN_FILE)?;
-    sync_dir(files)
+    note::write(files, RUN_FILE, &run.to_le_bytes())
 }
 
 fn read(files: &dyn Files) -> Option<u64> {
-    let bytes = files.open(RUN_FILE).ok()?.read(0, 13).ok()?;
-    let run = bytes.get(..8)?;
-    let is_whole = bytes.len() == 12 && u32_at(&bytes, 8) == Some(checksum(&[run]));
-    u64_at(&bytes, 0).filter(|_| is_whole)
+    note::read(files, RUN_FILE).map(u64::from_le_bytes)
 }
 
 #[cfg(test)]

@@ -26,8 +26,8 @@ use tokio::sync::mpsc;
 
 use super::pipes::{self, Pipes};
 use super::{
-    BoxFuture, Incoming, LocalNode, Peer, PeerKind, Stream, Transport, TransportCounters,
-    TransportError,
+    BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
+    TransportCounters, TransportError,
 };
 use crate::ids::{BootId, Instance, NodeId, PeerAddr};
 use crate::limits::MAX_DATAGRAM_BYTES;
@@ -67,6 +67,7 @@ struct State {
 struct Node {
     addr: SocketAddr,
     running: Option<Running>,
+    gate: ClusterGate,
     counters: TransportCounters,
 }
 
@@ -162,6 +163,7 @@ impl MemoryNetwork {
         let node = Node {
             addr,
             running: None,
+            gate: ClusterGate::default(),
             counters: TransportCounters::default(),
         };
         state.nodes.insert(id, node);
@@ -267,6 +269,16 @@ impl State {
                 addr,
                 reason,
             }));
+        }
+        let (caller_gate, callee_gate) = (&self.nodes[&from].gate, &self.nodes[&id].gate);
+        let there = callee_gate.check(&caller_local.instance.node, caller_gate.cluster());
+        let here = caller_gate.check(&callee_local.instance.node, callee_gate.cluster());
+        if let Err(foreign) = here.and(there) {
+            for side in [from, id] {
+                self.count(side, |counters| counters.refused += 1);
+            }
+            let reason = foreign.to_string();
+            return Err(Obstacle::Error(TransportError::Refused { addr, reason }));
         }
         let is_node = caller_local.kind == PeerKind::Node;
         let superseded = is_node && self.is_stale(id, &caller_local.instance);
@@ -483,6 +495,12 @@ impl Transport for MemoryTransport {
             });
         }
         Ok(receiver)
+    }
+
+    fn set_gate(&self, gate: ClusterGate) {
+        if let Some(node) = self.network.lock().nodes.get_mut(&self.id) {
+            node.gate = gate;
+        }
     }
 
     fn local_addr(&self) -> SocketAddr {

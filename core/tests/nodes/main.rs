@@ -17,6 +17,7 @@ mod layers;
 mod leaving;
 mod orders;
 mod placement;
+mod recovered;
 mod serving;
 mod slow_state;
 mod starting;

@@ -74,6 +74,7 @@ function summary() {
   }
   if (silent.length) return ['bad', `${silent.map((node) => node.name).join(', ')} does not answer.`];
   if (!view.map.shards) return ['busy', 'The cluster is forming.'];
+  if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.`];
   if (view.frozen) return ['busy', 'All shards are served. An operator has frozen them.'];
   return ['', 'All shards are served.'];
 }
@@ -216,6 +217,7 @@ function show() {
   const up = view.nodes.filter((node) => !is_gone(node)).length;
   text(byId('up'), up === view.nodes.length ? up : `${up} of ${view.nodes.length}`);
   text(byId('leader'), view.leader ?? 'none');
+  text(byId('tolerance'), view.fault_tolerance ?? '–');
   text(byId('shards'), view.map.shards);
   for (const of of ['served', 'forwarded']) {
     const now = rate(of);

@@ -24,6 +24,8 @@ pub(super) struct View {
     leader: Option<NodeId>,
     term: Term,
     frozen: bool,
+    fault_tolerance: Option<u32>,
+    quorum_risk: Option<String>,
     map: Map,
     /// What is being handed over.
     moving: Option<Moving>,
@@ -98,6 +100,8 @@ pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static st
         leader: status.leader.clone(),
         term: status.term,
         frozen: status.orders.frozen,
+        fault_tolerance: status.fault_tolerance,
+        quorum_risk: status.quorum_risk.clone(),
         moving: latest.map(|change| Moving {
             reason: change.reason.clone(),
             moves: change.moves.clone(),

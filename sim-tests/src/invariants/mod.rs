@@ -9,6 +9,7 @@ use funk::engine::shard_map::ShardMap;
 use funk::ids::{Epoch, Instance, NodeId, ShardId};
 
 pub mod i10_linearizable;
+pub mod i11_fault_tolerance;
 pub mod i1_single_owner;
 pub mod i2_same_maps;
 pub mod i3_fencing;

@@ -35,9 +35,10 @@ pub(super) fn m2_a_voter_that_leaves_stays_where_the_others_alone_would_be_no_qu
         !changes.iter().any(without),
         "n0 would need n1: {changes:?}"
     );
+    assert!(!harness.seats[2].left, "n0 needs its vote");
     harness.restart(1);
-    let asked = |harness: &Harness| harness.seats[0].changes.iter().any(without);
-    assert!(harness.run_until(ms(3_000), asked), "with n1 it may go");
+    let has_left = |harness: &Harness| harness.seats[2].left;
+    assert!(harness.run_until(ms(3_000), has_left), "with n1 it may go");
 }
 
 pub(super) fn m4_deaths_within_the_settling_time_become_one_map() {
@@ -50,8 +51,19 @@ pub(super) fn m4_deaths_within_the_settling_time_become_one_map() {
     assert_eq!(harness.decided().len(), before + 1);
 }
 
-pub(super) fn m5_a_node_that_leaves_is_drained_removed_and_dismissed() {
+pub(super) fn m5_one_of_three_is_drained_and_dismissed_with_its_vote() {
     let mut harness = Harness::settled(3, 3);
+    let before = harness.seats[0].changes.len();
+    harness.input(2, Input::Leave);
+    assert!(harness.run_until(ms(1_000), |harness| harness.seats[2].left));
+    assert!(harness.owned(2) == 0 && harness.seats[2].engine.is_dismissed());
+    harness.kill(2);
+    harness.run(timing().replace_after * 2);
+    assert_eq!(harness.seats[0].changes[before..], []);
+}
+
+pub(super) fn m5_one_of_four_is_drained_removed_and_dismissed() {
+    let mut harness = Harness::settled(4, 4);
     harness.input(2, Input::Leave);
     assert_eq!(harness.seats[2].engine.state(), NodeState::Stopping);
     assert!(harness.run_until(ms(1_000), |harness| harness.owned(2) == 0));
@@ -63,7 +75,7 @@ pub(super) fn m5_a_node_that_leaves_is_drained_removed_and_dismissed() {
         .expect("it is to be removed")
         .clone();
     assert!(!change.members.contains_key(&raft_id(2)) && !change.voters.contains(&raft_id(2)));
-    harness.group = vec![0, 1];
+    harness.group = vec![0, 1, 3];
     harness.tell_group();
     harness.input(0, Input::MembersChanged { done: true });
     assert!(harness.run_until(ms(200), |harness| harness.seats[2].left));

@@ -121,7 +121,8 @@ rules! {
     membership: m1_a_refused_change_is_asked_for_again_but_not_at_once,
         m2_a_voter_that_leaves_stays_where_the_others_alone_would_be_no_quorum,
         m4_deaths_within_the_settling_time_become_one_map,
-        m5_a_node_that_leaves_is_drained_removed_and_dismissed,
+        m5_one_of_three_is_drained_and_dismissed_with_its_vote,
+        m5_one_of_four_is_drained_removed_and_dismissed,
         m5_a_leader_that_leaves_gives_its_shards_away_and_then_leadership,
         m5_the_last_node_may_leave_alone;
     serving: s1_s2_what_a_proposal_takes_is_closed_at_once_and_acknowledged_when_it_has_drained,

@@ -29,6 +29,7 @@ mod minority_restart;
 mod non_voters;
 mod older_copy;
 mod operators_orders;
+mod ordinary_operations;
 mod partition_asymmetric;
 mod partition_bridge;
 mod partition_symmetric;
@@ -88,6 +89,14 @@ pub const ALL: &[Scenario] = &[
     all_leave::SCENARIO,
     rolling_restart::LEAVING,
     rolling_restart::POWER_CUTS,
+    ordinary_operations::LOST_DURING_RESTART,
+    ordinary_operations::REPLACED_IN_TURN,
+    ordinary_operations::SCALED_DOWN,
+    ordinary_operations::OLD_MACHINES,
+    ordinary_operations::FOLLOWERS_CUT_APART,
+    ordinary_operations::VOTERS_LOST,
+    ordinary_operations::STOPPED_IN_TURN,
+    ordinary_operations::CUT_FROM_LEADER,
     rolling_upgrade::SCENARIO,
     different_timings::SCENARIO,
     flapping_link::SCENARIO,

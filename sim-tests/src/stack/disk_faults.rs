@@ -62,6 +62,7 @@ pub(super) fn start(sim: &mut SimCluster, name: &NodeId, at: usize, disk: Disk, 
         let mut record = shared.lock();
         record.ended(at);
         record.nodes[at].store_is_lost |= disk == Disk::Lost;
+        record.nodes[at].keeps_disk = false;
         record.nodes[at].disk.starts(disk);
     }
     sim.restart(name, disk);
@@ -77,7 +78,8 @@ pub(super) fn come_back(sim: &mut SimCluster, name: &NodeId, at: usize, shared: 
     }
     let is_lost = {
         let record = shared.lock();
-        let has_left = end == Some(End::Left) && may_lose_store(&record, at);
+        let has_left =
+            end == Some(End::Left) && !record.nodes[at].keeps_disk && may_lose_store(&record, at);
         has_left || record.nodes[at].store_is_lost
     };
     let disk = if is_lost { Disk::Lost } else { Disk::Kept };

@@ -118,6 +118,9 @@ impl Faults {
         let mut record = shared.lock();
         record.mark(struck, Mark::Strike(fault));
         record.troubled_until = record.troubled_until.max(record.now + fault.lasts());
+        if fault.delays_detection() {
+            record.unnoticed_at(fault.lasts());
+        }
         record.tally.add("faults");
         record.tally.add(name_of(fault));
         if let Some(name) = interrupted(record.phase) {
@@ -207,12 +210,16 @@ fn name_of(fault: Fault) -> &'static str {
         Fault::SetBack { .. } => "backups made",
         Fault::Pause { .. } => "pauses",
         Fault::Sleep { .. } => "machines that slept",
+        Fault::Cut {
+            cut: Cut::Link(..), ..
+        } => "single links cut",
         Fault::Cut { .. } => "cuts",
         Fault::Loss { .. } => "times of loss",
         Fault::Slow { .. } => "times of slowness",
         Fault::StepDown => "leaders asked to hand on",
         Fault::CertificateEnds { .. } => "certificates that ended",
         Fault::Leave { .. } => "nodes that left",
+        Fault::Restart { .. } => "graceful restarts",
         Fault::LeaveAll { .. } => "all told to leave",
         Fault::Tags { .. } => "tags changed",
         Fault::Hold { .. } => "guards held by users",
@@ -294,7 +301,8 @@ impl Hand<'_> {
                 })
             }
             Fault::CertificateEnds { target, span } => self.end_certificate(target, span),
-            Fault::Leave { target, back } => self.leave(target, back),
+            Fault::Leave { target, back } => self.leave(target, back, Disk::Lost),
+            Fault::Restart { target, back } => self.leave(target, back, Disk::Kept),
             Fault::LeaveAll { tells, back } => self.leave_all(tells, back),
             Fault::Tags { target, times } => self.change_tags(target, times),
             Fault::Hold { target, span } => self.hold(target, span),
@@ -343,7 +351,7 @@ impl Hand<'_> {
     fn crash_all(&mut self, down: Duration, unsynced: Unsynced) -> bool {
         {
             let record = self.shared.lock();
-            let mut all = record.nodes.iter().enumerate();
+            let mut all = record.nodes[..self.names.len()].iter().enumerate();
             let some_may_not = all.any(|(at, node)| {
                 let disk = &node.disk;
                 disk.is_volatile || (disk.lies && !may_lose_store(&record, at))
@@ -408,7 +416,7 @@ impl Hand<'_> {
         true
     }
 
-    fn leave(&mut self, target: Target, back: Duration) -> bool {
+    fn leave(&mut self, target: Target, back: Duration, disk: Disk) -> bool {
         // At most one at a time, and not from a group of which more than one is gone anyway.
         let mut down = 0;
         for name in self.names {
@@ -426,6 +434,7 @@ impl Hand<'_> {
             return false;
         };
         self.note_leaving(at);
+        self.shared.lock().nodes[at].keeps_disk = disk == Disk::Kept;
         let name = self.names[at].clone();
         let Some(run) = self.sim.handle(&name).map(|run| run.instance().clone()) else {
             return false;
@@ -543,6 +552,10 @@ impl Hand<'_> {
                 let among = move |at: usize| at == leader || at == friend;
                 let is_there = leader != usize::MAX;
                 Box::new(move |from, to| is_there && among(from) != among(to))
+            }
+            Cut::Link(a, b) => {
+                let ends = [one(a), one(b)];
+                Box::new(move |from, to| ends.contains(&from) && ends.contains(&to))
             }
             Cut::OneWay(bits) => {
                 Box::new(move |from, to| bits & (1 << ((from * nodes + to) % 64)) != 0)

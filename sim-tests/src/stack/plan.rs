@@ -9,6 +9,7 @@ use funk_sim::Disk;
 use serde::{Deserialize, Serialize};
 
 use super::carts::Carts;
+use super::operations::Operation;
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -103,6 +104,8 @@ pub enum Cut {
     Mute(Target),
     /// The leader with one follower on one side, the others on the other.
     LeaderAndOne(usize),
+    /// The link between two nodes, which both reach all others.
+    Link(Target, Target),
     /// One direction of some links, as bits `from * nodes + to`.
     OneWay(u64),
 }
@@ -252,6 +255,13 @@ pub enum Fault {
         /// After so long.
         back: Duration,
     },
+    /// A node leaves, and comes back with its data.
+    Restart {
+        /// Who.
+        target: Target,
+        /// After so long.
+        back: Duration,
+    },
     /// All nodes are told to leave, one after the other, and come back with what their disks hold.
     LeaveAll {
         /// How long it takes to tell them.
@@ -276,6 +286,20 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Whether it can keep nodes that run from noticing what happens to others.
+    pub fn delays_detection(&self) -> bool {
+        matches!(
+            self,
+            Self::Pause { .. }
+                | Self::Sleep { .. }
+                | Self::Cut { .. }
+                | Self::Loss { .. }
+                | Self::Slow { .. }
+                | Self::SlowDisk { .. }
+                | Self::CertificateEnds { .. }
+        )
+    }
+
     /// How long it goes on; zero if it is over at once.
     pub fn lasts(&self) -> Duration {
         match *self {
@@ -288,7 +312,7 @@ impl Fault {
             | Self::Damage { down, .. } => down,
             Self::Lies { span, down, .. } => span + down,
             Self::SetBack { age, down, .. } => age + down,
-            Self::Leave { back, .. } => back,
+            Self::Leave { back, .. } | Self::Restart { back, .. } => back,
             Self::LeaveAll { tells, back } => tells + back,
             Self::Pause { span, .. }
             | Self::Sleep { span, .. }
@@ -417,6 +441,9 @@ pub struct Plan {
     pub strikes: Vec<Strike>,
     /// When all faults end.
     pub calm_at: Duration,
+    /// What an operator does once the cluster has recovered from them.
+    #[serde(default)]
+    pub operations: Vec<Operation>,
     /// How long the run goes on at least.
     pub length: Duration,
 }
@@ -458,6 +485,7 @@ impl Plan {
             measures_load: false,
             strikes: Vec::new(),
             calm_at: Duration::ZERO,
+            operations: Vec::new(),
             length: Duration::ZERO,
         }
     }

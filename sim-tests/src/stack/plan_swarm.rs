@@ -6,6 +6,7 @@ use funk::timing::Timing;
 use funk_sim::{Disk, Random};
 
 use super::carts::Carts;
+use super::operations::Operation;
 use super::plan::{
     Cut, Fault, Load, Manners, Moment, NodePlan, Plan, SHORTEST, Strike, Target, Transport,
     Unsynced,
@@ -61,6 +62,7 @@ impl Plan {
             measures_load: Random::new(seed ^ 0x6c6f_6164).chance(0.1),
             strikes: Vec::new(),
             calm_at: random.span(ms(42_000), ms(48_000)),
+            operations: Vec::new(),
             length: SHORTEST,
             nodes,
             timing,
@@ -70,12 +72,15 @@ impl Plan {
         plan.strikes.extend(set_back(&plan));
         plan.strikes.extend(departure(&plan));
         plan.strikes.extend(certificates_end(&plan));
+        plan.strikes.extend(restarts_and_cut_links(&plan));
         plan.strikes.sort_by_key(|strike| strike.at);
         // A stream of its own: what the others draw stays what it was.
         let random = &mut Random::new(seed ^ 0x0057_a7e0);
         plan.manners.slow_state = random.pick(&[0.0, 0.0, 0.02]);
         plan.manners.longest_state = random.pick(&[plan.timing.lease / 2, ms(1_500)]);
         plan.load.carts = random.pick(&[Carts::None, Carts::Own, Carts::Open]);
+        let operations = operations(seed);
+        plan.set_operations(operations);
         plan
     }
 
@@ -84,6 +89,7 @@ impl Plan {
     pub fn brief(mut self) -> Self {
         self.calm_at = BRIEF;
         self.length = ms(0);
+        self.operations.clear();
         self.strikes.retain(|strike| strike.at < BRIEF);
         if self.load.carts == Carts::None {
             self.load.carts = Carts::Own;
@@ -246,6 +252,52 @@ fn certificates_end(plan: &Plan) -> Vec<Strike> {
         },
     });
     strikes.collect()
+}
+
+/// In one of three runs nodes restart gracefully and single links are cut, among the other faults. Drawn apart.
+fn restarts_and_cut_links(plan: &Plan) -> Vec<Strike> {
+    let random = &mut Random::new(plan.seed ^ 0x4e57_a475);
+    if !random.chance(0.33) {
+        return Vec::new();
+    }
+    let nodes = plan.nodes.len();
+    let strikes = (0..random.between(2, 8)).map(|_| Strike {
+        at: random.span(ms(1_000), plan.calm_at),
+        moment: moment(0.2, random),
+        fault: match random.chance(0.5) {
+            true => Fault::Restart {
+                target: target(nodes, random),
+                back: random.span(ms(500), ms(4_000)),
+            },
+            false => Fault::Cut {
+                cut: Cut::Link(target(nodes, random), target(nodes, random)),
+                span: random.span(ms(200), ms(6_000)),
+            },
+        },
+    });
+    strikes.collect()
+}
+
+/// In one of three runs an operator changes the cluster after the faults. Drawn apart.
+fn operations(seed: u64) -> Vec<Operation> {
+    let random = &mut Random::new(seed ^ 0x09e4_a704);
+    if !random.chance(0.33) {
+        return Vec::new();
+    }
+    let operations = (0..random.between(1, 3)).map(|_| {
+        let (node, other) = (random.below(12) as usize, random.below(12) as usize);
+        random.pick(&[
+            Operation::Restart { node, lost: other },
+            Operation::Replace { node },
+            Operation::Replace { node },
+            Operation::ScaleOut,
+            Operation::ScaleIn { node },
+            Operation::ScaleIn { node },
+            Operation::Recover,
+            Operation::CutLink { node, other },
+        ])
+    });
+    operations.collect()
 }
 
 /// Times in which nothing new happens, so that what was begun comes to an end.
@@ -430,6 +482,7 @@ mod tests {
         assert!(strikes().any(|strike| strike.moment == Moment::Deciding));
         assert!(strikes().any(|strike| matches!(strike.fault, Fault::SetBack { .. })));
         assert!(strikes().any(|strike| matches!(strike.fault, Fault::LeaveAll { .. })));
+        assert!(strikes().any(|strike| matches!(strike.fault, Fault::Restart { .. })));
         let ends = |strike: Strike| matches!(strike.fault, Fault::CertificateEnds { .. });
         assert!(strikes().any(ends));
         assert!((0..200).any(|seed| Plan::swarm(seed).moves));

@@ -12,7 +12,7 @@ use funk::engine::shard_map::ShardMap;
 use funk::engine::{LeaseView, NodeState, Role};
 use funk::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, Term};
 use funk::time::Time;
-use funk::{OwnedShard, ShardGuard};
+use funk::{NodeStatus, OwnedShard, ShardGuard};
 
 use super::carts;
 use super::plan::Phase;
@@ -23,7 +23,7 @@ use crate::invariants::i4_acked::Acked;
 use crate::invariants::i6_raft::RaftLogs;
 use crate::invariants::i7_states::States;
 use crate::invariants::{Final, Serving, Verdict, Violation};
-use crate::invariants::{i1_single_owner, i8_recovery};
+use crate::invariants::{i1_single_owner, i8_recovery, i11_fault_tolerance};
 use crate::tally::Tally;
 
 mod watcher;
@@ -115,6 +115,8 @@ pub(super) struct RunView {
     states: States,
     installs: bool,
     pub(super) counters: BTreeMap<&'static str, u64>,
+    /// When it last reported the cluster settled.
+    pub(super) settled_at: Option<Duration>,
     /// Whether it is asked to leave: it may close what no map takes away.
     pub(super) leaving: bool,
     started_at: Duration,
@@ -142,6 +144,8 @@ pub(super) struct NodeView {
     pub(super) voters: Vec<BTreeSet<RaftId>>,
     /// It is down, and will come back with an empty store.
     pub(super) store_is_lost: bool,
+    /// It is leaving, and will come back with its data.
+    pub(super) keeps_disk: bool,
     /// The raft member that was told to leave last.
     pub(super) leaving: Option<RaftId>,
     pub(super) disk: DiskView,
@@ -187,6 +191,8 @@ pub struct Record {
     calm: bool,
     /// When the last fault that has struck is over, if no other strikes.
     pub(super) troubled_until: Duration,
+    /// The latest time at which something happens that nodes need a while to notice.
+    last_unnoticed: Duration,
     /// No fault strikes: a disk is about to be set back, or the node has not caught up since.
     pub(super) faults_held_off: bool,
     pub(super) trace: Option<Trace>,
@@ -358,10 +364,33 @@ impl Record {
     pub(super) fn ended(&mut self, node: usize) {
         if let Some(run) = self.nodes[node].run.take() {
             self.nodes[node].down_since = Some(self.now);
+            self.unnoticed_at(Duration::ZERO);
             for (name, count) in &run.counters {
                 self.tally.add_many(name, *count);
             }
         }
+    }
+
+    /// What happens until `after` from now is noticed only later.
+    pub(super) fn unnoticed_at(&mut self, after: Duration) {
+        self.last_unnoticed = self.last_unnoticed.max(self.now + after);
+    }
+
+    /// I11, for a node that reports itself settled. Nothing is required within `detection` of a failure.
+    pub(super) fn check_settled(&mut self, status: &NodeStatus, detection: Duration) {
+        if self.now < self.last_unnoticed + detection {
+            return;
+        }
+        let running = self.nodes.iter().filter(|node| node.run.is_some());
+        let live: BTreeSet<&RaftId> = running.filter_map(|node| node.raft.as_ref()).collect();
+        let is_leader =
+            |node: &&NodeView| node.raft.as_ref().map(|id| &id.node) == status.leader.as_ref();
+        let Some(leader) = self.nodes.iter().find(is_leader) else {
+            return;
+        };
+        let verdict = i11_fault_tolerance::check(status, &leader.voters, &live);
+        self.tally.add("settled clusters checked");
+        self.note(verdict);
     }
 
     /// I1, at one moment of true time; `clocks`: what each node's lease clock shows now.

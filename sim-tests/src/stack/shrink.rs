@@ -63,6 +63,7 @@ pub fn shrink(
         let before = shrink.plan.clone();
         shrink.shorten();
         shrink.drop_strikes();
+        shrink.drop_operations();
         shrink.drop_nodes();
         shrink.simplify();
         if shrink.plan == before {
@@ -166,6 +167,14 @@ impl Shrink<'_> {
             } else {
                 parts = (parts * 2).min(count);
             }
+        }
+    }
+
+    fn drop_operations(&mut self) {
+        for at in (0..self.plan.operations.len()).rev() {
+            self.try_with("without an operation", |plan| {
+                plan.operations.remove(at);
+            });
         }
     }
 
@@ -280,6 +289,7 @@ fn renumber(fault: &mut Fault, gone: usize, count: usize) {
         | Fault::Sleep { target, .. }
         | Fault::CertificateEnds { target, .. }
         | Fault::Leave { target, .. }
+        | Fault::Restart { target, .. }
         | Fault::Tags { target, .. }
         | Fault::Hold { target, .. } => renumber(target),
         Fault::Cut { cut, .. } => match cut {
@@ -289,6 +299,10 @@ fn renumber(fault: &mut Fault, gone: usize, count: usize) {
                 place(bridge);
             }
             Cut::Isolate(target) | Cut::Deaf(target) | Cut::Mute(target) => renumber(target),
+            Cut::Link(one, other) => {
+                renumber(one);
+                renumber(other);
+            }
             Cut::LeaderAndOne(_) => {}
             Cut::OneWay(bits) => {
                 let kept = (0..count).filter(|at| *at != gone);
@@ -324,6 +338,7 @@ fn halve(fault: &mut Fault) {
         | Fault::SetBack { age: span, .. }
         | Fault::CertificateEnds { span, .. }
         | Fault::Leave { back: span, .. }
+        | Fault::Restart { back: span, .. }
         | Fault::LeaveAll { back: span, .. }
         | Fault::Pause { span, .. }
         | Fault::Sleep { span, .. }

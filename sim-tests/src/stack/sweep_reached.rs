@@ -37,6 +37,16 @@ pub const OFTEN: &[&str] = &[
     "guarded writes accepted",
     "guarded writes rejected by token",
     "keys found linearizable",
+    "graceful restarts",
+    "single links cut",
+    "settled clusters checked",
+    "settled clusters that lost a node",
+    "machines lost during a restart",
+    "machines replaced",
+    "nodes added",
+    "nodes removed",
+    "old machines back after a recovery",
+    "links between followers cut",
 ];
 
 /// What takes [`PLENTY`] seeds.

@@ -7,14 +7,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use funk::ids::{BootId, NodeId};
+use funk::recover::force_new_cluster_on;
+use funk::store::sim_disk::SimDisk;
 use funk::time::Time;
 use funk::timing::Timing;
 use funk::versions::VersionRange;
 use funk::{Balance, Builder, Cluster};
-use funk_sim::{Clock, Network, NodeOptions, SimCluster, SimulationConfig};
+use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
 
 use super::disk_faults::{self, Found};
 use super::faults::{Faults, start_what_is_down};
+use super::operations::{self, Operation};
 use super::over_http;
 use super::plan::{NodePlan, Plan, Transport};
 use super::record::Shared;
@@ -72,9 +75,13 @@ impl fmt::Display for Failure {
 
 /// A release and its configuration.
 #[derive(Clone)]
-struct Installed {
+pub(super) struct Installed {
     versions: VersionRange,
     timing: Timing,
+    /// It joins the existing cluster and never forms one.
+    pub(super) only_joins: bool,
+    /// A new cluster is recovered from this disk, the node's own, before its next start.
+    pub(super) recovers: Option<SimDisk>,
 }
 
 /// The whole world of one run.
@@ -90,7 +97,7 @@ pub struct World {
     pub history: History,
     replicas: Arc<Mutex<Vec<Replica>>>,
     /// What each node is made of from its next start on.
-    installed: Arc<Mutex<Vec<Installed>>>,
+    pub(super) installed: Arc<Mutex<Vec<Installed>>>,
     /// The run of each node that has its load.
     loaded: Vec<Option<BootId>>,
     /// What each node's store holds for sure, and of which run.
@@ -121,6 +128,8 @@ impl World {
         let installed = Installed {
             versions: VersionRange::SPOKEN,
             timing: plan.timing.clone(),
+            only_joins: false,
+            recovers: None,
         };
         let installed = Arc::new(Mutex::new(vec![installed; count]));
         let names: Vec<NodeId> = (1..=count).map(name).collect();
@@ -130,6 +139,11 @@ impl World {
             network: match plan.transport {
                 Transport::Tcp => Network::Tcp,
                 Transport::Quic => Network::Quic,
+            },
+            // After a recovery, the old machines run beside new ones of their names.
+            names: match plan.operations.contains(&Operation::Recover) {
+                true => Names::Claimed,
+                false => Names::OfHosts,
             },
             ..SimulationConfig::new(plan.seed)
         };
@@ -142,13 +156,23 @@ impl World {
                 let at = at.expect("only nodes of the plan are described");
                 let replica = Replica::default();
                 lock(&replicas)[at] = replica.clone();
-                let Installed { versions, timing } = lock(&installed)[at].clone();
-                let builder = builder.versions(versions).timing(timing);
+                let installed = &mut lock(&installed)[at];
+                if let Some(disk) = installed.recovers.take() {
+                    // Here, so that it uses the node's clock and random numbers.
+                    force_new_cluster_on(disk).expect("the disk holds a log");
+                }
+                let builder = builder
+                    .versions(installed.versions)
+                    .timing(installed.timing.clone());
                 if plan.manners.slow_state > 0.0 {
                     let pace = plan.manners.pace(&node.environment, shared.clone());
                     node.environment.pace_state(pace);
                 }
-                describe(builder, &plan, at, replica, &shared)
+                let builder = describe(builder, &plan, at, replica, &shared);
+                match installed.only_joins {
+                    true => builder.bootstrap_expect(0),
+                    false => builder,
+                }
             }
         };
         let mut sim = SimCluster::new(&config, describe);
@@ -254,6 +278,12 @@ impl World {
             self.run_for(self.plan.manners.longest_state)?;
         }
         let recovered_in = self.recover()?;
+        if !self.plan.operations.is_empty() {
+            for operation in self.plan.operations.clone() {
+                self.operate(operation)?;
+            }
+            self.recover()?;
+        }
         if self.plan.moves {
             self.run_for(NAMES_WITHIN)?;
         }
@@ -301,8 +331,7 @@ impl World {
     /// still lapse.
     pub fn recover(&mut self) -> Result<Duration, Failure> {
         let since = self.sim.elapsed();
-        let bound =
-            RECOVERY * self.plan.distance() + self.plan.longest_timeout() + self.longest_back_off();
+        let bound = self.recovery_bound();
         let (mut well, mut next) = (None, since);
         loop {
             self.step()?;
@@ -324,6 +353,11 @@ impl World {
                 Err(violation) => return Err(self.failure(violation)),
             }
         }
+    }
+
+    /// How long the cluster may take to recover (I8).
+    pub(super) fn recovery_bound(&self) -> Duration {
+        RECOVERY * self.plan.distance() + self.plan.longest_timeout() + self.longest_back_off()
     }
 
     /// When the leases end under which the nodes serve at present, each by its own clock.
@@ -506,6 +540,10 @@ impl World {
                 continue;
             }
             self.loaded[at] = Some(boot);
+            let (shared, detection) = (self.shared.clone(), self.plan.detection());
+            self.sim.spawn(name, |cluster| {
+                operations::probe_settled(cluster, at, shared, detection)
+            });
             let (load, history) = (self.plan.load, self.history.clone());
             let registers = self.plan.carts_over_http.then(|| Registers {
                 node: at,
@@ -531,11 +569,15 @@ impl World {
         }
         let since = self.sim.elapsed().saturating_sub(began);
         let (sim, shared) = (&mut self.sim, &self.shared);
-        self.faults.strike(since, sim, &self.names, shared);
+        // Spare machines are not there yet.
+        let nodes = self.plan.nodes.iter();
+        let started = nodes.take_while(|node| node.starts_at != NodePlan::ON_REQUEST);
+        self.faults
+            .strike(since, sim, &self.names[..started.count()], shared);
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -110,6 +110,7 @@ impl Endpoint {
             .await
             .map_err(|error| refused(Refusal::BadHello(error)))?;
         let (kind, version) = self.check(&quic, &theirs, &tls).map_err(refused)?;
+        self.check_cluster(&theirs, kind).map_err(refused)?;
         // A certificate may name several nodes.
         if let Some(expected) = &to.node
             && *expected != theirs.instance.node
@@ -178,6 +179,13 @@ impl Endpoint {
             .await
             .map_err(|error| refused(Refusal::BadHello(error)))?;
         let (kind, version) = self.check(&quic, &theirs, &tls).map_err(refused)?;
+        if let Err(refusal) = self.check_cluster(&theirs, kind) {
+            // The peer must learn this node's cluster, which may have replaced its own. Closing at once could discard the hello.
+            let _ = send.write_all(&self.hello(theirs.dial).encode()).await;
+            let _ = send.finish();
+            quic.closed().await;
+            return Err(refusal.into());
+        }
         self.check_turn(&quic, &theirs, kind)
             .await
             .map_err(refused)?;
@@ -204,7 +212,15 @@ impl Endpoint {
             instance: self.local.instance.clone(),
             dial,
             versions: self.local.versions,
+            cluster_id: self.gate.cluster(),
         }
+    }
+
+    /// Refuses a node of another cluster, before its name can displace anybody (rule B4).
+    fn check_cluster(&self, theirs: &Hello, kind: PeerKind) -> Result<(), Refusal> {
+        let cluster = theirs.cluster_id.filter(|_| kind == PeerKind::Node);
+        let checked = self.gate.check(&theirs.instance.node, cluster);
+        checked.map_err(Refusal::Foreign)
     }
 
     /// Compares what the peer says of itself with its certificate and with us. Whether it is a node or a client

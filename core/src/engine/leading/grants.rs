@@ -64,8 +64,11 @@ impl Leading {
         };
         let grant = self.grant(cx, &instance);
         let owns = names(cx.committed, node) || cx.pending.is_some_and(|p| names(&p.map, node));
-        let dismissed = !owns && (in_raft.is_none() || self.sees_off_until.is_some())
-            || mutated(Mutant::GoesWithItsShards) && self.nobody_stays(cx);
+        let is_needed = in_raft.is_some()
+            && self.sees_off_until.is_none()
+            && !self.may_exit_as_voters.contains(node);
+        let dismissed =
+            !owns && !is_needed || mutated(Mutant::GoesWithItsShards) && self.nobody_stays(cx);
         let Some(cluster) = cx.cluster else { return };
         let ping = Ping {
             cluster,

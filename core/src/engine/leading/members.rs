@@ -74,6 +74,7 @@ impl Leading {
     }
 
     pub(super) fn drive_members(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        self.may_exit_as_voters.clear();
         if self.changing_members {
             return;
         }
@@ -125,9 +126,17 @@ impl Leading {
             admits: &admits,
             is_removed: &is_removed,
         };
-        if let Some(change) = raft_members::next_change(&situation) {
-            self.changing_members = true;
-            out.push_back(Output::ChangeMembers(change));
+        match raft_members::next_change(&situation) {
+            Some(change) => {
+                self.changing_members = true;
+                out.push_back(Output::ChangeMembers(change));
+            }
+            None => self.may_exit_as_voters = raft_members::may_exit_as_voters(&situation),
         }
+    }
+
+    /// Whether a change of the raft configuration is in flight.
+    pub(in crate::engine) fn is_changing_members(&self) -> bool {
+        self.changing_members
     }
 }

@@ -4,8 +4,9 @@ use foca::Message;
 
 use super::identity::Identity;
 use super::packet::{Packet, SwimMessage};
-use super::{MAX_KNOWN, Membership, MembershipOutput};
-use crate::ids::{BootId, ClusterId, PeerAddr};
+use super::{Known, MAX_KNOWN, Membership, MembershipOutput};
+use crate::ids::{BootId, ClusterId, NodeId, PeerAddr};
+use crate::time::Time;
 use crate::transport::Peer;
 
 /// The same foreign cluster is reported by the same node at most this often, in probe intervals.
@@ -24,17 +25,10 @@ impl Membership {
     pub(super) fn refuse(&mut self, from: &Peer, packet: &Packet, cluster: ClusterId) {
         self.counters.add("gossip of another cluster");
         let node = &from.instance.node;
-        let again = self.timing.probe * PROBES_A_REFUSAL;
-        self.refusals.retain(|_, at| *at + again > self.now);
-        if self.refusals.contains_key(node) || self.refusals.len() >= MAX_REFUSALS {
+        if !self.report_foreign(self.now, node, cluster) {
             return;
         }
-        self.refusals.insert(node.clone(), self.now);
-        self.outputs.push_back(MembershipOutput::ForeignCluster {
-            node: node.clone(),
-            cluster,
-        });
-        if !matches!(packet, Packet::Refusal(_)) {
+        if !matches!(packet, Packet::Refusal(_)) && *node != self.instance.node {
             let to = PeerAddr {
                 node: Some(node.clone()),
                 addr: from.addr,
@@ -42,10 +36,36 @@ impl Membership {
             let refusal = Packet::Refusal(self.swim.identity().clone());
             self.send(to, &refusal);
         }
-        if let Some(known) = self.known.get(node).filter(|known| known.state.is_there()) {
+        // A member of this cluster may have the same name.
+        let is_sender = |known: &&Known| {
+            let is_member = known.identity.profile.cluster.is_some();
+            known.state.is_there() && (!is_member || known.identity.boot == from.instance.boot)
+        };
+        if let Some(known) = self.known.get(node).filter(is_sender) {
             self.swim.declare_down(self.now, known.identity.clone());
             self.sync();
         }
+    }
+
+    /// Reports a node of another cluster, unless it was reported recently. Returns whether it did.
+    pub(in crate::engine) fn report_foreign(
+        &mut self,
+        now: Time,
+        node: &NodeId,
+        cluster: ClusterId,
+    ) -> bool {
+        self.advance(now);
+        let again = self.timing.probe * PROBES_A_REFUSAL;
+        self.refusals.retain(|_, at| *at + again > self.now);
+        if self.refusals.contains_key(node) || self.refusals.len() >= MAX_REFUSALS {
+            return false;
+        }
+        self.refusals.insert(node.clone(), self.now);
+        self.outputs.push_back(MembershipOutput::ForeignCluster {
+            node: node.clone(),
+            cluster,
+        });
+        true
     }
 
     pub(super) fn handle_message(&mut self, mut message: SwimMessage) {
@@ -61,7 +81,7 @@ impl Membership {
         if dst.node != own.node || *dst > own {
             // Another run of this node lives, or lived, and this one is not meant.
             self.counters.add("gossip for another run");
-            if dst.node == own.node {
+            if dst.node == own.node && self.foreign(dst).is_none() {
                 self.hear_of_run(dst.boot);
             }
             return;
@@ -115,11 +135,11 @@ impl Membership {
         let mut dropped = Vec::new();
         message.members.retain(|member| {
             let id = member.id();
-            let reason = if id.node == own.node {
+            let reason = if self.foreign(id).is_some() {
+                Some("gossip about another cluster")
+            } else if id.node == own.node {
                 newest_run = newest_run.max(id.boot);
                 (*id > own).then_some("gossip about another run of this node")
-            } else if self.foreign(id).is_some() {
-                Some("gossip about another cluster")
             } else if !self.known.contains_key(&id.node) {
                 let full = room == 0;
                 room = room.saturating_sub(1);

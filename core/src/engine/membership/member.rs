@@ -93,6 +93,11 @@ impl Member {
         matches!(self.state, MemberState::Alive | MemberState::Suspect)
     }
 
+    /// Whether it has announced that it leaves, and may be gone by now.
+    pub(crate) fn is_going(&self) -> bool {
+        matches!(self.state, MemberState::Leaving | MemberState::Left)
+    }
+
     pub(super) fn new(identity: &Identity, state: MemberState, now: Time) -> Self {
         Self {
             instance: identity.instance(),

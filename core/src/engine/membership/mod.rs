@@ -126,6 +126,8 @@ pub enum MembershipOutput {
         /// Its cluster.
         cluster: ClusterId,
     },
+    /// A member reports that this recovered cluster has replaced theirs.
+    Replaced(ClusterId),
     /// A newer run of this node is in the cluster: this one must end.
     Superseded(BootId),
 }
@@ -160,6 +162,8 @@ pub struct Membership {
     next_revision: Time,
     /// Rounds of goodbyes still to come, and when, once the node has left.
     farewell: Option<(u32, Time)>,
+    /// The recovered cluster that has replaced this node's. It is announced with the goodbyes.
+    replaced_by: Option<ClusterId>,
 
     swim: Swim,
     joining: Joining,
@@ -171,6 +175,8 @@ pub struct Membership {
     known: BTreeMap<NodeId, Known>,
     /// Invariant: this node, and those of `known` that are not stale.
     members: BTreeMap<NodeId, Member>,
+    /// The members of the raft group. Those that have left are expected to return.
+    group: BTreeSet<NodeId>,
     /// How often `members` changed.
     revision: u64,
     heard: Option<ClusterId>,
@@ -216,6 +222,7 @@ impl Membership {
             profile,
             next_revision: now,
             farewell: None,
+            replaced_by: None,
             swim: Swim::new(identity, &config.timing, swim_rng),
             joining: Joining::new(config.timing.probe),
             pulls: TagPulls::new(config.timing.probe),
@@ -223,6 +230,7 @@ impl Membership {
             rng,
             known: BTreeMap::new(),
             members: BTreeMap::from([(config.instance.node, own)]),
+            group: BTreeSet::new(),
             revision: 0,
             heard: None,
             next_sweep: None,
@@ -257,15 +265,16 @@ impl Membership {
         if sender.instance() != from.instance {
             return self.counters.add("gossip with a claimed sender");
         }
+        if let Some(cluster) = self.foreign(sender) {
+            return self.refuse(from, &packet, cluster);
+        }
         if sender.node == self.instance.node {
             self.counters.add("gossip of another run of this node");
             return self.hear_of_run(sender.boot);
         }
-        if let Some(cluster) = self.foreign(sender) {
-            return self.refuse(from, &packet, cluster);
-        }
         match packet {
             Packet::Refusal(_) => {}
+            Packet::Replaced(_, by) => self.outputs.push_back(MembershipOutput::Replaced(by)),
             Packet::Join(sender) => self.handle_message(SwimMessage {
                 header: Header {
                     src: sender,
@@ -480,6 +489,12 @@ impl Membership {
         self.say_goodbye();
     }
 
+    /// As [`leave`](Self::leave), and tells the members that a recovered cluster has replaced theirs.
+    pub(in crate::engine) fn announce_replaced(&mut self, now: Time, by: ClusterId) {
+        self.replaced_by = Some(by);
+        self.leave(now);
+    }
+
     // What happens by itself.
 
     fn advance(&mut self, now: Time) {
@@ -495,7 +510,7 @@ impl Membership {
         }
     }
 
-    /// Asks seeds and failed members to be let in, and a member for more members.
+    /// Asks seeds and missing members to be let in, and a member for more members.
     fn reach_out(&mut self) {
         if self.joining.poll_timeout().is_none_or(|at| at > self.now) {
             return;
@@ -509,10 +524,11 @@ impl Membership {
                 .into_iter()
                 .map(|addr| PeerAddr { node: None, addr })
                 .collect();
-            let failed = self
-                .known
-                .values()
-                .filter(|known| known.state == MemberState::Failed && !known.dismissed);
+            let failed = self.known.values().filter(|known| match known.state {
+                MemberState::Failed => !known.dismissed,
+                MemberState::Left => self.group.contains(&known.identity.node),
+                _ => false,
+            });
             let failed: Vec<_> = failed.map(|known| known.identity.peer_addr()).collect();
             if failed.is_empty() && !self.joining.has_seeds() {
                 self.joining.rest();

@@ -8,7 +8,7 @@ use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
-use crate::ids::ClusterName;
+use crate::ids::{ClusterId, ClusterName};
 use crate::limits::MAX_GOSSIP_BYTES;
 
 /// First byte of each gossip packet.
@@ -21,6 +21,7 @@ pub(super) const MAX_SWIM_BYTES: usize = MAX_GOSSIP_BYTES - HEADER_BYTES;
 const KIND_SWIM: u8 = 0;
 const KIND_JOIN: u8 = 1;
 const KIND_REFUSAL: u8 = 2;
+const KIND_REPLACED: u8 = 3;
 
 /// Why a packet was dropped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -44,6 +45,8 @@ pub(super) enum Packet {
     Join(Identity),
     /// The receiver belongs to another cluster of the same name: nothing that it says is believed.
     Refusal(Identity),
+    /// The sender's cluster was replaced by this recovered one (rule B4a). Since version 4.
+    Replaced(Identity, ClusterId),
 }
 
 /// A message of SWIM with what is piggybacked on it.
@@ -57,7 +60,7 @@ impl Packet {
     pub(super) fn sender(&self) -> &Identity {
         match self {
             Packet::Swim(message) => &message.header.src,
-            Packet::Join(sender) | Packet::Refusal(sender) => sender,
+            Packet::Join(sender) | Packet::Refusal(sender) | Packet::Replaced(sender, _) => sender,
         }
     }
 }
@@ -92,6 +95,7 @@ impl NameDigest {
             Packet::Swim(message) => self.frame(KIND_SWIM, &message.encode()),
             Packet::Join(sender) => self.frame(KIND_JOIN, &plain(sender)),
             Packet::Refusal(sender) => self.frame(KIND_REFUSAL, &plain(sender)),
+            Packet::Replaced(sender, by) => self.frame(KIND_REPLACED, &plain(&(sender, by))),
         }
     }
 
@@ -112,6 +116,7 @@ impl NameDigest {
             KIND_SWIM => Packet::Swim(Box::new(SwimMessage::decode(&mut bytes)?)),
             KIND_JOIN => Packet::Join(read(&mut bytes)?),
             KIND_REFUSAL => Packet::Refusal(read(&mut bytes)?),
+            KIND_REPLACED => Packet::Replaced(read(&mut bytes)?, read(&mut bytes)?),
             _ => return Err(PacketError::Malformed("unknown kind")),
         };
         if bytes.is_empty() {

@@ -74,6 +74,20 @@ impl Membership {
             .unwrap_or_default()
     }
 
+    /// Probes a member out of turn, without the help of others: see [`has_answered`](Self::has_answered).
+    pub(in crate::engine) fn probe_directly(&mut self, node: &NodeId) {
+        if let Some(known) = self.known.get(node).filter(|_| self.farewell.is_none()) {
+            self.swim.probe(self.now, known.identity.clone());
+            self.flush();
+        }
+    }
+
+    /// Whether a member has answered a direct probe at or after `since`.
+    pub(in crate::engine) fn has_answered(&self, node: &NodeId, since: Time) -> bool {
+        let answers = self.round_trips.0.get(node);
+        answers.is_some_and(|answers| answers.heard_at >= since)
+    }
+
     /// Probes the slowest voters again, if they took longer than `enough` a while ago: they may only have been busy (rule L7).
     pub(in crate::engine) fn check_slow_answers(&mut self, enough: Duration) {
         if self.farewell.is_some() || mutated(Mutant::SlowAnswersKept) {

@@ -9,6 +9,8 @@ use super::{MemberState, Membership};
 
 /// Members that are told goodbye directly.
 const GOODBYES: usize = 16;
+/// First protocol version with [`Packet::Replaced`].
+const REPLACED_SINCE: u8 = 4;
 
 impl Membership {
     /// Says what changed, if anything did. Not more often than once in a probe interval, except what must not wait:
@@ -65,6 +67,11 @@ impl Membership {
     pub(super) fn send_goodbye(&mut self, to: Identity) {
         let own = self.swim.identity().clone();
         let peer = to.peer_addr();
+        if let Some(by) = self.replaced_by
+            && to.profile.versions.newest >= REPLACED_SINCE
+        {
+            self.send(peer.clone(), &Packet::Replaced(own.clone(), by));
+        }
         let goodbye = Packet::Swim(Box::new(SwimMessage {
             header: Header {
                 src: own.clone(),

@@ -203,6 +203,7 @@ impl Net {
                 } => {
                     node.foreign.push((other, cluster));
                 }
+                MembershipOutput::Replaced(_) => unreachable!("no cluster is recovered here"),
                 MembershipOutput::Superseded(by) => node.superseded.push(by),
                 MembershipOutput::PullTags { from, instance, .. } => {
                     node.pulls += 1;

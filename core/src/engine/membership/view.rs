@@ -100,6 +100,7 @@ impl Membership {
     /// The group has given a node up. If it is lost, it is not shown any more, and nobody looks for it where it was. The leader may
     /// have known first: then this holds as soon as it is lost for this node, too.
     pub(in crate::engine) fn dismiss(&mut self, node: &NodeId) {
+        self.group.remove(node);
         let Some(known) = self.known.get_mut(node) else {
             return;
         };
@@ -112,6 +113,9 @@ impl Membership {
 
     /// The group has the node.
     pub(in crate::engine) fn take_back(&mut self, node: &NodeId) {
+        if !self.group.contains(node) {
+            self.group.insert(node.clone());
+        }
         if let Some(known) = self.known.get_mut(node) {
             known.dismissed = false;
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::*;
-use crate::engine::membership::Tags;
+use crate::engine::membership::{MemberState, Tags};
 use crate::ids::{BootId, LogIndex, StoreId};
 use crate::time::Time;
 
@@ -130,9 +130,18 @@ impl World {
     }
 
     fn next(&self) -> Option<MemberChange> {
+        self.decide(next_change)
+    }
+
+    fn may_exit(&self) -> Vec<String> {
+        let nodes = self.decide(may_exit_as_voters);
+        nodes.iter().map(ToString::to_string).collect()
+    }
+
+    fn decide<T>(&self, decide: fn(&Situation<'_>) -> T) -> T {
         let silent = |node: &NodeId| self.silent.get(node).copied().unwrap_or_default();
         let timing = &self.timing;
-        next_change(&Situation {
+        decide(&Situation {
             now: Time::default() + LONG,
             me: &NodeId::new(ME).unwrap(),
             raft: &self.raft,
@@ -291,6 +300,7 @@ fn m15_a_dead_node_that_is_removed_goes_at_once_and_never_below_a_quorum() {
 fn m2_never_fewer_live_voters_than_a_quorum() {
     let mut world = World::new(&["n0", "n1", "n2"]);
     world.says_goodbye("n2");
+    world.removed = vec![NodeId::new("n2").unwrap()];
     world.silence("n1", Duration::from_secs(1));
     assert_eq!(world.next(), None, "without n2, n0 would need n1");
     world.silence("n1", Duration::ZERO);
@@ -310,7 +320,7 @@ fn m2_one_that_must_stay_keeps_no_newcomer_out() {
     assert_eq!(world.next(), None, "n3 has not caught up");
     world.raft.matched.insert(id("n3", 1), LogIndex(1_000));
     let next = world.next().unwrap();
-    let with_it = ["n0", "n1", "n3"].map(|node| id(node, 1));
+    let with_it = ["n0", "n2", "n3"].map(|node| id(node, 1));
     assert_eq!(next.voters, BTreeSet::from(with_it));
 }
 
@@ -318,10 +328,12 @@ fn m2_one_that_must_stay_keeps_no_newcomer_out() {
 fn m5_a_group_of_which_all_leave_stays_as_it_is() {
     let now = Time::default() + LONG;
     let mut world = World::new(&["n0", "n1", "n2", "n3", "n4"]);
+    world.says_goodbye("n2");
     world.says_goodbye_at("n1", now);
     assert_eq!(world.next(), None, "others may be told to go with it");
+    assert_eq!(world.may_exit(), [""; 0], "their votes are about to go");
     world.says_goodbye("n1");
-    assert_eq!(world.next().unwrap().voters.len(), 4);
+    assert_eq!(world.next().unwrap().voters.len(), 3);
     for node in ["n0", "n2", "n3", "n4"] {
         world.says_goodbye(node);
     }
@@ -333,7 +345,7 @@ fn m5_a_group_of_which_all_leave_stays_as_it_is() {
     world.raft.members = next.members;
     world.raft.matched.insert(id("n5", 1), LogIndex(1_000));
     let next = world.next().unwrap();
-    assert_eq!(next.voters, [id("n0", 1), id("n5", 1)].into());
+    assert_eq!(next.voters, ["n0", "n4", "n5"].map(|n| id(n, 1)).into());
 }
 
 /// Its old store does not vote any more, whoever leaves: it is let in again, and the others may go.
@@ -347,6 +359,90 @@ fn m5_one_that_comes_back_without_its_store_keeps_a_cluster_going_that_all_other
     let next = world.next().unwrap();
     assert!(next.members.contains_key(&id("n4", 2)));
     assert_eq!(next.voters.len(), 4);
+}
+
+#[test]
+fn m5_a_voter_keeps_its_vote_until_a_timeout_a_removal_or_a_further_departure() {
+    let left = || {
+        let mut world = World::new(&["n0", "n1", "n2"]);
+        world.says_goodbye("n2");
+        world
+    };
+    let mut world = left();
+    assert_eq!(
+        (world.next(), world.may_exit()),
+        (None, vec!["n2".to_owned()])
+    );
+    world.silence("n2", LONG);
+    assert_eq!(world.next(), None);
+    world.silence("n2", world.timing.stale_after);
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n1"]);
+
+    let mut world = left();
+    world.removed = vec![NodeId::new("n2").unwrap()];
+    assert_eq!(world.may_exit(), [""; 0]);
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n1"]);
+
+    let mut world = left();
+    world.silence("n2", LONG);
+    world.says_goodbye("n1");
+    assert_eq!(world.may_exit(), [""; 0], "the change needs its vote");
+    world.settle();
+    assert_eq!((world.voters(), world.raft.members.len()), (vec!["n0"], 1));
+}
+
+#[test]
+fn m3_a_newcomer_replaces_a_silent_voter_before_it_fills_a_free_place() {
+    let mut world = World::new(&["n0", "n1", "n2", "n3"]);
+    world.demote(3);
+    world.silence("n1", world.timing.dead_after);
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n2", "n3"]);
+    world.silence("n1", Duration::ZERO);
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n1", "n2", "n3"]);
+}
+
+#[test]
+fn m3a_the_voters_tolerate_as_many_failures_as_the_live_nodes_allow() {
+    // Each of six other nodes is live, dead or has left, whichever of them vote at first.
+    for (code, voting) in (0..3_usize.pow(6)).flat_map(|code| (1..=5).map(move |n| (code, n))) {
+        let state = |at: usize| {
+            if at == 0 {
+                0
+            } else {
+                code / 3_usize.pow(at as u32 - 1) % 3
+            }
+        };
+        let mut world = World::new(&NINE[..7]);
+        world.demote(voting);
+        let live: Vec<&str> = (0..7)
+            .filter(|&at| state(at) == 0)
+            .map(|at| NINE[at])
+            .collect();
+        let live_voters =
+            |world: &World| world.voters().iter().filter(|n| live.contains(n)).count();
+        if live_voters(&world) * 2 <= voting {
+            continue;
+        }
+        for at in (0..7).filter(|&at| state(at) > 0) {
+            world.silence(NINE[at], LONG);
+            match state(at) {
+                1 => world.is_lost(NINE[at]),
+                _ => world.says_goodbye(NINE[at]),
+            }
+        }
+        world.settle();
+        let tolerance = live_voters(&world) - (world.voters().len() / 2 + 1);
+        let voters = world.voters();
+        assert_eq!(
+            tolerance,
+            (live.len().min(5) - 1) / 2,
+            "{live:?} live, {voters:?} vote"
+        );
+    }
 }
 
 #[test]

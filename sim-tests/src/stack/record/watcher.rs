@@ -347,6 +347,7 @@ impl Observer for Watcher {
                 states: States::default(),
                 installs: false,
                 counters: BTreeMap::new(),
+                settled_at: None,
                 leaving: false,
                 started_at,
                 gives_way: false,

@@ -112,3 +112,35 @@ fn word_of_a_newer_run_of_this_node_is_passed_on_and_of_an_older_one_is_not() {
     let expected = MembershipOutput::Superseded(crate::ids::BootId(newer));
     assert_eq!(superseded(&mut node), [expected]);
 }
+
+#[test]
+fn b4_a_namesake_in_another_cluster_supersedes_and_displaces_nobody() {
+    let mut node = machine("me", 5);
+    node.set_cluster(ClusterId(1));
+    let of_cluster = |name: &str, boot, cluster| {
+        let mut id = identity::identity(name, boot, 0);
+        id.profile.cluster = Some(ClusterId(cluster));
+        id
+    };
+    let member = of_cluster("other", 1, 1);
+    let newer = node.swim.identity().boot.0 + 1;
+    let news = [member.clone(), of_cluster("me", newer, 2)];
+    tell(
+        &mut node,
+        &news.map(|id| SwimMember::new(id, 0, State::Alive)),
+    );
+    for name in ["me", "other"] {
+        let sender = of_cluster(name, newer, 2);
+        let from = Peer {
+            version: crate::versions::NEWEST,
+            instance: sender.instance(),
+            kind: crate::transport::PeerKind::Node,
+            addr: sender.profile.addr,
+        };
+        let packet = node.digest.encode(&Packet::Join(sender));
+        node.handle_gossip(Time(1), &from, &packet);
+    }
+    assert!(shown(&node).contains(&(member.instance(), MemberState::Alive)));
+    let mut outputs = std::iter::from_fn(|| node.poll_output());
+    assert!(!outputs.any(|output| matches!(output, MembershipOutput::Superseded(_))));
+}

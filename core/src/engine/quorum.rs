@@ -1,0 +1,83 @@
+//! How many more voters can fail, and whether it is safe to stop one (rule M17). The protocol decides nothing by it.
+
+use std::collections::BTreeSet;
+
+use super::Engine;
+use super::membership::Member;
+use super::standstill::list;
+use crate::ids::{MemberKind, NodeId, RaftId};
+use crate::mutants::{Mutant, mutated};
+
+/// The voters, as one node sees them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Quorum {
+    /// Size of the set of voters.
+    pub voters: usize,
+    /// How many more of them can fail before the cluster stops.
+    pub fault_tolerance: u32,
+    /// Why no voter should be stopped now, and what helps.
+    pub risk: Option<String>,
+}
+
+impl Engine {
+    /// The voters as this node sees them; `None` if it knows no raft configuration.
+    pub fn quorum(&self) -> Option<Quorum> {
+        let voters = self.raft.voters.last().filter(|last| !last.is_empty())?;
+        let tolerance = |voters: &BTreeSet<RaftId>| {
+            let live = voters.iter().filter(|id| self.is_live(id)).count();
+            live.saturating_sub(voters.len() / 2 + 1) as u32
+        };
+        let fault_tolerance = self.raft.voters.iter().map(tolerance).min()?;
+        let risk = self.risk(voters, fault_tolerance);
+        Some(Quorum {
+            voters: voters.len(),
+            fault_tolerance,
+            risk: risk.filter(|_| !mutated(Mutant::SettledWithoutTolerance)),
+        })
+    }
+
+    fn risk(&self, voters: &BTreeSet<RaftId>, fault_tolerance: u32) -> Option<String> {
+        // The leader has the new configuration before anybody else.
+        let is_changing = self
+            .leading
+            .as_ref()
+            .is_some_and(|l| l.is_changing_members());
+        if is_changing || self.raft.voters.len() > 1 {
+            return Some("the raft configuration is changing".to_owned());
+        }
+        if fault_tolerance > 0 {
+            return None;
+        }
+        let missing = voters.iter().filter(|id| !self.is_live(id));
+        let missing: Vec<&NodeId> = missing.map(|id| &id.node).collect();
+        if !missing.is_empty() {
+            return Some(format!(
+                "the cluster stops if another voter fails, because {} of {} are missing: {}; start them, add a node, or run \
+                 `funk ctl remove NAME` for one that is gone for good",
+                missing.len(),
+                voters.len(),
+                list(&missing)
+            ));
+        }
+        let waits_for_vote = |member: &&Member| {
+            let votes = voters.iter().any(|id| id.node == member.instance.node);
+            member.kind == MemberKind::Voter && member.is_present() && !votes
+        };
+        let has_free_place = voters.len() < self.config.settings.voters;
+        let waiting = self.membership.members().values().find(waits_for_vote);
+        let waiting = waiting.filter(|_| has_free_place)?;
+        Some(format!("{} has no vote yet", waiting.instance.node))
+    }
+
+    /// Whether the voter runs with the store that votes, and is not leaving.
+    fn is_live(&self, id: &RaftId) -> bool {
+        let timing = &self.config.settings.timing;
+        let answers = || {
+            let leading = self.leading.as_ref();
+            id.node == self.config.instance.node
+                || leading.is_none_or(|leading| leading.answers(&id.node, self.now, timing))
+        };
+        let member = self.membership.members().get(&id.node);
+        member.is_some_and(|member| member.is_present() && member.store == id.store) && answers()
+    }
+}
