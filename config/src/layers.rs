@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
+use funk_quic::files;
 use serde_json::{Map, Value};
 
 use crate::error::SetupError;
@@ -15,7 +16,7 @@ const PREFIX: &str = "FUNK_";
 const FILE: &str = "config";
 /// Settings that are lists: in a variable their values are separated by commas.
 const LISTS: [&str; 2] = ["join", "tag"];
-/// Nobody writes that many settings.
+/// Most bytes of settings in a file or from a pipe: far more than all settings take.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Where a value comes from.
@@ -224,20 +225,19 @@ fn check(name: &str, value: &Value) -> Result<(), String> {
     read.map(drop).map_err(|error| error.to_string())
 }
 
-fn read(path: &PathBuf) -> Result<Map<String, Value>, SetupError> {
+fn read(path: &Path) -> Result<Map<String, Value>, SetupError> {
     let wrong = |error: &dyn fmt::Display| {
         SetupError::setting(format!(
             "the settings in {} cannot be read: {error}",
             path.display()
         ))
     };
-    let size = fs::metadata(path).map_err(|error| wrong(&error))?.len();
-    if size > MAX_FILE_BYTES {
-        return Err(wrong(&format!(
-            "it has {size} bytes; at most {MAX_FILE_BYTES} are allowed"
-        )));
-    }
-    let bytes = fs::read(path).map_err(|error| wrong(&error))?;
+    let bytes = files::read_limited(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => wrong(&format!(
+            "{error}; check that --config or {PREFIX}CONFIG names a TOML file of settings"
+        )),
+        _ => wrong(&error),
+    })?;
     let text =
         decode(&bytes).ok_or_else(|| wrong(&"it is not in UTF-8; save it in that encoding"))?;
     let mut all: Map<String, Value> = toml::from_str(&text).map_err(|error| wrong(&error))?;
@@ -281,6 +281,8 @@ fn text(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn file(name: &str, bytes: &[u8]) -> PathBuf {
@@ -362,6 +364,42 @@ mod tests {
                 .message
                 .contains("/nonexistent/funk.toml")
         );
+    }
+
+    #[cfg(unix)]
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "the other end of a pipe")]
+    fn settings_come_through_a_pipe_unless_they_are_endless() {
+        use std::io::Write;
+        use std::os::fd::AsRawFd;
+
+        let load = |path: String| {
+            let config = Config {
+                config: Some(path.into()),
+                ..Config::default()
+            };
+            config.load_with(|_| None)
+        };
+        let (short, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"shards = 7").unwrap();
+        drop(writer);
+        let loaded = load(format!("/dev/fd/{}", short.as_raw_fd())).unwrap();
+        assert_eq!(loaded.config.shards, Some(7));
+
+        let (endless, mut writer) = std::io::pipe().unwrap();
+        let writing = std::thread::spawn(move || while writer.write_all(&[b'#'; 4096]).is_ok() {});
+        for path in [
+            format!("/dev/fd/{}", endless.as_raw_fd()),
+            "/dev/zero".into(),
+        ] {
+            let message = load(path).unwrap_err().message;
+            assert!(
+                message.contains("larger than the limit of 1048576 bytes; check that --config"),
+                "{message}"
+            );
+        }
+        drop(endless);
+        writing.join().unwrap();
     }
 
     #[test]

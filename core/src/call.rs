@@ -169,13 +169,24 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Whether the request may have been executed: it was, or nobody knows.
+    /// Whether the request was executed ([`Service`](Self::Service)) or may have been ([`Ambiguous`](Self::Ambiguous)).
+    ///
+    /// If this is `false`, the request was certainly not executed.
     pub fn may_be_executed(&self) -> bool {
         matches!(self, Self::Service(_) | Self::Ambiguous(_))
     }
 
-    /// Whether to try again: the request was certainly not executed, for a reason that may pass.
-    pub fn is_not_executed(&self) -> bool {
+    /// Whether the request was certainly not executed, and the same request may succeed later.
+    ///
+    /// | variants | `may_be_executed` | `is_retryable` |
+    /// | --- | --- | --- |
+    /// | `Deadline`, `Overloaded`, `Unreachable`, `Stopped` | `false` | `true` |
+    /// | `NoSuchService`, `NoSuchShard`, `TooLarge` | `false` | `false` |
+    /// | `Service`, `Ambiguous` | `true` | `false` |
+    ///
+    /// Back off between attempts, and limit their number. After [`Stopped`](Self::Stopped), retry through another node: the
+    /// one that was stopped fails every call.
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Deadline { .. } | Self::Overloaded(_) | Self::Unreachable(_) | Self::Stopped => {
                 true
@@ -186,6 +197,14 @@ impl CallError {
             | Self::NoSuchShard { .. }
             | Self::TooLarge { .. } => false,
         }
+    }
+
+    /// The same as [`is_retryable`](Self::is_retryable), which is the better name.
+    ///
+    /// It is `false` for `NoSuchService`, `NoSuchShard` and `TooLarge` although those requests were not executed either, so that
+    /// a retry loop ends on them. To learn whether a request was certainly not executed, use `!may_be_executed()`.
+    pub fn is_not_executed(&self) -> bool {
+        self.is_retryable()
     }
 }
 
@@ -240,4 +259,46 @@ pub struct Proposed {
     pub index: LogIndex,
     /// What [`ReplicatedState::apply`](crate::state::ReplicatedState::apply) returned on the leader.
     pub response: Bytes,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_that_may_pass_and_did_not_execute_are_retryable() {
+        let text = String::new;
+        let passing = [
+            CallError::Deadline { waited_for: text() },
+            CallError::Overloaded(text()),
+            CallError::Unreachable(text()),
+            CallError::Stopped,
+        ];
+        let permanent = [
+            CallError::NoSuchService {
+                node: NodeId::new("n1").unwrap(),
+                service: text(),
+            },
+            CallError::NoSuchShard {
+                shard: ShardId(1),
+                shards: 1,
+            },
+            CallError::TooLarge { found: 2, max: 1 },
+        ];
+        let executed = [
+            CallError::Service(Bytes::new()),
+            CallError::Ambiguous(text()),
+        ];
+        for (errors, may_be_executed, is_retryable) in [
+            (&passing[..], false, true),
+            (&permanent, false, false),
+            (&executed, true, false),
+        ] {
+            for error in errors {
+                assert_eq!(error.may_be_executed(), may_be_executed, "{error:?}");
+                assert_eq!(error.is_retryable(), is_retryable, "{error:?}");
+                assert_eq!(error.is_not_executed(), is_retryable, "{error:?}");
+            }
+        }
+    }
 }

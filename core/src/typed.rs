@@ -291,9 +291,14 @@ impl AskError {
         }
     }
 
-    /// Whether to try again: see [`CallError::is_not_executed`].
+    /// Whether the message was certainly not handled, and may succeed later: see [`CallError::is_retryable`].
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Call(error) if error.is_retryable())
+    }
+
+    /// The same as [`is_retryable`](Self::is_retryable): see [`CallError::is_not_executed`].
     pub fn is_not_executed(&self) -> bool {
-        matches!(self, Self::Call(error) if error.is_not_executed())
+        self.is_retryable()
     }
 }
 

@@ -1,10 +1,13 @@
 //! Keys on disk, which nobody else may read. For the program `funk`; not covered by semantic versioning.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use funk::transport::TransportError;
+
+/// Largest file of certificates or keys: 4 MiB, many times a bundle of all public authorities.
+pub const MAX_PEM_FILE_BYTES: u64 = 4 << 20;
 
 /// Makes a directory that only its owner can enter, with those above it. One that exists is left as it is.
 pub fn make_private_dir(dir: &Path) -> io::Result<()> {
@@ -64,12 +67,66 @@ pub fn check_secret(path: &Path) -> Result<(), TransportError> {
     Ok(())
 }
 
-/// Reads a PEM text.
-pub fn read(path: &Path) -> Result<String, TransportError> {
-    fs::read_to_string(path).map_err(|error| {
-        TransportError::Credentials(format!(
-            "{} cannot be read: {error}; check the path and its permissions",
-            path.display()
-        ))
+/// Reads a file, pipe or device to its end. Fails with [`io::ErrorKind::FileTooLarge`] as soon as it has more than `limit` bytes.
+pub fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut file = File::open(path)?.take(limit.saturating_add(1));
+    if file.read_to_end(&mut bytes)? as u64 > limit {
+        let text = format!("it is larger than the limit of {limit} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
+}
+
+/// Reads certificates or a key, of at most [`MAX_PEM_FILE_BYTES`].
+pub fn read_bytes(path: &Path) -> Result<Vec<u8>, TransportError> {
+    read_limited(path, MAX_PEM_FILE_BYTES).map_err(|error| {
+        let next = match error.kind() {
+            io::ErrorKind::FileTooLarge => "check that the path names a PEM file",
+            _ => "check the path and its permissions",
+        };
+        let path = path.display();
+        TransportError::Credentials(format!("{path} cannot be read: {error}; {next}"))
     })
+}
+
+/// As [`read_bytes`], for a text in UTF-8.
+pub fn read(path: &Path) -> Result<String, TransportError> {
+    String::from_utf8(read_bytes(path)?).map_err(|_| {
+        let path = path.display();
+        TransportError::Credentials(format!("{path} is not in UTF-8; save it in that encoding"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_itself_is_allowed() {
+        let path = std::env::temp_dir().join(format!("funk-limit-{}", std::process::id()));
+        fs::write(&path, "12345").unwrap();
+        let (fits, too_large) = (read_limited(&path, 5), read_limited(&path, 4));
+        fs::remove_file(&path).unwrap();
+        assert_eq!(fits.unwrap(), b"12345");
+        assert_eq!(too_large.unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn an_endless_certificate_file_is_rejected() {
+        let endless = Path::new("/dev/zero");
+        for error in [
+            read(endless).unwrap_err(),
+            crate::Credentials::from_pem_files(endless, endless, endless).unwrap_err(),
+        ] {
+            let TransportError::Credentials(text) = error else {
+                panic!("{error:?}");
+            };
+            assert_eq!(
+                text,
+                "/dev/zero cannot be read: it is larger than the limit of 4194304 bytes; check that the path names a PEM file"
+            );
+        }
+    }
 }

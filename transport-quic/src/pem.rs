@@ -21,16 +21,10 @@ impl Source {
     }
 
     pub(crate) fn read(path: &Path) -> Result<Self, TransportError> {
-        let called = path.display().to_string();
-        match std::fs::read(path) {
-            Ok(bytes) => Ok(Self {
-                called,
-                text: plain(&bytes),
-            }),
-            Err(error) => Err(TransportError::Credentials(format!(
-                "{called} cannot be read: {error}; check the path and its permissions"
-            ))),
-        }
+        Ok(Self {
+            called: path.display().to_string(),
+            text: plain(&crate::files::read_bytes(path)?),
+        })
     }
 
     /// All certificates in it, at least one.

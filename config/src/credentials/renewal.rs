@@ -1,12 +1,11 @@
 //! Credentials that follow their files while the program runs.
 
-use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use funk::runtime::Environment;
-use funk_quic::{Credentials, PeerName, QuicTransport};
+use funk_quic::{Credentials, PeerName, QuicTransport, files};
 use tracing::{info, warn};
 
 use super::Layout;
@@ -28,7 +27,7 @@ impl Files {
     fn contents(&self) -> Contents {
         let layout = Layout::new(&self.dir);
         let (certificate, key) = layout.of(&self.name);
-        [layout.authority(), certificate, key].map(|path| fs::read(path).ok())
+        [layout.authority(), certificate, key].map(|path| files::read_bytes(&path).ok())
     }
 }
 

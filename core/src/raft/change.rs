@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::Precondition;
+use openraft::vote::leader_id_std::CommittedLeaderId;
+use openraft::{ChangeMembers, ServerState};
 
 use super::Device;
 use super::types::{MemberAddr, Metrics, StoredMembership};
 use crate::engine::MemberChange;
 use crate::ids::RaftId;
+use crate::mutants::{Mutant, mutated};
 
 type Change = ChangeMembers<RaftId, MemberAddr>;
 
@@ -74,8 +77,47 @@ impl Device {
         done
     }
 
+    /// The term in which this node leads, once it has committed an entry in it. `None` if it does not lead, or if that takes
+    /// longer than an election.
+    async fn established_term(&self) -> Option<u64> {
+        let mut metrics = self.raft.metrics();
+        let established = async {
+            loop {
+                {
+                    let seen = metrics.borrow_and_update();
+                    let committed = seen.local_committed.map(|id| id.leader_id.term);
+                    if seen.state != ServerState::Leader {
+                        return None;
+                    } else if committed == Some(seen.current_term)
+                        || mutated(Mutant::VotersChangedBeforeFirstCommit)
+                    {
+                        return Some(seen.current_term);
+                    }
+                }
+                metrics.changed().await.ok()?;
+            }
+        };
+        let timeout = self.election_max();
+        self.environment.timeout(timeout, established).await?
+    }
+
     async fn carry_out(&self, plan: Plan) -> bool {
-        let changed = self.raft.change_membership(plan.change, plan.retain).await;
+        // Rule R4. An earlier leader may hold an uncommitted configuration whose quorums do not intersect the new one's. An entry
+        // of this term, committed under the present configuration, keeps it from being elected.
+        let Some(term) = self.established_term().await else {
+            tracing::info!(
+                "the raft configuration was not changed: this node is not an established leader"
+            );
+            return false;
+        };
+        let change_in_term = |change: Change, retain| {
+            let committed_leader_id = CommittedLeaderId::new(term);
+            let in_term = Precondition::CommittedLeaderId {
+                committed_leader_id,
+            };
+            self.raft.change_membership_if(change, retain, [in_term])
+        };
+        let changed = change_in_term(plan.change, plan.retain).await;
         if let Err(error) = changed {
             tracing::info!(%error, "the raft configuration was not changed");
             return false;
@@ -84,7 +126,7 @@ impl Device {
             return true;
         }
         let removal = ChangeMembers::RemoveNodes(plan.then_remove);
-        let removed = self.raft.change_membership(removal, true).await;
+        let removed = change_in_term(removal, true).await;
         removed
             .inspect_err(|error| tracing::info!(%error, "members were not removed"))
             .is_ok()

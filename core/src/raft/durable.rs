@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
+use super::format;
 use super::journal::{Journal, Writer, encode};
 use super::log_record::{Head, LogRecord, Replay};
 use super::log_store::{KeptSnapshot, Stores};
@@ -152,7 +153,7 @@ fn read_snapshot(
     number: u64,
 ) -> Result<(u64, SnapshotMeta, u64), Fault> {
     let snapshot = snapshot_file::open(files, store, number)?;
-    let meta: SnapshotMeta = postcard::from_bytes(&snapshot.description).map_err(|error| {
+    let meta = format::decode_meta(&snapshot.description).map_err(|error| {
         let name = snapshot_file::snapshot_name(store, number);
         Fault::damaged(
             &name,
@@ -318,7 +319,7 @@ pub(super) fn write(
         writer.sync(None)?;
     }
     if let Some((meta, state)) = &whole.snapshot {
-        let description = postcard::to_stdvec(meta).map_err(io::Error::other)?;
+        let description = format::encode_meta(meta).map_err(io::Error::other)?;
         snapshot_file::write(&**files, store, snapshot_number(meta), &description, state)?;
     }
     identity::write(&**files, identity)?;

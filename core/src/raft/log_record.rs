@@ -1,11 +1,12 @@
 //! What stands in the records of the durable log, and what they come to when they are read again.
 //!
-//! The encoding is postcard of openraft's own types; golden bytes hold it still.
+//! The encoding is postcard, with the types of [`format`](mod@format) in place of openraft's.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::format;
 use super::types::{LogEntry, LogId, Vote};
 use crate::ids::ClusterId;
 
@@ -24,17 +25,17 @@ pub(super) enum LogRecord {
     /// The first of a segment: what those before it come to, entries excepted.
     Checkpoint(Head),
     /// The vote.
-    Vote(Vote),
+    Vote(#[serde(with = "format")] Vote),
     /// The next entry.
-    Entry(LogEntry),
+    Entry(#[serde(with = "format")] LogEntry),
     /// The entries after this one are gone (all, if it is `None`).
-    Truncate(Option<LogId>),
+    Truncate(#[serde(with = "format")] Option<LogId>),
     /// The entries up to this one are in a snapshot.
-    Purge(LogId),
+    Purge(#[serde(with = "format")] LogId),
     /// The cluster that the log belongs to.
     Origin(Origin),
     /// How far the log was known to be committed. Also written as proof that all before it is durable.
-    Committed(Option<LogId>),
+    Committed(#[serde(with = "format")] Option<LogId>),
 }
 
 impl LogRecord {
@@ -51,9 +52,13 @@ impl LogRecord {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) origin: Option<Origin>,
+    #[serde(with = "format")]
     pub(super) vote: Option<Vote>,
+    #[serde(with = "format")]
     pub(super) committed: Option<LogId>,
+    #[serde(with = "format")]
     pub(super) purged: Option<LogId>,
+    #[serde(with = "format")]
     pub(super) last: Option<LogId>,
 }
 

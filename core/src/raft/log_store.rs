@@ -48,6 +48,7 @@ struct Durable {
 struct Contents {
     origin: Option<Origin>,
     vote: Option<Vote>,
+    is_saving_vote: bool,
     entries: BTreeMap<u64, LogEntry>,
     /// Entries before this index would survive.
     flushed: u64,
@@ -81,6 +82,11 @@ impl Contents {
     fn last(&self) -> Option<LogId> {
         let last = self.entries.last_key_value();
         last.map(|(_, entry)| entry.log_id).or(self.purged)
+    }
+
+    fn holds_entry(&self, id: &LogId) -> bool {
+        let entry = self.entries.get(&id.index);
+        entry.is_some_and(|entry| entry.log_id == *id)
     }
 
     /// Whether there is this snapshot, or a newer one.
@@ -226,15 +232,35 @@ impl Stores {
     }
 
     /// Whether this very entry is in the log.
+    #[cfg(test)]
     pub(super) fn holds_entry(&self, id: &LogId) -> bool {
-        let contents = self.contents();
-        let entry = contents.entries.get(&id.index);
-        entry.is_some_and(|entry| entry.log_id == *id)
+        self.contents().holds_entry(id)
     }
 
-    /// Whether the entry at this place would survive a loss of power.
+    /// Whether the entry at this index would survive a loss of power.
+    #[cfg(test)]
     pub(super) fn has_flushed(&self, id: &LogId) -> bool {
         id.index < self.contents().flushed
+    }
+
+    /// Whether this entry of the current leader's log would survive a loss of power, in the log or in the snapshot.
+    pub(super) fn is_durable(&self, id: &LogId) -> bool {
+        let contents = self.contents();
+        let snapshot = contents.snapshot.as_ref();
+        // A snapshot holds only committed entries, which every leader has.
+        let covered = snapshot.and_then(|kept| kept.meta.last_log_id);
+        covered.is_some_and(|last| id.index <= last.index)
+            || contents.holds_entry(id) && id.index < contents.flushed
+    }
+
+    /// Whether some entries are not durable yet.
+    pub(super) fn is_flushing(&self) -> bool {
+        !self.contents().flushing.is_empty()
+    }
+
+    /// Whether openraft's core is blocked until a vote is durable.
+    pub(super) fn is_saving_vote(&self) -> bool {
+        self.contents().is_saving_vote
     }
 
     /// Whether no entry would survive a loss of power.
@@ -404,7 +430,10 @@ impl RaftLogStorage<TypeConfig> for Stores {
             if mutated(Mutant::VoteNotPersisted) {
                 durable.journal.push(record)?;
             } else {
-                self.settle(durable, Some(record)).await?;
+                self.contents().is_saving_vote = true;
+                let saved = self.settle(durable, Some(record)).await;
+                self.contents().is_saving_vote = false;
+                saved?;
             }
         }
         self.contents().vote = Some(vote.clone());

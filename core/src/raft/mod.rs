@@ -6,6 +6,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | [`types`] | the one type configuration |
+//! | [`format`](mod@format) | the layout of votes, entries, memberships and messages, independent of openraft's types |
 //! | [`log_store`] | log, vote and snapshot, behind openraft's storage traits |
 //! | [`journal`], [`log_record`], [`durable`] | the log on the disk: writing it, its records, reading it again |
 //! | [`recover`] | a new cluster from one directory, when the quorum is lost for good |
@@ -14,11 +15,13 @@
 //! | [`snapshot`] | what a snapshot holds, and where its bytes are |
 //! | [`network`] | requests to other members |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | their encoding, which are let in, and what is done with them |
+//! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
 //! | [`recall`] | what a store has forgotten that is an older copy of itself |
 //! | [`facts`] | openraft's metrics as inputs of the engine |
 //! | [`timers`] | when heartbeats are sent, and when openraft ticks |
 //! | [`change`] | changes of the configuration |
 //! | [`compaction`] | keeps the log small |
+//! | [`openraft_faults`] | known faults of the pinned openraft, and the guard against each |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -48,18 +51,22 @@ use crate::timing::Timing;
 use crate::transport::{BoxFuture, Peer};
 
 mod accepted_cluster;
+mod acknowledge;
 mod application;
 mod change;
 mod compaction;
 pub(crate) mod durable;
 mod facts;
+mod format;
 pub(crate) mod fuzzing;
 mod journal;
 mod log_record;
 mod log_store;
 mod network;
+mod openraft_faults;
 mod recall;
 pub(crate) mod recover;
+mod reversions;
 mod rpc;
 mod saving;
 mod serve;
@@ -84,6 +91,7 @@ use application::{Application, Progress};
 use compaction::Receivers;
 use network::{Addresses, Network};
 use recall::Recall;
+use reversions::Reversions;
 use serve::IncomingSnapshot;
 use state_machine::StateMachine;
 use timers::NonVoters;
@@ -93,6 +101,8 @@ type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Proposals of the engine that are on their way at once; past it they are dropped (the engine tries again).
 const MAX_PROPOSALS: usize = 64;
+/// Ticks, replies and completed writes that may wait for openraft's core.
+const MAX_NOTIFICATIONS: u64 = 1 << 16;
 /// How long a member may take to install a snapshot after its last chunk.
 const INSTALL_SNAPSHOT: Duration = Duration::from_secs(10);
 
@@ -111,7 +121,7 @@ pub(crate) struct RaftConfig {
     pub(crate) looks_for: Duration,
 }
 
-/// Bounds on bytes, which only tests make smaller.
+/// Bounds, which only tests make smaller.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     /// See [`MAX_STATE_BYTES`].
@@ -120,6 +130,8 @@ pub(crate) struct Bounds {
     pub(crate) log: usize,
     /// See [`MAX_UNAPPLIED_BYTES`].
     pub(crate) unapplied: usize,
+    /// See [`MAX_NOTIFICATIONS`].
+    pub(crate) notifications: u64,
 }
 
 impl Default for Bounds {
@@ -128,6 +140,7 @@ impl Default for Bounds {
             state: MAX_STATE_BYTES,
             log: MAX_LOG_BYTES,
             unapplied: MAX_UNAPPLIED_BYTES,
+            notifications: MAX_NOTIFICATIONS,
         }
     }
 }
@@ -205,6 +218,7 @@ struct Device {
     addresses: Addresses,
     non_voters: NonVoters,
     receivers: Receivers,
+    reversions: Reversions,
     /// There is a snapshot that was not there before.
     new_snapshot: Notify,
     /// Unbounded: the state machine must not wait for the driver, nor the driver for raft. It holds one input for
@@ -255,6 +269,8 @@ impl RaftDevice {
             addresses: addresses.clone(),
             non_voters: NonVoters::default(),
             receivers: receivers.clone(),
+            reversions: Reversions::default(),
+            heartbeat_sent: Arc::default(),
             stores: stores.clone(),
             timing: timing.clone(),
         };
@@ -290,6 +306,7 @@ impl RaftDevice {
             addresses,
             non_voters: network.non_voters.clone(),
             receivers,
+            reversions: network.reversions.clone(),
             new_snapshot: Notify::new(),
             facts,
             application: progress,
@@ -628,6 +645,7 @@ fn settings(config: &RaftConfig, asks: bool) -> Result<openraft::Config, String>
         // Openraft drops none of the log: see `compaction`.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: config.settings.snapshot_every * 2,
+        notification_channel_size: Some(config.bounds.notifications),
         install_snapshot_timeout: ms(INSTALL_SNAPSHOT),
         backoff: format!(
             "{}ms ...{}ms",

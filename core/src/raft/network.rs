@@ -23,16 +23,19 @@ use openraft::raft::{
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError};
+use tokio::sync::Notify;
 
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::Receivers;
 use super::log_store::{KeptSnapshot, Stores};
+use super::reversions::{ReversionCount, Reversions};
 use super::rpc::Knowledge;
 use super::rpc::{Call, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
 use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
 use crate::ids::{PeerAddr, RaftId};
+use crate::mutants::{Mutant, mutated};
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
 use crate::timing::Timing;
@@ -98,6 +101,9 @@ pub(super) struct Network {
     pub(super) addresses: Addresses,
     pub(super) non_voters: NonVoters,
     pub(super) receivers: Receivers,
+    pub(super) reversions: Reversions,
+    /// Notified whenever a heartbeat is sent to any member.
+    pub(super) heartbeat_sent: Arc<Notify>,
     pub(super) stores: Stores,
     pub(super) timing: Arc<Timing>,
 }
@@ -121,9 +127,11 @@ impl Network {
     pub(super) fn client(&self, target: RaftId, node: &MemberAddr) -> Client {
         Client {
             network: self.clone(),
+            reversions: self.reversions.of(&target),
             target,
             addr: node.0,
             is_for_heartbeats: false,
+            has_timed_out: false,
         }
     }
 }
@@ -135,6 +143,9 @@ pub(super) struct Client {
     addr: SocketAddr,
     /// Entries and news of commits go through another client.
     is_for_heartbeats: bool,
+    reversions: ReversionCount,
+    /// The last append got no reply in time.
+    has_timed_out: bool,
 }
 
 /// What came of asking a member what it knows.
@@ -161,6 +172,7 @@ impl Client {
     }
 
     async fn call(&self, call: Call, action: RPCTypes, ttl: Duration) -> Result<Reply, RpcError> {
+        let reversions = self.reversions.get();
         let reply = match self.exchange(call, ttl).await {
             Ok(reply) => reply,
             Err(RpcFailure::TimedOut) => {
@@ -173,12 +185,32 @@ impl Client {
             }
             Err(error) => return Err(unreachable(error)),
         };
+        // Rule R2. The reply to a heartbeat acknowledges no entries.
+        let is_stale = self.reversions.get() != reversions
+            && !self.is_for_heartbeats
+            && !mutated(Mutant::StaleSuccessCounted);
         match reply {
+            Ok(Reply::Append(AppendEntriesResponse::Success) | Reply::Snapshot { .. })
+                if is_stale =>
+            {
+                let reason = "the member may have lost entries since it replied";
+                Err(RPCError::Network(NetworkError::from_string(reason)))
+            }
             // Refused: it will not be better the next moment, so let openraft back off.
             Ok(Reply::Refused(refusal)) => Err(unreachable(format!("refused: {refusal}"))),
             Ok(reply) => Ok(reply),
             Err(error) => Err(unreachable(format!("the answer is no reply: {error:?}"))),
         }
+    }
+
+    /// Delays a retry until the next heartbeat (rule L6). A leader without a quorum pauses its heartbeats so that followers can
+    /// elect another one, and its entries must not renew their leases meanwhile.
+    async fn wait_for_heartbeat(&self) {
+        let environment = Environment::current();
+        // Bounded, because a leader that hands over sends no heartbeats at all.
+        let pause = environment.raft_span(self.network.timing.quorum_loss_probe);
+        let sent = self.network.heartbeat_sent.notified();
+        environment.timeout(pause, sent).await;
     }
 
     /// Waits for at most `ttl` at the present pace, and longer the longer the request is: a slow link is no dead one.
@@ -265,9 +297,21 @@ impl RaftNetworkV2<TypeConfig> for Client {
             // No timer of openraft's hangs on these; heartbeats have a client of their own.
             self.network.timing.election_max
         };
-        match untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await? {
+        if self.is_for_heartbeats {
+            self.network.heartbeat_sent.notify_waiters();
+        } else if self.has_timed_out && !mutated(Mutant::RetriesWithoutQuorum) {
+            self.wait_for_heartbeat().await;
+        }
+        let reply = untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await;
+        self.has_timed_out = matches!(reply, Err(RPCError::Timeout(_)));
+        match reply? {
             // Nothing can conflict with the start of the log; openraft relies on that.
             Reply::Append(AppendEntriesResponse::Conflict) if from_start => Err(other_reply()),
+            Reply::Append(AppendEntriesResponse::Conflict) if self.is_for_heartbeats => {
+                // A heartbeat follows the last entry that the member has acknowledged.
+                self.reversions.increment();
+                Ok(AppendEntriesResponse::Conflict)
+            }
             Reply::Append(AppendEntriesResponse::Success) if self.is_for_heartbeats => {
                 // Openraft sends the next heartbeat only when it has this answer (rule L8).
                 let Network {
@@ -305,7 +349,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .call(Call::PreVote(request), RPCTypes::Vote, option.soft_ttl())
             .await?
         {
-            Reply::Vote(response) => Ok(response),
+            Reply::Vote(mut response) => {
+                // Openraft adopts a higher vote without this flag, but compares with it: it would adopt the same vote again at
+                // every denial, and end the round each time.
+                response.vote.committed &= mutated(Mutant::DenialEndsPreVote);
+                Ok(response)
+            }
             _ => Err(other_reply()),
         }
     }

@@ -1,4 +1,5 @@
-//! What raft members say to each other: one version byte, then postcard. One request, one reply.
+//! What raft members say to each other: one version byte, then postcard of the types in [`format`](mod@format).
+//! One request, one reply.
 
 use bytes::Bytes;
 use openraft::raft::{
@@ -8,6 +9,7 @@ use openraft::raft::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::ids::{ClusterId, RaftId};
 use crate::versions::FIRST;
@@ -28,10 +30,10 @@ pub(super) struct Request {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Call {
-    Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
-    TransferLeader(TransferLeaderRequest<TypeConfig>),
+    Append(#[serde(with = "format")] AppendEntriesRequest<TypeConfig>),
+    Vote(#[serde(with = "format")] VoteRequest<TypeConfig>),
+    PreVote(#[serde(with = "format")] VoteRequest<TypeConfig>),
+    TransferLeader(#[serde(with = "format")] TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     /// What the sender knows; the answer is what the receiver does (rule P6). Since version 2.
     Recall(Knowledge),
@@ -41,12 +43,16 @@ pub(super) enum Call {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Knowledge {
     /// The newest vote that it has seen.
+    #[serde(with = "format")]
     pub(super) vote: Vote,
     /// The last entry that it knows to be committed, in its own log or not.
+    #[serde(with = "format")]
     pub(super) committed: Option<LogId>,
     /// The last entry of its log.
+    #[serde(with = "format")]
     pub(super) last: Option<LogId>,
     /// The last entry that the other one has acknowledged to it, if it leads.
+    #[serde(with = "format")]
     pub(super) acknowledged: Option<LogId>,
 }
 
@@ -78,7 +84,9 @@ impl PartialEq for Call {
 /// A part of a snapshot. One without bytes asks how much of it is there; the others follow in order from there.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotChunk {
+    #[serde(with = "format")]
     pub(super) vote: Vote,
+    #[serde(with = "format")]
     pub(super) meta: SnapshotMeta,
     pub(super) offset: u64,
     /// Bytes of the whole snapshot.
@@ -88,11 +96,12 @@ pub(super) struct SnapshotChunk {
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
-    Append(AppendEntriesResponse<TypeConfig>),
-    Vote(VoteResponse<TypeConfig>),
-    TransferLeader(TransferLeaderResponse<TypeConfig>),
+    Append(#[serde(with = "format")] AppendEntriesResponse<TypeConfig>),
+    Vote(#[serde(with = "format")] VoteResponse<TypeConfig>),
+    TransferLeader(#[serde(with = "format")] TransferLeaderResponse<TypeConfig>),
     /// The chunk was taken, or the vote is too low: `vote` is the newest.
     Snapshot {
+        #[serde(with = "format")]
         vote: Vote,
         /// Bytes of this snapshot that are there, counted from its start; all of them: it is installed.
         held: u64,
@@ -121,7 +130,7 @@ pub(super) enum Refusal {
     #[error("the member has stopped")]
     Stopped,
     /// Since version 2.
-    #[error("its application is too far behind to take more entries")]
+    #[error("its application or its disk is too far behind to take more")]
     Busy,
 }
 

@@ -3,8 +3,6 @@
 //! Openraft trusts its peers and asserts what correct ones keep to; a request that would trip an assertion is
 //! refused here.
 
-use std::time::Duration;
-
 use bytes::BytesMut;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -14,11 +12,9 @@ use super::rpc::{Call, Refusal, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_WITHIN, Snapshot};
 use super::types::{SnapshotMeta, TypeConfig, Vote, index_of, term_of};
 use crate::ids::{RaftId, Term};
+use crate::mutants::{Mutant, mutated};
 use crate::time::Time;
 use crate::transport::Peer;
-
-/// How often a write that is under way is looked after.
-const FLUSH_LOOK: Duration = Duration::from_millis(1);
 
 /// A snapshot that is arriving. What is there survives a lost connection: the sender asks how much that is, and goes on from
 /// there. It is given up for another snapshot, for another leader, and after [`SNAPSHOT_RESUME_WITHIN`].
@@ -89,6 +85,8 @@ impl Device {
         }
         match request.call {
             Call::Recall(knowledge) => {
+                // Rule R2: it has restarted, and is told only of the acknowledgements that have arrived.
+                self.reversions.of(&request.from).increment();
                 self.recall.learn(knowledge);
                 Ok(Reply::Recall(self.knowledge(&request.from)))
             }
@@ -101,15 +99,7 @@ impl Device {
                     self.fix(&request.cluster)?;
                 }
                 let term = Term(append.vote.leader_id.term);
-                let _alone = match append.entries.is_empty() {
-                    true => None,
-                    false => Some(self.entries.lock().await),
-                };
-                let response = self
-                    .raft
-                    .append_entries(append)
-                    .await
-                    .map_err(|_| Refusal::Stopped)?;
+                let response = self.append(append).await?;
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.note_heard(term);
                     self.forget_older_snapshot(term);
@@ -157,21 +147,12 @@ impl Device {
                 };
                 self.fix(&request.cluster)?;
                 let term = Term(vote.leader_id.term);
-                let _alone = self.entries.lock().await;
-                if self.is_overtaken(&vote, &snapshot).await {
-                    self.note_heard(term);
-                    return Ok(Reply::Snapshot { vote, held: total });
-                }
-                let response = self
-                    .raft
-                    .install_full_snapshot(vote.clone(), snapshot)
-                    .await
-                    .map_err(stopped)?;
-                if response.vote == vote {
+                let own = self.install(vote.clone(), snapshot).await?;
+                if own == vote {
                     self.note_heard(term);
                 }
                 Ok(Reply::Snapshot {
-                    vote: response.vote,
+                    vote: own,
                     held: total,
                 })
             }
@@ -187,24 +168,6 @@ impl Device {
                 Err(Refusal::Stopped)
             }
         }
-    }
-
-    /// Whether the log holds all of the snapshot, and is that of the leader who sent it: entries that were late have
-    /// arrived after all. By log matching nothing is missing then, and the log is applied as it is. Openraft would
-    /// install the snapshot and take its last entry for the last that was written.
-    async fn is_overtaken(&self, vote: &super::types::Vote, snapshot: &Snapshot) -> bool {
-        let Some(last) = &snapshot.meta.last_log_id else {
-            return false;
-        };
-        let follows = || self.raft.metrics().borrow_watched().vote == *vote;
-        while follows() && self.stores.holds_entry(last) {
-            // The answer says that the entry is kept: it must be on the disk.
-            if self.stores.has_flushed(last) {
-                return true;
-            }
-            self.environment.sleep(FLUSH_LOOK).await;
-        }
-        false
     }
 
     /// The transfer of a leader that was deposed will not go on, nor will one that stands still for long.
@@ -333,6 +296,11 @@ fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal
     }
     let leader = Term(append.vote.leader_id.term);
     if previous.is_some_and(|last| term_of(&last) > leader) {
+        return Err(Refusal::Malformed);
+    }
+    // Rule R5: a later leader may have overwritten this one's entries before it committed.
+    let is_later = |committed| term_of(&committed) > leader;
+    if append.leader_commit.is_some_and(is_later) && !mutated(Mutant::CommitOfLaterTermAccepted) {
         return Err(Refusal::Malformed);
     }
     Ok(())

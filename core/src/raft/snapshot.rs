@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::application::Due;
+use super::format;
 use super::types::{StoredMembership, TypeConfig};
 use crate::ids::{ClusterId, Epoch, LogIndex, ShardId};
 use crate::log_message::LogMessageError;
@@ -30,6 +31,7 @@ pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) cluster: Option<ClusterId>,
+    #[serde(with = "format")]
     pub(super) membership: StoredMembership,
     pub(super) replicated: Bytes,
 }

@@ -14,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 
-use super::rpc::{Call, Request};
+use super::rpc::{Call, Reply, Request};
 use super::*;
 use crate::engine::replicated::{Change, Replicated};
 use crate::engine::{Leadership, RaftMembers};
@@ -152,6 +152,9 @@ impl Cutting {
     }
 }
 
+/// Plays a member: the reply to a request and its delay, or `None` to deliver the request.
+type Script = Box<dyn FnMut(&Request) -> Option<(Duration, Reply)> + Send>;
+
 /// What joins them.
 #[derive(Default)]
 pub(super) struct Hub {
@@ -165,9 +168,22 @@ pub(super) struct Hub {
     pub(super) cutting: Mutex<Option<Cutting>>,
     /// Adds up to so much to each way of each message; differs from message to message.
     pub(super) jitter: Mutex<Option<(Duration, ChaCha8Rng)>>,
+    script: Mutex<Option<Script>>,
 }
 
 impl Hub {
+    /// From now on the script sees every request first.
+    pub(super) fn script(
+        &self,
+        script: impl FnMut(&Request) -> Option<(Duration, Reply)> + Send + 'static,
+    ) {
+        *self.script.lock().unwrap() = Some(Box::new(script));
+    }
+
+    fn scripted(&self, request: &Request) -> Option<(Duration, Reply)> {
+        self.script.lock().unwrap().as_mut()?(request)
+    }
+
     fn latency(&self) -> Duration {
         let mut jitter = self.jitter.lock().unwrap();
         let extra = jitter.as_mut().map_or(Duration::ZERO, |(most, rng)| {
@@ -228,7 +244,12 @@ impl RaftPeers for Link {
             let environment = Environment::current();
             let target = to.node.clone().unwrap();
             let sent_at = environment.now();
-            let call = Request::decode(&request).unwrap().call;
+            let decoded = Request::decode(&request).unwrap();
+            if let Some((delay, reply)) = self.hub.scripted(&decoded) {
+                environment.sleep(delay).await;
+                return Ok(reply.encode());
+            }
+            let call = decoded.call;
             let is_append = matches!(call, Call::Append(_));
             let fate = match (call, &mut *self.hub.cutting.lock().unwrap()) {
                 (Call::Snapshot(chunk), Some(cutting)) => cutting.pass(chunk.bytes.len()),
@@ -324,7 +345,7 @@ impl Node {
                     change,
                 } => self.changes.push((index, term, change)),
                 Input::MembersChanged { done } => self.members_changed.push(done),
-                Input::StoreIsOlder { .. } | Input::Behind(_) | Input::CaughtUp(_) => {}
+                Input::StoreIsOlder { .. } | Input::Behind(_) | Input::CaughtUp(_) | Input::DiskTakes(_) => {}
                 other => panic!("raft does not say {other:?}"),
             }
             self.told.push(input);

@@ -59,7 +59,10 @@ impl Device {
             false => self.heard(term) + self.patience(false),
         };
         let is_quiet = now < quiet_until && self.transferred.load(Ordering::Relaxed) != term.0;
-        self.raft.runtime_config().tick(may_campaign && !is_quiet);
+        // A blocked core takes no ticks. Once they have filled its queue it would wait for ever to send to that queue itself.
+        let is_blocked = self.stores.is_saving_vote() && !mutated(Mutant::TicksWhileSavingVote);
+        let ticks = may_campaign && !is_quiet && !is_blocked;
+        self.raft.runtime_config().tick(ticks);
         match is_quiet {
             true => quiet_until,
             false => now + self.heartbeat(),

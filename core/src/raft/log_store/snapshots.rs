@@ -3,6 +3,7 @@
 use std::io;
 
 use super::{Contents, Durable, Stores, lock};
+use crate::raft::format;
 use crate::raft::snapshot::SnapshotData;
 use crate::raft::types::{SnapshotMeta, snapshot_number};
 use crate::runtime::Environment;
@@ -75,7 +76,7 @@ impl Stores {
             return Ok(());
         }
         let KeptSnapshot { meta, data } = snapshot;
-        let description = postcard::to_stdvec(&meta).map_err(io::Error::other)?;
+        let description = format::encode_meta(&meta).map_err(io::Error::other)?;
         let number = snapshot_number(&meta);
         let (files, pieces) = (&journal.files, data.pieces()?);
         snapshot_file::write(&**files, durable.store, number, &description, &pieces)?;

@@ -19,6 +19,8 @@ use crate::state::ReplicatedState;
 
 mod durable;
 mod forgotten;
+mod golden;
+mod guards;
 mod heartbeats;
 mod keeping;
 mod leading;

@@ -13,9 +13,9 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::store::sim_disk::{SimDisk, Unsynced};
 
 const TERM: u64 = 5;
-const FLUSH: Duration = Duration::from_millis(30);
+pub(super) const FLUSH: Duration = Duration::from_millis(30);
 
-fn id(index: u64) -> LogId {
+pub(super) fn id(index: u64) -> LogId {
     LogId {
         leader_id: CommittedLeaderId::new(TERM),
         index,
@@ -42,11 +42,11 @@ impl Follower {
         Vote::new_committed(TERM, Self::leader())
     }
 
-    fn stores(&self) -> &Stores {
+    pub(super) fn stores(&self) -> &Stores {
         &self.cluster.nodes[&2].stores
     }
 
-    fn journal(&self) -> Vec<String> {
+    pub(super) fn journal(&self) -> Vec<String> {
         self.cluster.nodes[&2].journal.texts()
     }
 
@@ -77,7 +77,7 @@ impl Follower {
     }
 
     /// Entries `0..end`: the members, then the application's.
-    fn entries(end: u64, committed: Option<u64>) -> Call {
+    pub(super) fn entries(end: u64, committed: Option<u64>) -> Call {
         let members = [Self::leader(), RaftId::from(2)];
         let entry = |index: u64| LogEntry {
             log_id: id(index),

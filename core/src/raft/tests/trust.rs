@@ -44,7 +44,7 @@ fn request(cluster: &Cluster, from: u64, to: u64) -> Request {
     }
 }
 
-fn peer(n: u64) -> Peer {
+pub(super) fn peer(n: u64) -> Peer {
     Peer {
         version: crate::versions::NEWEST,
         instance: Instance {
