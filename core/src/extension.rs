@@ -3,25 +3,22 @@
 //! Hidden: it may change in any release.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use tokio::io::AsyncWrite;
 
 use crate::cluster::Cluster;
 use crate::guard::ShardGuard;
 use crate::ids::{NodeId, PeerAddr};
 use crate::node::{Command, Node};
+use crate::routing::open_extension_stream;
 use crate::runtime::Environment;
 use crate::service::{AcquireError, ErasedService, OwnedShard, ServiceError, ServiceRequest};
 use crate::transport::{BoxFuture, Stream};
-use crate::wire::{self, Place, StreamKind, encode};
+use crate::wire::encode;
 
 pub use crate::routing::Worked;
 
@@ -136,6 +133,9 @@ impl Cluster {
     }
 
     /// Opens a byte stream to the extension of this name on a node, which may be this one.
+    ///
+    /// If the route to the node changes before its first byte has arrived, the stream is opened again. The extension may then
+    /// get the same `head` twice, and only one of its two streams works.
     #[doc(hidden)]
     pub async fn open_stream(
         &self,
@@ -153,25 +153,15 @@ impl Cluster {
             return Ok(halves(ours));
         }
         let addr = node.status.load().members.get(to).map(|member| member.addr);
-        let to = PeerAddr {
+        let addr = PeerAddr {
             node: Some(to.clone()),
             addr: addr.ok_or_else(|| format!("the address of {to} is not known"))?,
         };
         // Streams may last for long: they have places of their own, and leave some to calls.
         let share = format!("{name} streams");
-        let place = node.rpc.enter(&to, Some(&share)).await;
-        let connected = node.rpc.connect_as_call(&to).await;
-        let (peer, mut stream) = connected.map_err(|error| error.to_string())?;
-        let head = encode(&(name, head));
-        let opened = wire::open_with(&mut stream, StreamKind::Extension, peer.version, &head);
-        opened.await.map_err(|error| error.to_string())?;
-        Ok(Stream {
-            send: Box::new(Held {
-                inner: stream.send,
-                _place: place,
-            }),
-            recv: stream.recv,
-        })
+        let place = node.rpc.enter(&addr, Some(&share)).await;
+        let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
+        Ok(place.held_by(opened.await?))
     }
 
     /// Works under a guard as the library does for a [`Service`](crate::Service): begins once earlier writes on the shard are
@@ -186,7 +176,8 @@ impl Cluster {
         let node: &Arc<Node> = self.node();
         let until = node.environment.now() + within;
         let work = crate::routing::work(node, guard, until, begin);
-        node.environment.scope(work).await
+        let work = std::pin::pin!(node.environment.scope(work));
+        node.environment.time_sliced(work).await
     }
 }
 
@@ -195,29 +186,5 @@ fn halves(pipe: tokio::io::DuplexStream) -> Stream {
     Stream {
         send: Box::new(send),
         recv: Box::new(recv),
-    }
-}
-
-/// A stream's sending half with its place among those to the peer.
-struct Held {
-    inner: Box<dyn AsyncWrite + Send + Unpin>,
-    _place: Place,
-}
-
-impl AsyncWrite for Held {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }

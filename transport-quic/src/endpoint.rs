@@ -1,5 +1,6 @@
 //! A transport that runs: it accepts and dials, keeps the tables, and passes on what arrives.
 
+mod accepting;
 mod connecting;
 mod credentials;
 mod moving;
@@ -19,9 +20,10 @@ use funk::limits::MAX_DATAGRAM_BYTES;
 use funk::transport::{ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, TransportError};
 use quinn::{Connection, ConnectionError, VarInt};
 use rustls::pki_types::CertificateDer;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
+use crate::buffers::CappedBuffers;
 use crate::config::QuicConfig;
 use crate::connections::{Connections, Origin};
 use crate::counters::Counters;
@@ -30,6 +32,7 @@ use crate::dials::{Backoff, Dials, Queued};
 use crate::hello::Hello;
 use crate::holder::Holder;
 use crate::link::{Link, Sent, Traffic};
+use crate::mtu::SmallMtus;
 use crate::own_address::OwnAddress;
 use crate::refusal::{self, Failure, Refusal};
 use crate::reset::{self, ResetKeys};
@@ -37,13 +40,12 @@ use crate::runtime::Tasks;
 use crate::socket::Switch;
 use crate::tls::{self, Tls};
 use crate::unknown_senders::UnknownSenders;
+use accepting::Handshakes;
 use refusals::Refusals;
 use turns::Turns;
 
 /// What arrived and was not yet taken by the node: streams wait beyond it, datagrams are dropped.
 const INCOMING_QUEUE: usize = 4_096;
-/// Handshakes under way that peers began; past it they are turned away.
-const MAX_HANDSHAKES: usize = 1_024;
 /// Clients connected at once; past it they are refused, and counted.
 const MAX_CLIENTS: usize = 4_096;
 /// Time for the closing frames to reach the peers.
@@ -67,7 +69,9 @@ pub(crate) struct Endpoint {
     state: Mutex<State>,
     dial_numbers: AtomicU64,
     closed: AtomicBool,
-    handshakes: Arc<Semaphore>,
+    handshakes: Handshakes,
+    small_mtus: Arc<SmallMtus>,
+    capped_buffers: Option<Arc<CappedBuffers>>,
     /// The credentials have changed, and the connections have not been looked through since.
     changed: Arc<Notify>,
     turns: Turns,
@@ -98,6 +102,8 @@ pub(crate) struct Parts {
     pub(crate) port: Port,
     pub(crate) tasks: Tasks,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) small_mtus: Arc<SmallMtus>,
+    pub(crate) capped_buffers: Option<Arc<CappedBuffers>>,
 }
 
 /// What an endpoint sends from.
@@ -120,6 +126,8 @@ impl Endpoint {
             port,
             tasks,
             counters,
+            small_mtus,
+            capped_buffers,
         } = parts;
         let reset_keys = Arc::new(ResetKeys::new(&credentials, &local));
         let tls = Arc::new(Tls::new(credentials, &config)?);
@@ -177,7 +185,9 @@ impl Endpoint {
             counters,
             dial_numbers: AtomicU64::new(1),
             closed: AtomicBool::new(false),
-            handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+            handshakes: Handshakes::new(),
+            small_mtus,
+            capped_buffers,
             changed: Arc::default(),
             turns: Turns::default(),
         });
@@ -465,7 +475,7 @@ fn to_error(to: &PeerAddr, failure: &Failure) -> TransportError {
 }
 
 /// IPv4 addresses as such, though a socket for both kinds sees them mapped.
-fn canonical(addr: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 

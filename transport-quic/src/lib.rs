@@ -21,6 +21,7 @@
 
 mod authority;
 mod batching;
+mod buffers;
 mod client_port;
 mod config;
 mod congestion;
@@ -37,6 +38,7 @@ pub mod fuzzing;
 mod hello;
 mod holder;
 mod link;
+mod mtu;
 mod names;
 mod own_address;
 #[cfg(test)]
@@ -47,6 +49,7 @@ mod reset;
 mod runtime;
 mod sending;
 mod socket;
+mod system_socket;
 mod term;
 mod tls;
 mod transport;

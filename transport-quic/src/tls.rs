@@ -17,6 +17,9 @@ use crate::credentials::Credentials;
 /// Application protocol with its version: peers that have none in common refuse each other in the handshake.
 pub(crate) const PROTOCOL: &[u8] = b"funk/1";
 
+/// Connection attempts that quinn holds for us, accepted or ignored later. It drops further ones before it does any cryptography.
+pub(crate) const MAX_INCOMING: usize = 4_096;
+
 /// Names the server whom we expect: `NAME.node`. A name of digits alone is no DNS name for rustls, so a label follows.
 pub(crate) const EXPECTED_SUFFIX: &str = ".node";
 /// Stands for the server's name when nobody in particular is expected.
@@ -83,6 +86,7 @@ impl Tls {
         server.transport_config(transport.clone());
         // A node's address is part of what its peers agree on; it does not change under a connection.
         server.migration(false);
+        server.max_incoming(MAX_INCOMING);
         let mut client = quinn::ClientConfig::new(Arc::new(client));
         client.transport_config(transport);
         Ok(Self {

@@ -10,21 +10,20 @@ use funk::transport::{
     BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
     TransportCounters, TransportError,
 };
-use quinn::udp::{UdpSockRef, UdpSocketState};
-use quinn::{AsyncUdpSocket, Runtime};
+use quinn::AsyncUdpSocket;
 use tokio::sync::mpsc;
 
+use crate::buffers::{self, CappedBuffers};
 use crate::client_port::ClientPort;
 use crate::config::QuicConfig;
 use crate::counters::Counters;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Parts, Port};
 use crate::link::Traffic;
+use crate::mtu::SmallMtus;
 use crate::own_address::OwnAddress;
 use crate::runtime::Tasks;
-
-/// Bytes the system is asked to hold in each direction; it may grant less.
-const SOCKET_BUFFER_BYTES: usize = 2 << 20;
+use crate::system_socket::SystemSocket;
 
 /// A transport over QUIC with mutual TLS, on one UDP port.
 ///
@@ -60,7 +59,7 @@ pub(crate) fn bind(addr: SocketAddr) -> Result<(UdpSocket, SocketAddr), Transpor
     };
     let socket = UdpSocket::bind(addr).map_err(wrong)?;
     let bound = socket.local_addr().map_err(wrong)?;
-    enlarge_buffers(&socket);
+    buffers::enlarge(&socket);
     Ok((socket, bound))
 }
 
@@ -172,24 +171,22 @@ impl QuicTransport {
     }
 }
 
-/// Bursts of many peers at once should not be lost between the system and us. As much as is granted is good enough.
-fn enlarge_buffers(socket: &UdpSocket) {
-    if let Ok(state) = UdpSocketState::new(UdpSockRef::from(socket)) {
-        let _ = state.set_recv_buffer_size(UdpSockRef::from(socket), SOCKET_BUFFER_BYTES);
-        let _ = state.set_send_buffer_size(UdpSockRef::from(socket), SOCKET_BUFFER_BYTES);
-    }
-}
-
 impl Transport for QuicTransport {
     fn start(&self, local: LocalNode) -> Result<mpsc::Receiver<Incoming>, TransportError> {
         let credentials = self.credentials();
         credentials.check(local.kind, &local.instance.node)?;
         let socket = self.take_socket().ok_or(TransportError::Closed)?;
         let mut tasks = Tasks::new(Environment::current());
+        let small_mtus = Arc::new(SmallMtus::new(tasks.environment().clone()));
+        let mut capped_buffers = None;
         let port = match socket {
             Socket::Abstract(socket) => Port::Own(socket),
             Socket::System(socket) => {
-                let wrapped = tasks.wrap_udp_socket(socket);
+                // A client has few peers, and no status to show it in.
+                if local.kind == PeerKind::Node {
+                    capped_buffers = CappedBuffers::watch(&socket, &tasks);
+                }
+                let wrapped = SystemSocket::wrap(socket, small_mtus.clone());
                 Port::Own(wrapped.map_err(|error| TransportError::Bind {
                     addr: self.own.get(),
                     reason: error.to_string(),
@@ -210,6 +207,8 @@ impl Transport for QuicTransport {
             port,
             tasks,
             counters: self.counters.clone(),
+            small_mtus,
+            capped_buffers,
         })?;
         // The socket can be taken only once.
         let _ = self.endpoint.set(endpoint);
@@ -293,6 +292,57 @@ impl Drop for QuicTransport {
     fn drop(&mut self) {
         if let Some(endpoint) = self.endpoint.get() {
             endpoint.abandon();
+        }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::time::Duration;
+
+    use funk::ids::{BootId, ClusterName, Instance, NodeId};
+    use funk::versions::VersionRange;
+    use quinn::udp::UdpSocketState;
+
+    use super::*;
+    use crate::Authority;
+
+    /// The warnings of a node whose receive buffer is tiny, and that was sent so many packets before it began to read.
+    async fn warnings_after(packets: usize) -> Vec<String> {
+        let node = NodeId::new("n1").unwrap();
+        let credentials = Authority::new().unwrap().node_credentials(&node).unwrap();
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        let transport = QuicTransport::bind(any, credentials, QuicConfig::default()).unwrap();
+        if let Some(Socket::System(socket)) = &*transport.socket.lock().unwrap() {
+            let state = UdpSocketState::new(socket.into()).unwrap();
+            state.set_recv_buffer_size(socket.into(), 8 << 10).unwrap();
+        }
+        let sender = UdpSocket::bind(any).unwrap();
+        for _ in 0..packets {
+            sender.send_to(&[0; 1_000], transport.local_addr()).unwrap();
+        }
+        let boot = BootId(1);
+        let local = LocalNode {
+            cluster: ClusterName::new("test").unwrap(),
+            instance: Instance { node, boot },
+            versions: VersionRange::SPOKEN,
+            kind: PeerKind::Node,
+        };
+        let environment = Environment::simulated(1, 1.0, Duration::ZERO);
+        let _incoming = environment
+            .scope(async { transport.start(local).unwrap() })
+            .await;
+        environment.sleep(Duration::from_secs(60)).await;
+        transport.warnings()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_capped_buffer_is_among_the_warnings_once_it_has_dropped_packets() {
+        assert_eq!(warnings_after(1).await, [""; 0]);
+        let warnings = warnings_after(100).await;
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        for part in ["dropped", "8 KiB", "sysctl -w net.core.rmem_max=2097152"] {
+            assert!(warnings[0].contains(part), "{warnings:?}");
         }
     }
 }

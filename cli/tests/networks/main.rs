@@ -12,9 +12,11 @@
 mod address_changed;
 mod addresses_exchanged;
 mod discovery;
+mod followers_cut;
 mod links_cut;
 mod network;
 mod scene;
+mod small_mtu;
 
 #[path = "../processes/mod.rs"]
 mod processes;

@@ -1,7 +1,7 @@
 //! Machines on one switch: a network namespace each.
 
 use std::fs;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::arguments;
+use crate::processes::skip::skip;
 
 /// What the names of all namespaces of these tests begin with; the id of the process follows.
 const PREFIX: &str = "funk-test-";
@@ -83,10 +84,9 @@ impl Network {
             .clone()
             .and_then(|()| ip(&format!("netns add {switch}")));
         if let Err(error) = made {
-            // Unlike that of `eprintln!`, this is shown also if the test succeeds.
-            let _ = writeln!(
-                std::io::stderr(),
-                "SKIPPED, nothing was tested: no network namespaces can be made here: {error}"
+            skip(
+                "netns",
+                &format!("no network namespaces can be made here: {error}"),
             );
             return None;
         }
@@ -152,6 +152,24 @@ impl Network {
             "-n {namespace} link set {INTERFACE} {}",
             link.word()
         ));
+    }
+
+    /// Makes a machine's packets to this address vanish on the way, or arrive again. The other direction is not affected.
+    pub(crate) fn drop_packets(&self, machine: usize, to: Ipv4Addr, are_dropped: bool) {
+        let namespace = &self.machines[machine].namespace;
+        must(&match are_dropped {
+            // No machine has this hardware address.
+            true => format!(
+                "-n {namespace} neighbour replace {to} lladdr 02:00:00:00:00:01 dev {INTERFACE} nud permanent"
+            ),
+            false => format!("-n {namespace} neighbour delete {to} dev {INTERFACE}"),
+        });
+    }
+
+    /// Sets the MTU of a machine's interface.
+    pub(crate) fn set_mtu(&self, machine: usize, mtu: u32) {
+        let namespace = &self.machines[machine].namespace;
+        must(&format!("-n {namespace} link set {INTERFACE} mtu {mtu}"));
     }
 
     /// Gives all machines these hosts, for programs that are started after this.

@@ -3,6 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use serde_json::Value;
+
 use crate::arguments;
 use crate::authority::authority;
 use crate::fleet::{Fleet, Site};
@@ -12,7 +14,7 @@ use crate::place::Place;
 
 pub(crate) const NODES: usize = 5;
 /// The machine of the client, after those of the nodes.
-const CLIENT: usize = NODES;
+pub(crate) const CLIENT: usize = NODES;
 const PORT: u16 = 7400;
 const SHARDS: u32 = 20;
 /// Answers that a load must get to count as going on.
@@ -60,4 +62,17 @@ pub(crate) fn fleet<'a>(place: &'a Place, network: &Network, size: usize) -> (Fl
     let sites = (0..size).map(|machine| site(network, machine, host(machine)));
     let fleet = Fleet::at(place, sites, Some(tls.clone())).durable(SHARDS);
     (fleet, tls)
+}
+
+/// The warning in a node's status that contains this text.
+pub(crate) fn warning(status: &Value, text: &str) -> Option<String> {
+    let mut warnings = status["warnings"].as_array()?.iter();
+    warnings.find_map(|warning| {
+        Some(
+            warning
+                .as_str()
+                .filter(|said| said.contains(text))?
+                .to_owned(),
+        )
+    })
 }

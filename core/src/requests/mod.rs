@@ -21,7 +21,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::node::{Node, OpenCalls};
-use crate::routing::{self, EXACT_CALLS};
+use crate::routing::{self, EXACT_CALLS, relay};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::wire::{self, FrameError, StreamKind, decode, encode};
 pub(crate) use asking::ask_for;
@@ -79,7 +79,40 @@ async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), 
         return Ok(Box::pin(serve).await?);
     }
     let request = wire::read_request(environment, &mut stream, MAX_FRAME_BYTES, STREAM_DEADLINE);
-    let mut request = request.await?;
+    let request = request.await?;
+    // Boxed: they are rare, and would enlarge the task of every stream.
+    match kind {
+        StreamKind::Relay => Ok(Box::pin(relay::forward(node, from, &request, stream)).await?),
+        StreamKind::Relayed => Box::pin(serve_relayed(node, from, &request, stream)).await,
+        _ => serve_requests(node, from, kind, request, stream).await,
+    }
+}
+
+/// Serves a relayed stream as if its origin had opened it.
+async fn serve_relayed(
+    node: &Arc<Node>,
+    via: &Peer,
+    request: &[u8],
+    stream: Stream,
+) -> Result<(), Error> {
+    let Some((origin, kind, mut stream)) = relay::accept(node, via, request, stream).await? else {
+        return Ok(());
+    };
+    let environment = &node.environment;
+    let request = wire::read_request(environment, &mut stream, MAX_FRAME_BYTES, STREAM_DEADLINE);
+    let request = request.await?;
+    serve_requests(node, &origin, kind, request, stream).await
+}
+
+/// Serves the first request of a stream, and those that follow.
+async fn serve_requests(
+    node: &Arc<Node>,
+    from: &Peer,
+    kind: StreamKind,
+    mut request: Bytes,
+    mut stream: Stream,
+) -> Result<(), Error> {
+    let environment = &node.environment;
     if kind == StreamKind::Extension {
         let (name, head): (String, Bytes) = decode(&request).ok_or("no extension is named")?;
         let extension = node.extensions.get(&name);
@@ -118,7 +151,9 @@ async fn answer(
     // Each with memory of its own: as part of this future the largest would be moved about with every request.
     let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
         // Served above, on streams that go on.
-        StreamKind::Raft | StreamKind::Extension => Box::pin(ready(None)),
+        StreamKind::Raft | StreamKind::Extension | StreamKind::Relay | StreamKind::Relayed => {
+            Box::pin(ready(None))
+        }
         StreamKind::Call => Box::pin(routing::serve(node, from, request)),
         StreamKind::Propose => Box::pin(proposals::serve(node, from.version, request)),
         StreamKind::Tags => Box::pin(ready(Some(tags::serve(node)))),

@@ -240,7 +240,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
             .map(|(name, count)| (name.to_owned(), count))
             .collect(),
         waits_for: status.standstill.as_ref().map(ToString::to_string),
-        warnings: node.transport.warnings(),
+        warnings: [node.transport.warnings(), node.calls.detours().warnings()].concat(),
         endpoints: endpoints(&status),
         orders: Orders::clone(&routes.orders),
         traffic: node.traffic.counts(),

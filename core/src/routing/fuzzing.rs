@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::clients::{self, ClientRequest, ClientResponse, ClientTicket};
 use super::messages::{CallRequest, CallResponse, CallTicket, TimedResponse};
+use super::relay::{Confirmation, RelayRequest, RelayedRequest};
 use crate::context::{Context, Metadata};
 use crate::requests::observe::KnownMap;
 use crate::wire::{decode, encode};
@@ -22,6 +23,9 @@ pub fn reencode_call_message(bytes: &[u8]) -> Option<Bytes> {
         5 => again::<(ClientRequest, ClientTicket, Metadata)>(body),
         6 => again::<ClientResponse>(body),
         7 => again::<clients::TimedResponse>(body),
+        9 => again::<RelayRequest>(body),
+        10 => again::<RelayedRequest>(body),
+        11 => again::<Confirmation>(body),
         _ => KnownMap::default()
             .updated(body)
             .map(|known| encode(&known.question())),

@@ -7,18 +7,24 @@
 //!
 //! Calls are exact: one that has returned is not executed any more. For that they have identities (`call_ids`), which the
 //! owner remembers (`executions`), and end by the owner's own clock (`clocks`).
+//!
+//! When two nodes cannot reach each other, `links` notices and picks a third node, and `relay` carries calls and
+//! `extension_streams` through it.
 
 mod call_ids;
 pub(crate) mod clients;
 mod clocks;
 mod executions;
+mod extension_streams;
 pub(crate) mod fuzzing;
 mod incoming;
 mod lease_cell;
+mod links;
 mod messages;
 #[cfg(test)]
 mod model;
 mod outgoing;
+pub(crate) mod relay;
 mod serving_table;
 mod word;
 
@@ -26,6 +32,7 @@ pub(crate) use call_ids::{CallId, CallIds, CallerId};
 pub(crate) use clients::serve as serve_client;
 pub(crate) use clocks::{ClockReading, Clocks, ask_clock};
 pub(crate) use executions::Executions;
+pub(crate) use extension_streams::open as open_extension_stream;
 pub use incoming::Worked;
 pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;

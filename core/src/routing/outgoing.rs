@@ -14,21 +14,22 @@ use tracing::Instrument;
 use super::call_ids::{CallId, Ticket};
 use super::clocks::latest_after;
 use super::incoming::{ServiceCall, execute, execute_once, why_not_acquired};
-use super::messages::{CallRequest, CallResponse, CallTicket, EXACT_CALLS, TimedResponse};
+use super::links::{self, CHECK_AFTER};
+use super::messages::{CallRequest, CallResponse, CallTicket};
 use crate::call::{Answer, CallError, Request, Target};
 use crate::context::{Caller, Context};
 use crate::guard::ShardGuard;
 use crate::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, PeerAddr, ShardId};
 use crate::key::shard_of;
-use crate::limits::MAX_FRAME_BYTES;
 use crate::mutants::{Mutant, mutated};
 use crate::node::{Node, OpenCalls};
 use crate::runtime::GoesOn;
 use crate::spans::{self, Effort};
 use crate::time::Time;
-use crate::wire::{RpcError, decode, decode_shared, encode};
-use giving_up::{given_up, is_outdated};
+use exchange::Exchange;
+use giving_up::given_up;
 
+mod exchange;
 mod giving_up;
 
 /// First pause before the same owner is asked again; doubles up to [`PAUSE_MAX`]. Any change of routes ends it.
@@ -226,9 +227,7 @@ pub(super) async fn call_for(
     let delivered = node.environment.timeout(request.deadline, delivered).await;
     let effort = progress.effort;
     let result = match delivered {
-        Some(Delivered::Result(Err(error))) if error.is_not_executed() => {
-            Err(progress.ended(error))
-        }
+        Some(Delivered::Result(Err(error))) if error.is_retryable() => Err(progress.ended(error)),
         Some(Delivered::Result(result)) => result,
         Some(Delivered::EpochPassed) | None => Err(progress.timed_out()),
     };
@@ -259,7 +258,7 @@ pub(super) async fn deliver(
         progress.is_sent = false;
         progress.waited_for = match attempt {
             // A copy that may have been executed, or may be yet, is not given up for an obstacle in the way of another.
-            Attempt::Done(Err(error)) if progress.perhaps.is_some() && error.is_not_executed() => {
+            Attempt::Done(Err(error)) if progress.perhaps.is_some() && error.is_retryable() => {
                 format!("a node that can take it ({error})").into()
             }
             Attempt::Done(result) => return Delivered::Result(result),
@@ -480,7 +479,12 @@ async fn remotely(
         // Set when it is sent.
         time_left_us: 0,
     };
+    let name = &owner.instance.node;
+    let via = node.calls.detours().relay(name);
+    // A call with a short deadline must start the check, too: later ones benefit.
+    let check_after = CHECK_AFTER.min(delivery.request.deadline / 2);
     let mut exchange = Exchange {
+        via: via.as_ref(),
         is_exact: true,
         is_sent: &mut progress.is_sent,
     };
@@ -488,7 +492,17 @@ async fn remotely(
         biased;
         result = exchange.run(node, delivery, peer, &owner, id, message) => result,
         reason = given_up(node, shard, &owner, peer, delivery.request.idempotent) => Err(reason),
+        () = links::rerouted(node, name, via.as_ref(), check_after) => {
+            Err(format!("the route to {name} changed"))
+        }
     };
+    match (&result, &via) {
+        (Ok(_), None) => {}
+        (Ok(_), Some(_)) => {
+            node.counters.add("calls sent through a relay");
+        }
+        (Err(_), _) => links::check(node, name),
+    }
     let (is_exact, is_sent) = (exchange.is_exact, progress.is_sent);
     if result.is_err() && !is_sent && node.open_calls.are_closed() {
         // The owner has gone, too: a node that has left does not hear of that.
@@ -512,91 +526,6 @@ async fn remotely(
                 true => Attempt::Lost(perhaps),
                 false => Attempt::Interrupted(perhaps),
             }
-        }
-    }
-}
-
-/// One copy of a call on its way to the owner and back.
-struct Exchange<'a> {
-    /// Whether the owner can tell copies from new calls; one of version 1 cannot.
-    is_exact: bool,
-    is_sent: &'a mut bool,
-}
-
-impl Exchange<'_> {
-    async fn run(
-        &mut self,
-        node: &Arc<Node>,
-        delivery: &Delivery<'_>,
-        to: &PeerAddr,
-        owner: &Owner,
-        id: CallId,
-        mut message: CallRequest,
-    ) -> Result<CallResponse, String> {
-        let in_words = |error: RpcError| match error {
-            RpcError::NotSent(reason) => reason.to_string(),
-            RpcError::Lost(reason) => reason.to_string(),
-        };
-        let garbage = || {
-            node.counters.add("malformed call responses");
-            format!("the answer of {} cannot be read", owner.instance.node)
-        };
-        let _place = node.rpc.enter(to, Some(&*delivery.request.service)).await;
-        loop {
-            let connected = node.calls.line(to).await;
-            let mut line = connected.map_err(|reason| reason.to_string())?;
-            // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
-            if is_outdated(node, message.shard, owner) {
-                return Err("it has gone, or given the shard up".to_owned());
-            }
-            let (peer, is_used) = (line.peer.clone(), line.is_used());
-            let now = node.environment.now();
-            let left = match &delivery.client {
-                Some(aim) if peer.version >= EXACT_CALLS => aim.left,
-                _ => delivery.until.since(now),
-            };
-            message.time_left_us = left.as_micros() as u64;
-            if peer.version < EXACT_CALLS {
-                self.is_exact = false;
-                let request = encode(&message);
-                let asked = line.ask(&request, MAX_FRAME_BYTES, self.is_sent);
-                let response = asked.await.map_err(in_words)?;
-                return decode(&response).ok_or_else(garbage);
-            }
-            let Some(until) = node.clocks.translate(&peer.instance, now, delivery.until) else {
-                let asked = async {
-                    let (peer, stream) = node.rpc.connect(to).await?;
-                    Ok((super::ask_clock(stream, &peer).await?, peer.instance))
-                };
-                let asked = node.environment.timeout(CLOCK_WITHIN, asked).await;
-                let asked = asked.ok_or("it did not report its clock in time")?;
-                let (reading, instance) = asked.map_err(in_words)?;
-                let heard = node.environment.now();
-                node.clocks.note(&instance, reading, heard);
-                // Otherwise it leads to a run that has gone.
-                if peer.instance == instance {
-                    node.calls.keep(to, line);
-                }
-                continue;
-            };
-            let ticket = CallTicket {
-                id,
-                epoch: owner.epoch,
-                until,
-                idempotent: delivery.request.idempotent,
-            };
-            let request = encode(&(&message, ticket, delivery.context()));
-            let response = match line.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
-                // It had ended before.
-                Err(RpcError::NotSent(_)) if is_used => continue,
-                response => response.map_err(in_words)?,
-            };
-            let (reading, response): TimedResponse =
-                decode_shared(&response).ok_or_else(garbage)?;
-            let heard = node.environment.now();
-            node.clocks.note(&peer.instance, reading, heard);
-            node.calls.keep(to, line);
-            return Ok(response);
         }
     }
 }

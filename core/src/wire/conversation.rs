@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
+use super::detours::Detours;
 use super::frame::{FrameError, read_frame, write_frame_after};
 use super::rpc::{Lost, NotSent, Rpc, RpcError, respond_on};
 use super::stream::{self, StreamKind};
@@ -38,6 +39,7 @@ pub struct Conversations {
     environment: Environment,
     kind: StreamKind,
     idle: Arc<Mutex<Idle>>,
+    detours: Arc<Detours>,
 }
 
 /// Streams on which nothing is under way.
@@ -54,6 +56,8 @@ pub(crate) struct Line {
     kind: StreamKind,
     stream: Stream,
     opened: Time,
+    /// The relay through which it leads. It was then told its kind when it was set up.
+    via: Option<PeerAddr>,
     /// Nothing was said on it yet, not even what it is for.
     is_new: bool,
     /// No further exchange follows.
@@ -74,7 +78,13 @@ impl Conversations {
             environment,
             kind,
             idle: Arc::default(),
+            detours: Arc::default(),
         }
+    }
+
+    /// The peers that are reached through a relay.
+    pub(crate) fn detours(&self) -> &Detours {
+        &self.detours
     }
 
     /// Sends a request that may be executed twice, and waits for the response, at most `max_response` bytes and at most
@@ -122,27 +132,39 @@ impl Conversations {
 
     /// A stream to the peer, to be [kept](Self::keep) after a complete exchange. Waits as long as the transport does.
     pub(crate) async fn line(&self, to: &PeerAddr) -> Result<Line, NotSent> {
-        let now = self.environment.now();
-        let mut kept = self.idle().lines.get_mut(to).and_then(Vec::pop);
-        while let Some(line) = kept {
-            if line.is_young(now) {
-                return Ok(line);
-            }
-            kept = self.idle().lines.get_mut(to).and_then(Vec::pop);
+        if let Some(line) = self.kept(to, None) {
+            return Ok(line);
         }
         let (peer, stream) = match self.kind {
             StreamKind::Raft => self.rpc.connect(to).await?,
             _ => self.rpc.connect_as_call(to).await?,
         };
-        Ok(Line {
+        Ok(self.new_line(peer, stream, None))
+    }
+
+    /// An idle stream to the peer by this route. Those by other routes are dropped.
+    pub(crate) fn kept(&self, to: &PeerAddr, via: Option<&PeerAddr>) -> Option<Line> {
+        let now = self.environment.now();
+        loop {
+            let line = self.idle().lines.get_mut(to)?.pop()?;
+            if line.is_young(now) && line.via.as_ref() == via {
+                return Some(line);
+            }
+        }
+    }
+
+    /// Takes a stream that was just opened, directly or through a relay.
+    pub(crate) fn new_line(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> Line {
+        Line {
             peer,
             kind: self.kind,
             stream,
-            opened: now,
+            opened: self.environment.now(),
+            via,
             is_new: true,
             // Raft's requests may be repeated. What is known of a call depends on whether the peer was there for its stream.
             is_last: self.kind != StreamKind::Raft && !self.rpc.opens_unheard(),
-        })
+        }
     }
 
     /// Keeps a stream for the next request.
@@ -214,7 +236,11 @@ impl Line {
             return Err(NotSent::TooLarge(request.len()).into());
         }
         let head = stream::header(self.kind, self.peer.version);
-        let ahead = if self.is_new { &head[..] } else { &[] };
+        let ahead = if self.is_new && self.via.is_none() {
+            &head[..]
+        } else {
+            &[]
+        };
         write_frame_after(&mut *self.stream.send, ahead, request)
             .await
             .map_err(NotSent::Broken)?;

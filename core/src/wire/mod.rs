@@ -13,6 +13,7 @@
 mod body;
 pub mod conversation;
 pub mod datagram;
+mod detours;
 pub mod frame;
 mod room;
 pub mod rpc;

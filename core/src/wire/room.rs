@@ -2,12 +2,17 @@
 //! together.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 
+use tokio::io::AsyncWrite;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::{MAX_CALLS_TO_PEER, MAX_CALLS_TO_SERVICE};
+use crate::transport::Stream;
 
 /// Cheap to clone; clones share the room.
 #[derive(Clone, Default)]
@@ -37,6 +42,43 @@ fn new_share() -> Arc<Semaphore> {
 pub(crate) struct Place {
     _of_service: OwnedSemaphorePermit,
     _of_peer: OwnedSemaphorePermit,
+}
+
+impl Place {
+    /// Keeps the place until the stream's sending half is dropped.
+    pub(crate) fn held_by(self, stream: Stream) -> Stream {
+        Stream {
+            send: Box::new(Held {
+                inner: stream.send,
+                _place: self,
+            }),
+            recv: stream.recv,
+        }
+    }
+}
+
+/// A stream's sending half with its place among those to the peer.
+struct Held {
+    inner: Box<dyn AsyncWrite + Send + Unpin>,
+    _place: Place,
+}
+
+impl AsyncWrite for Held {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
 }
 
 impl Room {

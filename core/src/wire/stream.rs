@@ -48,6 +48,10 @@ pub enum StreamKind {
     Events = 16,
     /// How much work the shards of the node have made. Since version 2.
     Load = 17,
+    /// A request to connect this stream with one to a third node. Since version 4.
+    Relay = 18,
+    /// A stream that the peer relays for a third node. Since version 4.
+    Relayed = 19,
 }
 
 impl StreamKind {
@@ -85,6 +89,8 @@ impl StreamKind {
             15 => Some(Self::Leave),
             16 => Some(Self::Events),
             17 => Some(Self::Load),
+            18 => Some(Self::Relay),
+            19 => Some(Self::Relayed),
             _ => None,
         }
     }
@@ -208,6 +214,8 @@ pub(super) mod tests {
             StreamKind::Leave,
             StreamKind::Events,
             StreamKind::Load,
+            StreamKind::Relay,
+            StreamKind::Relayed,
         ];
         for (byte, kind) in (1..).zip(kinds) {
             assert_eq!(accept_bytes(&[byte, 1]).await, Ok(kind));

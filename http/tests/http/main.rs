@@ -10,6 +10,7 @@ mod health;
 mod hostile;
 mod moving;
 mod processes;
+mod relays;
 mod requests;
 mod sockets;
 mod starting;

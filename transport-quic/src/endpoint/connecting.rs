@@ -41,7 +41,10 @@ impl Endpoint {
         let attempt = environment.timeout(self.config.connect_timeout, self.try_dial(&to));
         let outcome = attempt.await.unwrap_or_else(|| {
             let span = self.config.connect_timeout;
-            Err(Failure::Unreachable(format!("no answer within {span:?}")))
+            let reason = self.small_mtus.reason(canonical(to.addr));
+            Err(Failure::Unreachable(
+                reason.unwrap_or_else(|| format!("no answer within {span:?}")),
+            ))
         });
         match outcome {
             Ok(link) => {
@@ -137,36 +140,11 @@ impl Endpoint {
 
     // Accepting.
 
-    pub(super) async fn accept(self: Arc<Self>) {
-        while let Some(incoming) = self.quic.accept().await {
-            let remote = incoming.remote_address();
-            let Ok(permit) = self.handshakes.clone().try_acquire_owned() else {
-                self.counters.add_refused();
-                incoming.refuse();
-                continue;
-            };
-            let endpoint = self.clone();
-            self.tasks.spawn(async move {
-                let environment = endpoint.tasks.environment().clone();
-                let span = endpoint.config.connect_timeout;
-                let attempt = environment.timeout(span, endpoint.answer(incoming)).await;
-                let late = || {
-                    let reason = format!("it did not introduce itself within {span:?}");
-                    Err(Failure::Unreachable(reason))
-                };
-                if let Err(failure) = attempt.unwrap_or_else(late) {
-                    endpoint.note(canonical(remote), &failure);
-                }
-                drop(permit);
-            });
-        }
-    }
-
-    async fn answer(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), Failure> {
-        let tls = self.tls();
-        let connecting = incoming
-            .accept_with(tls.server())
-            .map_err(|error| Failure::from(&error))?;
+    pub(super) async fn answer(
+        self: &Arc<Self>,
+        connecting: quinn::Connecting,
+        tls: Arc<Tls>,
+    ) -> Result<(), Failure> {
         let quic = connecting.await.map_err(|error| Failure::from(&error))?;
         let unfinished = Unfinished(Some(&quic));
         let refused = |refusal: Refusal| refuse(&quic, refusal);

@@ -86,12 +86,18 @@ impl Endpoint {
         }
     }
 
-    /// What is to be said about the ends of certificates, and about refused connections.
+    /// What is to be said about the ends of certificates, refused connections and the socket.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let (tls, now) = (self.tls(), self.time_of_day());
         let terms = tls.credentials.terms.iter();
         let mut warnings: Vec<_> = terms.filter_map(|term| term.warning_at(now)).collect();
         warnings.extend(self.state().refusals.warnings(self.monotonic()));
+        warnings.extend(self.small_mtus.warning());
+        warnings.extend(
+            self.capped_buffers
+                .as_ref()
+                .and_then(|buffers| buffers.warning()),
+        );
         warnings
     }
 

@@ -5,6 +5,7 @@ mod common;
 mod conformance;
 mod credentials;
 mod datagrams;
+mod handshakes;
 mod hanging_calls;
 mod power_cut;
 mod refusals;

@@ -5,4 +5,5 @@ mod conformance;
 mod determinism;
 mod faults;
 mod quic;
+mod relays;
 mod typed;

@@ -6,7 +6,7 @@ use super::{CLOCK_WITHIN, LAST_WORD_WITHIN, Owner};
 use crate::ids::{PeerAddr, ShardId};
 use crate::mutants::{Mutant, mutated};
 use crate::node::Node;
-use crate::routing::{EXACT_CALLS, ask_clock};
+use crate::routing::links;
 use crate::time::Time;
 
 /// Whether the owner has gone, or given the shard up, since it was looked up.
@@ -71,12 +71,6 @@ pub(super) async fn given_up(
 
 /// Whether the node at this address answers a question that costs it nothing.
 async fn is_there(node: &Node, addr: &PeerAddr) -> bool {
-    let asked = async {
-        let (peer, stream) = node.rpc.connect(addr).await.ok()?;
-        // One of version 1 has no clock to ask for: it is there.
-        let is_exact = peer.version >= EXACT_CALLS;
-        (!is_exact || ask_clock(stream, &peer).await.is_ok()).then_some(())
-    };
-    let asked = node.environment.timeout(CLOCK_WITHIN, asked).await;
-    asked.flatten().is_some()
+    let answers = links::answers(node, addr);
+    node.environment.timeout(CLOCK_WITHIN, answers).await == Some(true)
 }
