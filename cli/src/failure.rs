@@ -65,7 +65,7 @@ pub(crate) fn finish(command: &str, result: Result<u8, Failure>) -> ExitCode {
     match result {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
-            eprintln!("funk {command}: {}", failure.message);
+            crate::output::errln!("funk {command}: {}", failure.message);
             ExitCode::from(failure.status)
         }
     }

@@ -3,6 +3,11 @@
     clippy::disallowed_methods,
     reason = "this program stands outside the nodes: it measures them with the machine's own clock and threads"
 )]
+#![deny(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "they panic on a closed pipe: use `write_out` and `errln!`"
+)]
 
 mod arguments;
 mod ca;
@@ -16,6 +21,7 @@ mod demo;
 mod failure;
 mod inspect;
 mod node;
+mod output;
 mod proxy;
 mod recover;
 mod reference;
@@ -29,6 +35,7 @@ use funk::Cordon;
 use tracing_subscriber::EnvFilter;
 
 use failure::{BAD_ARGUMENTS, Failure, finish};
+use output::errln;
 
 /// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
 const LOG_VARIABLE: &str = "FUNK_LOG";
@@ -90,9 +97,15 @@ enum Command {
 
 fn main() -> ExitCode {
     let Program { command } = Program::parse();
-    let log_default = match command {
-        Command::Node(_) | Command::Proxy(_) => LOG_DEFAULT_OF_NODES,
-        _ => LOG_DEFAULT,
+    let is_node = matches!(command, Command::Node(_) | Command::Proxy(_));
+    if is_node && let Err(error) = output::queue_stderr() {
+        errln!("funk: cannot start the thread that writes the log: {error}");
+        return ExitCode::FAILURE;
+    }
+    let _flush = output::FlushAtExit;
+    let log_default = match is_node {
+        true => LOG_DEFAULT_OF_NODES,
+        false => LOG_DEFAULT,
     };
     let filter = EnvFilter::builder()
         .with_env_var(LOG_VARIABLE)
@@ -100,13 +113,13 @@ fn main() -> ExitCode {
         .unwrap_or_else(|_| EnvFilter::new(log_default));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| output::Log)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("funk: cannot start the async runtime: {error}");
+            errln!("funk: cannot start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -174,7 +187,7 @@ fn run_demo(arguments: &demo::DemoArgs, runtime: &tokio::runtime::Runtime) -> Ex
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => {
-                eprintln!("funk demo: interrupted; all nodes are stopped");
+                errln!("funk demo: interrupted; all nodes are stopped");
                 ExitCode::from(INTERRUPTED)
             }
             status = run => status,
@@ -184,9 +197,9 @@ fn run_demo(arguments: &demo::DemoArgs, runtime: &tokio::runtime::Runtime) -> Ex
 
 fn bad_arguments(errors: &[demo::OptionError]) -> ExitCode {
     for error in errors {
-        eprintln!("funk demo: {error}");
+        errln!("funk demo: {error}");
     }
-    eprintln!("funk demo: see `funk demo --help`");
+    errln!("funk demo: see `funk demo --help`");
     ExitCode::from(BAD_ARGUMENTS)
 }
 
@@ -194,7 +207,7 @@ fn report(options: &demo::Options, outcome: Result<demo::Outcome, demo::DemoErro
     let outcome = match outcome {
         Ok(outcome) => outcome,
         Err(error) => {
-            eprintln!("funk demo: {error} (seed {})", options.seed);
+            errln!("funk demo: {error} (seed {})", options.seed);
             return ExitCode::FAILURE;
         }
     };
@@ -208,13 +221,14 @@ fn report(options: &demo::Options, outcome: Result<demo::Outcome, demo::DemoErro
     if is_right || written.is_err() {
         return finish("demo", written);
     }
-    eprintln!();
+    errln!("");
     for wrong in &outcome.wrong {
-        eprintln!("funk demo: {wrong}");
+        errln!("funk demo: {wrong}");
     }
-    eprintln!(
+    errln!(
         "funk demo: failed with seed {}; run it again with --seed {} to kill the same nodes",
-        options.seed, options.seed
+        options.seed,
+        options.seed
     );
     ExitCode::FAILURE
 }

@@ -1,6 +1,6 @@
 //! `funk recover`: a new cluster from one directory, when a quorum is lost for good.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, IsTerminal};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -18,8 +18,8 @@ Examples:
 Use this only when more than half of the voters are lost for good. Entries that only they had are lost. Run it on one
 directory only, the one with the longest log (see `funk inspect`): its node becomes the only member of a new cluster,
 which has everything in that log. The directory is copied first. Then start this node as before, and all others with
-empty directories; those with old ones are refused. Fencing tokens of the new cluster are larger than all earlier
-ones, so a store that checks tokens still rejects writes of old owners.
+empty directories; those with old ones are refused, and stop when they meet the new cluster. Its fencing tokens are
+larger than all earlier ones, so a store that checks tokens still rejects writes of old owners.
 
 A node without a data directory has its log in memory. Do not stop it: `kill -USR1 PID` makes it write everything to a
 new directory, whose name it prints. Then stop it, run this command on that directory, and start the node with it.
@@ -77,14 +77,14 @@ fn confirm(found: &Inspection) -> Result<(), Failure> {
         .log
         .last
         .map_or_else(|| "none".to_owned(), |last| last.to_string());
-    eprint!(
+    let prompt = format!(
         "This abandons cluster `{}` with its {} members and forms a new one with node {} alone. The last log entry here \
          is {last}; later entries on other nodes are lost.\nType the node's name to continue: ",
         found.cluster,
         found.membership.members.len(),
         found.node,
     );
-    let _ = std::io::stderr().flush();
+    crate::output::write_stderr(prompt.as_bytes());
     let mut answer = String::new();
     let read = stdin.lock().read_line(&mut answer);
     match read {

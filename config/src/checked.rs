@@ -5,6 +5,7 @@ use std::time::Duration;
 use funk::builder::{DEFAULT_SHARDS, MAX_SEEDS};
 use funk::ids::ClusterName;
 use funk::limits::{MAX_CAPACITY, MAX_SHARDS};
+use funk::timing::{MAX_FAILOVER, MIN_FAILOVER};
 use funk::{Balance, NodeId, Timing};
 
 use crate::error::SetupError;
@@ -127,6 +128,11 @@ impl Loaded {
                 "--bootstrap-expect {expect} needs --join with the addresses of the nodes that form the cluster together, or --discover"
             ));
         }
+        let preset = mistakes.read("timing", config.timing.as_ref(), timing);
+        let preset = preset.unwrap_or_else(Timing::auto);
+        let seconds = config.failover.map(|seconds| seconds.to_string());
+        let with_failover = |seconds: &str| failover(&preset, seconds);
+        let timing = mistakes.read("failover", seconds.as_ref(), with_failover);
         let checked = Checked {
             name: mistakes.read("name", config.name.as_ref(), NodeId::new),
             cluster: mistakes
@@ -147,9 +153,7 @@ impl Loaded {
             balance: mistakes
                 .read("balance", config.balance.as_ref(), balance)
                 .unwrap_or_default(),
-            timing: mistakes
-                .read("timing", config.timing.as_ref(), timing)
-                .unwrap_or_else(Timing::auto),
+            timing: timing.unwrap_or(preset),
             tags: config
                 .tag
                 .iter()
@@ -197,6 +201,14 @@ fn timing(text: &str) -> Result<Timing, &'static str> {
     }
 }
 
+fn failover(preset: &Timing, seconds: &str) -> Result<Timing, String> {
+    let span = seconds.parse().ok();
+    let span = span.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let timing = span.and_then(|span| preset.clone().with_failover(span).ok());
+    let (least, most) = (MIN_FAILOVER.as_secs_f64(), MAX_FAILOVER.as_secs_f64());
+    timing.ok_or_else(|| format!("expected seconds from {least} to {most}, for example 3"))
+}
+
 /// Name and value of a tag.
 fn tag(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('=') {
@@ -239,6 +251,22 @@ mod tests {
             error.contains("--shards '0': must be 1 to 1048576"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn failover_sets_the_lease_within_its_bounds() {
+        let lease = |seconds| {
+            let config = Config {
+                failover: Some(seconds),
+                ..Config::default()
+            };
+            check(config).map(|checked| checked.timing.lease.as_millis())
+        };
+        assert_eq!([lease(0.2), lease(2.5)], [Ok(200), Ok(2_500)]);
+        for wrong in [-1.0, 0.0, 0.19, 61.0, 1e300, f64::NAN, f64::INFINITY] {
+            let error = lease(wrong).unwrap_err();
+            assert!(error.contains("seconds from 0.2 to 60"), "{error}");
+        }
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! From settings to a node: its name, its port, its certificate.
 
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use funk::runtime::Environment;
 use funk::transport::{Transport, TransportError};
-use funk::{Builder, Cluster, NodeId, StartError, Storage};
+use funk::{Builder, Cluster, NodeId, StartError, Storage, StorageError};
 use funk_quic::{QuicConfig, QuicTransport};
 
 use crate::checked::Checked;
@@ -120,9 +121,7 @@ impl PreparedNode {
         }
         let started = describe(builder).start().await;
         let cluster = started.map_err(|error| match error {
-            StartError::Storage(error) => {
-                SetupError::new(SetupProblem::DataDirectory, format!("--data-dir: {error}"))
-            }
+            StartError::Storage(error) => data_directory(error),
             error => SetupError::other(error),
         })?;
         if checked.discover {
@@ -132,12 +131,23 @@ impl PreparedNode {
     }
 }
 
+/// A full disk is not the directory's fault: supervisors must keep restarting the node until there is space.
+fn data_directory(error: StorageError) -> SetupError {
+    let message = format!("--data-dir: {error}");
+    match error {
+        StorageError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded) => {
+            SetupError::other(format!(
+                "{message}; free some disk space, then start the node again"
+            ))
+        }
+        _ => SetupError::new(SetupProblem::DataDirectory, message),
+    }
+}
+
 /// The name that the data directory knows, or a new one.
 fn own_name(config: &Config) -> Result<NodeId, SetupError> {
     if let Some(dir) = &config.data_dir {
-        let known = funk::inspect::node_name(dir).map_err(|error| {
-            SetupError::new(SetupProblem::DataDirectory, format!("--data-dir: {error}"))
-        })?;
+        let known = funk::inspect::node_name(dir).map_err(data_directory)?;
         if let Some(name) = known {
             return Ok(name);
         }

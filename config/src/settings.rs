@@ -57,6 +57,10 @@ pub struct Config {
     /// and wan stay as they are. Can be changed in a rolling restart
     #[cfg_attr(feature = "clap", arg(long, value_name = "TIMING"))]
     pub timing: Option<String>,
+    /// Time until a dead node's shards are served again, in seconds from 0.2 to 60. A node that pauses for up to a sixth of it keeps
+    /// its shards. Replaces the lengths that --timing chooses; give all nodes the same (default: about 0.35)
+    #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
+    pub failover: Option<f64>,
     /// Own shards, but never vote and never lead
     #[cfg_attr(feature = "clap", arg(long, conflicts_with = "non_member"))]
     pub non_voting: bool,

@@ -343,7 +343,11 @@ impl Builder {
             wrong(
                 error.key,
                 error.value.to_string(),
-                format!("must be {}: {}", error.allowed.as_limit(), error.why),
+                format!(
+                    "must be {}: {}",
+                    error.allowed.as_limit(error.value),
+                    error.why
+                ),
             );
         }
         let mut tags = Tags::new();

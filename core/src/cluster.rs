@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -307,8 +308,9 @@ impl Cluster {
     /// returned, the request is not executed any more, whatever the outcome. Dropping the future abandons the call: the
     /// request may then still be executed until its deadline.
     pub async fn call(&self, request: Request) -> Result<Answer, CallError> {
-        let call = routing::call(&self.node, request, self.context());
-        self.node.environment.scope(call).await
+        let environment = &self.node.environment;
+        let call = pin!(environment.scope(routing::call(&self.node, request, self.context())));
+        environment.time_sliced(call).await
     }
 
     /// Replicates an entry, which the application's [`ReplicatedState`](crate::ReplicatedState) applies on every node.
@@ -441,12 +443,23 @@ impl Cluster {
         async move { while events.next().await.is_some() {} }
     }
 
-    /// Why the node stopped because of an error, and what to do about it: its store failed, or this program is too old
-    /// for an entry of its log.
+    /// Why the node stopped because of an error, and what to do about it: its store failed, this program is too old
+    /// for an entry of its log, or one of its essential tasks panicked (also in a tracing subscriber). The program should exit
+    /// then, so that it is restarted.
     ///
     /// `None` if it runs, has left, was stopped, or gave way to a newer run.
     pub fn failure(&self) -> Option<&str> {
         self.node.failure.get().map(String::as_str)
+    }
+
+    /// Spawns a task that the program cannot do without: if it panics, the node stops with a [`failure`](Self::failure).
+    #[doc(hidden)]
+    pub fn spawn_supervised(
+        &self,
+        what: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> crate::runtime::Task<()> {
+        self.node.spawn_supervised(what, task)
     }
 
     /// Waits until the node is operational: it knows the leader and the shard map in force, holds a valid lease, and serves the

@@ -210,9 +210,8 @@ mutants! {
 
 #[cfg(not(funk_mutants))]
 #[inline(always)]
-pub(crate) fn mutated(_mutant: Mutant) -> bool {
-    static M: std::sync::LazyLock<Option<String>> = std::sync::LazyLock::new(|| std::env::var("HAND").ok());
-    M.as_ref().is_some_and(|m| *m == format!("{_mutant:?}"))
+pub(crate) const fn mutated(_mutant: Mutant) -> bool {
+    false
 }
 
 #[cfg(funk_mutants)]

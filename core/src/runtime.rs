@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::lazy;
+use futures_util::future::{BoxFuture, lazy};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
@@ -29,11 +29,21 @@ use crate::mutants::{Mutant, mutated};
 use crate::pace::Pace;
 use crate::time::Time;
 
+mod essential;
 mod goes_on;
 pub(crate) mod raft;
+mod standby;
+mod time_slice;
+mod timer;
 mod worker;
 
+pub(crate) use essential::Supervisor;
+use essential::{TaskGroup, panic_message};
 pub(crate) use goes_on::GoesOn;
+#[doc(hidden)]
+pub use standby::{is_on_standby, on_local_reactor};
+#[doc(hidden)]
+pub use timer::Timer;
 pub(crate) use worker::Worker;
 
 tokio::task_local! {
@@ -46,7 +56,7 @@ pub type Task<T> = tokio::task::JoinHandle<T>;
 /// The clocks, tasks and randomness of a node: the machine's own, or simulated ones. Cheap to clone; clones are the
 /// same environment.
 #[derive(Clone)]
-pub struct Environment(Arc<World>);
+pub struct Environment(Arc<World>, Option<Arc<TaskGroup>>);
 
 struct World {
     seeds: AtomicU64,
@@ -110,7 +120,7 @@ impl Environment {
     /// The environment of production: the operating system's clocks and randomness.
     pub fn system() -> Self {
         let seed = rand::random();
-        Self(Arc::new(World {
+        Self::of(World {
             seeds: AtomicU64::new(seed),
             clock: Clock::System,
             gate: None,
@@ -118,7 +128,11 @@ impl Environment {
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(Pace::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
-        }))
+        })
+    }
+
+    fn of(world: World) -> Self {
+        Self(Arc::new(world), None)
     }
 
     /// Creates the environment for one run of a simulated node. All randomness in it follows from `seed`.
@@ -127,7 +141,7 @@ impl Environment {
     /// runtime whose clock the simulation steps.
     pub fn simulated(seed: u64, rate: f64, offset: Duration) -> Self {
         assert!(rate > 0.0, "a clock's rate must be positive, not {rate}");
-        Self(Arc::new(World {
+        Self::of(World {
             seeds: AtomicU64::new(seed),
             clock: Clock::Simulated {
                 origin: tokio::time::Instant::now(),
@@ -141,7 +155,7 @@ impl Environment {
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(Pace::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
-        }))
+        })
     }
 
     /// The environment of the running task. Outside any node it is that of the system.
@@ -171,7 +185,25 @@ impl Environment {
         F::Output: Send + 'static,
     {
         // What a task is wrapped in is compiled for each type of future, and there are a hundred. On the heap they have one.
-        tokio::spawn(self.scope(future.boxed()))
+        match self.1 {
+            None => tokio::spawn(self.scope(future.boxed())),
+            Some(_) => tokio::spawn(self.task(future.boxed())),
+        }
+    }
+
+    /// What [`spawn`](Self::spawn) would spawn, for a `JoinSet`.
+    pub(crate) fn task<T: Send + 'static>(
+        &self,
+        future: BoxFuture<'static, T>,
+    ) -> BoxFuture<'static, T> {
+        self.adopt(self.scope(future).boxed())
+    }
+
+    fn adopt<T: Send + 'static>(&self, task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        match &self.1 {
+            Some(group) => group.adopt(task),
+            None => task,
+        }
     }
 
     /// Reads the lease clock, which goes on while the machine is suspended (CLOCK_BOOTTIME on Linux, rule L0).
@@ -251,7 +283,7 @@ impl Environment {
 
     /// Sleeps for a time span by this node's clock.
     pub fn sleep(&self, span: Duration) -> tokio::time::Sleep {
-        tokio::time::sleep(self.true_span(span))
+        on_local_reactor(|| tokio::time::sleep(self.true_span(span)))
     }
 
     /// Sleeps until this node's lease clock has reached `deadline`.
@@ -269,7 +301,7 @@ impl Environment {
         future: F,
     ) -> impl Future<Output = Option<F::Output>> + use<F> {
         let span = self.true_span(span);
-        lazy(move |_| tokio::time::timeout(span, future))
+        lazy(move |_| on_local_reactor(|| tokio::time::timeout(span, future)))
             .flatten()
             .map(Result::ok)
     }
@@ -479,10 +511,8 @@ impl<F: Future> Future for Gated<F> {
         let polled = catch_unwind(AssertUnwindSafe(|| this.future.poll(cx)));
         polled.unwrap_or_else(|panic| {
             *this.has_panicked = true;
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             let mut panics = gate.panics.lock().unwrap_or_else(PoisonError::into_inner);
-            panics.push(text.unwrap_or_default());
+            panics.push(panic_message(&*panic).to_owned());
             Poll::Pending
         })
     }

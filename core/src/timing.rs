@@ -63,6 +63,10 @@ const fn ms(ms: u64) -> Duration {
 
 /// Maximum value of [`Timing::clock_error`].
 pub const MAX_CLOCK_ERROR: f64 = 0.1;
+/// Minimum for [`Timing::with_failover`].
+pub const MIN_FAILOVER: Duration = ms(200);
+/// Maximum for [`Timing::with_failover`].
+pub const MAX_FAILOVER: Duration = ms(60_000);
 /// Allowance for one round trip within a data centre, in the relations that need one.
 const ROUND_TRIP: Duration = ms(4);
 /// Shortest interval of gossip probes, or the machine would spin.
@@ -116,6 +120,59 @@ impl Timing {
             adaptive: true,
             ..Self::lan()
         }
+    }
+
+    /// Sets leases, elections and failure detection so that a dead node's shards are served again after about `failover`. In
+    /// return, a node that pauses for up to a sixth of `failover` keeps its lease.
+    ///
+    /// The result is not [`adaptive`](Self::adaptive). Give all nodes the same value.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// // Rides out pauses of half a second.
+    /// let timing = funk::Timing::lan().with_failover(Duration::from_secs(3))?;
+    /// # Ok::<(), funk::timing::TimingError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `failover` is less than [`MIN_FAILOVER`] or more than [`MAX_FAILOVER`].
+    pub fn with_failover(self, failover: Duration) -> Result<Self, TimingError> {
+        let allowed = failover.clamp(MIN_FAILOVER, MAX_FAILOVER);
+        if failover != allowed {
+            return Err(TimingError {
+                key: "failover",
+                value: Bound::Span(failover),
+                allowed: Bound::Span(allowed),
+                why: "from 0.2 to 60 seconds",
+            });
+        }
+        // The proportions of `lan`. Messages are no rarer than with `wan`: that would only slow down starts and handoffs.
+        let (lan, wan) = (Self::lan(), Self::wan());
+        let scaled = |span: Duration| {
+            ms((span.as_millis() * failover.as_millis() / lan.lease.as_millis()) as u64)
+        };
+        let heartbeat = scaled(lan.heartbeat).min(wan.heartbeat);
+        let replace_after = self.replace_after.max(failover * 3);
+        Ok(Self {
+            heartbeat,
+            election_min: scaled(lan.election_min),
+            election_max: scaled(lan.election_max),
+            quorum_loss_probe: scaled(lan.quorum_loss_probe),
+            leader_bound: scaled(lan.leader_bound).max(heartbeat * 3 + ms(12)),
+            ping: heartbeat,
+            lease: scaled(lan.lease),
+            dead_after: scaled(lan.dead_after),
+            settle_deaths: scaled(lan.settle_deaths).min(wan.settle_deaths),
+            settle_joins: scaled(lan.settle_joins).min(wan.settle_joins),
+            ack_timeout: scaled(lan.ack_timeout),
+            replace_after,
+            stale_after: self.stale_after.max(replace_after.saturating_add(failover)),
+            gossip_probe: scaled(lan.gossip_probe).min(wan.gossip_probe),
+            gossip_suspect: scaled(lan.gossip_suspect).min(wan.gossip_suspect.max(failover)),
+            adaptive: false,
+            ..self
+        })
     }
 
     /// Raises times that are too short to work with. [`check`](Self::check) has always accepted them, so it cannot refuse them now.
@@ -367,11 +424,13 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// The bound in words. Times have a minimum, fractions a maximum.
-    pub(crate) fn as_limit(self) -> String {
-        match self {
-            Bound::Span(_) => format!("at least {self}"),
-            Bound::Fraction(_) => format!("at most {self}"),
+    /// The bound in words, as the limit that `value` breaks.
+    pub(crate) fn as_limit(self, value: Self) -> String {
+        match (self, value) {
+            (Bound::Span(limit), Bound::Span(value)) if value <= limit => {
+                format!("at least {self}")
+            }
+            _ => format!("at most {self}"),
         }
     }
 }
@@ -387,13 +446,13 @@ impl fmt::Display for Bound {
 
 /// A value in [`Timing`] that does not fit the others.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
-#[error("timing: {key} is {value}, but must be {}: {why}", .allowed.as_limit())]
+#[error("timing: {key} is {value}, but must be {}: {why}", .allowed.as_limit(self.value))]
 pub struct TimingError {
     /// Name of the field.
     pub key: &'static str,
     /// The value that was given.
     pub value: Bound,
-    /// The nearest value that is allowed: a minimum for times, a maximum for fractions.
+    /// The nearest value that is allowed.
     pub allowed: Bound,
     /// The rule that the value breaks, and the reason for it.
     pub why: &'static str,
@@ -415,6 +474,20 @@ mod tests {
     fn every_pace_keeps_every_relation_between_the_times() {
         for pace in crate::pace::STEPS {
             assert_eq!(Timing::auto().at(pace).check(), Ok(()), "{pace}");
+        }
+    }
+
+    #[test]
+    fn every_failover_keeps_every_relation_and_rides_out_a_sixth_of_it() {
+        for failover in (200..=60_000).map(ms) {
+            let timing = Timing::auto().with_failover(failover).unwrap();
+            assert_eq!((timing.check(), timing.lease), (Ok(()), failover));
+            let shortest = timing.leader_bound.min(timing.dead_after);
+            assert!(shortest - timing.heartbeat >= failover / 6, "{timing:?}");
+        }
+        for (wrong, limit) in [(ms(199), "at least 200ms"), (Duration::MAX, "at most 60s")] {
+            let error = Timing::lan().with_failover(wrong).unwrap_err().to_string();
+            assert!(error.contains(limit), "{error}");
         }
     }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use funk::engine::map_encoding::{decode_assignment, decode_map, encode_assignment, encode_assignment_in, encode_map};
+use funk::engine::map_encoding::{
+    decode_assignment, decode_map, encode_assignment, encode_assignment_in, encode_map,
+};
 use funk::engine::placement::{Candidate, place};
 use funk::engine::replicated::Replicated;
 use funk::engine::shard_map::{Assignment, ShardMap, ack_set};

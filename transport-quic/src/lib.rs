@@ -38,6 +38,7 @@ pub mod fuzzing;
 mod hello;
 mod holder;
 mod link;
+mod moving_socket;
 mod mtu;
 mod names;
 mod own_address;

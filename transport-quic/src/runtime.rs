@@ -12,7 +12,6 @@ use std::time::Instant;
 use funk::runtime::Environment;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
 use tokio::task::AbortHandle;
-use tokio::time::Sleep;
 
 use crate::batching::Writes;
 
@@ -63,6 +62,21 @@ impl Tasks {
 
     /// Starts a task, or drops it if the transport has been stopped.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_in(&self.environment.or_current_candidate(), task);
+    }
+
+    /// Starts the task that answers an inbound connection. Unlike the transport's other tasks, it and its children are not essential
+    /// to the node until it calls [`promote`](Self::promote).
+    pub(crate) fn spawn_inbound(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_in(&self.environment.candidate(), task);
+    }
+
+    /// The connection of the running task leads to a node, and so carries heartbeats.
+    pub(crate) fn promote(&self) {
+        self.environment.or_current_candidate().promote();
+    }
+
+    fn spawn_in(&self, environment: &Environment, task: impl Future<Output = ()> + Send + 'static) {
         let number = {
             let mut live = lock(&self.live);
             if live.stopped {
@@ -78,7 +92,7 @@ impl Tasks {
             number,
         };
         // Not under the lock: a runtime that is shutting down drops the task, and with it the entry, here and now.
-        let handle = self.environment.spawn(async move {
+        let handle = environment.spawn(async move {
             let _entry = entry;
             task.await;
         });
@@ -116,7 +130,7 @@ impl Runtime for Tasks {
         let span = at.saturating_duration_since(self.environment.instant());
         Box::pin(Timer {
             environment: self.environment.clone(),
-            sleep: Box::pin(self.environment.sleep(span)),
+            sleep: Box::pin(funk::runtime::Timer::new(self.environment.sleep(span))),
         })
     }
 
@@ -135,7 +149,7 @@ impl Runtime for Tasks {
 
 struct Timer {
     environment: Environment,
-    sleep: Pin<Box<Sleep>>,
+    sleep: Pin<Box<funk::runtime::Timer>>,
 }
 
 impl fmt::Debug for Timer {
@@ -147,9 +161,8 @@ impl fmt::Debug for Timer {
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         let span = at.saturating_duration_since(self.environment.instant());
-        // The environment knows how the node's clock relates to tokio's; a fresh sleep tells its deadline.
-        let deadline = self.environment.sleep(span).deadline();
-        self.sleep.as_mut().reset(deadline);
+        let this = &mut *self;
+        this.sleep.as_mut().reset(&this.environment, span);
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

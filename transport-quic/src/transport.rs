@@ -20,10 +20,10 @@ use crate::counters::Counters;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Parts, Port};
 use crate::link::Traffic;
+use crate::moving_socket::MovingSocket;
 use crate::mtu::SmallMtus;
 use crate::own_address::OwnAddress;
 use crate::runtime::Tasks;
-use crate::system_socket::SystemSocket;
 
 /// A transport over QUIC with mutual TLS, on one UDP port.
 ///
@@ -186,7 +186,7 @@ impl Transport for QuicTransport {
                 if local.kind == PeerKind::Node {
                     capped_buffers = CappedBuffers::watch(&socket, &tasks);
                 }
-                let wrapped = SystemSocket::wrap(socket, small_mtus.clone());
+                let wrapped = MovingSocket::wrap(socket, small_mtus.clone());
                 Port::Own(wrapped.map_err(|error| TransportError::Bind {
                     addr: self.own.get(),
                     reason: error.to_string(),

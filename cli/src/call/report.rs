@@ -157,7 +157,7 @@ impl Report {
             };
             let text = explain(error);
             self.bar.suspend(|| {
-                eprintln!("funk call: {op} of {:?} {what}: {text}{more}", record.key);
+                crate::output::errln!("funk call: {op} of {:?} {what}: {text}{more}", record.key);
             });
         }
         // Still under the lock, so that lines do not mix.

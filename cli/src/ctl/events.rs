@@ -43,7 +43,7 @@ pub(super) async fn run(arguments: &EventsArgs) -> Result<u8, Failure> {
         events = match news(arguments, last.as_ref()).await {
             Ok(news) => news,
             Err(failure) => {
-                eprintln!("funk ctl: {}", failure.message);
+                crate::output::errln!("funk ctl: {}", failure.message);
                 tokio::time::sleep(PAUSE).await;
                 Vec::new()
             }

@@ -101,7 +101,7 @@ pub(crate) async fn run(options: &Options, place: &Place) -> Result<u8, Failure>
         let fleet = fleet.clone();
         tokio::spawn(async move {
             if let Err(error) = carry_out(&fleet, &node, act).await {
-                eprintln!("funk demo: {act} {node}: {}", error.message);
+                crate::output::errln!("funk demo: {act} {node}: {}", error.message);
             }
         });
     }

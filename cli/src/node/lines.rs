@@ -1,14 +1,17 @@
 //! What happens on a node, a line each: for people, or as JSON for programs.
 
-use std::io::Write;
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ids::{ClusterName, Instance};
 use funk::runtime::Environment;
 use funk::{Event, Notice};
 use serde_json::{Map, Value, json};
+
+use crate::output::{self, Queue};
 
 /// How a node ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,18 +22,16 @@ pub(super) enum End {
     Failed,
 }
 
-/// Writes to standard output. A reader that has gone is no reason to stop a node.
+/// Writes to standard output, without ever waiting for it.
 pub(crate) struct Lines {
     json: bool,
-    environment: Environment,
+    queue: Arc<Queue>,
 }
 
 impl Lines {
-    pub(super) fn new(json: bool) -> Self {
-        Self {
-            json,
-            environment: Environment::current(),
-        }
+    pub(super) fn new(json: bool) -> io::Result<Self> {
+        let queue = output::queue_stdout(move |count| notice_line(json, &Notice::Missed(count)))?;
+        Ok(Self { json, queue })
     }
 
     pub(super) fn listening(&self, addr: SocketAddr, instance: &Instance, cluster: &ClusterName) {
@@ -97,29 +98,34 @@ impl Lines {
     }
 
     pub(super) fn notice(&self, notice: &Notice) {
-        let (name, fields) = described(notice);
-        self.write(name, fields, || match notice {
-            Notice::Missed(count) => format!("{count} events were missed"),
-            Notice::Event(event) => event.to_string(),
-        });
+        self.queue.push(notice_line(self.json, notice).into());
     }
 
     fn write(&self, event: &str, fields: Value, text: impl FnOnce() -> String) {
-        let at_ms = self.environment.monotonic().as_millis() as u64;
-        let line = if self.json {
-            let mut object = Map::new();
-            object.insert("at_ms".into(), at_ms.into());
-            object.insert("event".into(), event.into());
-            if let Value::Object(fields) = fields {
-                object.extend(fields);
-            }
-            Value::Object(object).to_string()
-        } else {
-            text()
-        };
-        let mut out = std::io::stdout().lock();
-        let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+        self.queue.push(line(self.json, event, fields, text).into());
     }
+}
+
+fn notice_line(json: bool, notice: &Notice) -> String {
+    let (name, fields) = described(notice);
+    line(json, name, fields, || match notice {
+        Notice::Missed(count) => format!("{count} events were missed"),
+        Notice::Event(event) => event.to_string(),
+    })
+}
+
+fn line(json: bool, event: &str, fields: Value, text: impl FnOnce() -> String) -> String {
+    if !json {
+        return text() + "\n";
+    }
+    let at_ms = Environment::current().monotonic().as_millis() as u64;
+    let mut object = Map::new();
+    object.insert("at_ms".into(), at_ms.into());
+    object.insert("event".into(), event.into());
+    if let Value::Object(fields) = fields {
+        object.extend(fields);
+    }
+    Value::Object(object).to_string() + "\n"
 }
 
 /// The event's name and what belongs to it.

@@ -1,6 +1,7 @@
 //! `funk node`: one node with the counter service, for as long as the process is not told to go.
 
 pub(crate) mod lines;
+pub(crate) mod open_files;
 mod saving;
 mod supervisor;
 pub(crate) mod web;
@@ -60,7 +61,7 @@ Shards that a `shards_gained` event counts are counted again by a later `shards_
 
 Exit status:
   0  the node left the cluster, on a signal or because an operator removed it
-  1  an error
+  1  an error that a restart may cure, such as a full disk or a panic
   2  invalid arguments
   3  it stopped without leaving: --drain-timeout passed, or a second signal came
   4  it cannot listen on an address
@@ -68,7 +69,7 @@ Exit status:
   6  the data directory cannot be used: not writable, damaged, in use, or another node's. The message says what to do
 
 The log on standard error has warnings and errors. For more, set FUNK_LOG to info, to debug, or to a filter such as
-funk=debug.";
+funk=debug. Lines that standard output or standard error does not take are dropped and counted: they never stop the node.";
 
 /// Arguments that `funk node` and `funk proxy` share.
 #[derive(Args, Clone, Debug)]
@@ -128,9 +129,11 @@ pub(crate) async fn run_with(
     let failed = |error| Failure::error(format!("cannot listen for signals: {error}"));
     let mut signals = Signals::new().map_err(failed)?;
     let mut save = SaveSignal::new().map_err(failed)?;
+    open_files::raise_limit();
     let prepared = arguments.config.load()?.prepare()?;
     let (addr, within) = (prepared.local_addr(), prepared.drain_timeout());
-    let lines = Arc::new(Lines::new(arguments.json));
+    let no_thread = |error| Failure::error(format!("cannot start a thread: {error}"));
+    let lines = Arc::new(Lines::new(arguments.json).map_err(no_thread)?);
     let cluster = prepared.start(|builder| describe(builder, &lines)).await?;
     lines.listening(addr, cluster.instance(), cluster.name());
     started(&cluster, &lines);
@@ -147,7 +150,10 @@ pub(crate) async fn run_with(
             ),
         ));
     }
-    Ok(status)
+    match cluster.failure() {
+        Some(reason) => Err(Failure::new(status, reason)),
+        None => Ok(status),
+    }
 }
 
 /// Prints what happens until the node has ended; the exit status.

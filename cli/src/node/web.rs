@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::response::Redirect;
 use axum::routing::get;
-use funk::Cluster;
+use funk::{Cluster, NodeId};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
@@ -49,6 +49,15 @@ const BUCKETS: [f64; 14] = [
 /// How often measured times are put into their buckets, whether anybody asks or not.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
+/// The program's own metric, in Prometheus's text format.
+fn dropped_lines(node: &NodeId) -> String {
+    const NAME: &str = "funk_output_lines_dropped_total";
+    let samples = crate::output::dropped()
+        .map(|(stream, count)| format!("{NAME}{{node=\"{node}\",stream=\"{stream}\"}} {count}\n"));
+    let samples: String = samples.collect();
+    format!("# HELP {NAME} Lines that could not be written.\n# TYPE {NAME} counter\n{samples}")
+}
+
 /// A port that answers once the node has started.
 pub(crate) struct Web {
     listener: TcpListener,
@@ -80,12 +89,16 @@ impl Web {
     pub(crate) fn serve(self, cluster: &Cluster, lines: &Lines) {
         let hosts: Vec<&str> = self.hosts.iter().map(String::as_str).collect();
         let (metrics, kept) = (self.metrics.clone(), self.metrics);
-        let render = move || metrics.render();
+        let node = cluster.node_id().clone();
+        let render = move || metrics.render() + &dropped_lines(&node);
         let routes = funk_http::health::routes_with_metrics(cluster.clone(), &hosts, render);
         let routes = routes.route("/", get(|| async { Redirect::temporary("/console") }));
-        tokio::spawn(async move { axum::serve(self.listener, routes).await });
+        cluster.spawn_supervised("the HTTP server for probes", async move {
+            // It never returns: it retries after errors.
+            let _ = axum::serve(self.listener, routes).await;
+        });
         offer_console(cluster.clone(), self.address);
-        tokio::spawn(async move {
+        cluster.spawn_supervised("the upkeep of metrics", async move {
             loop {
                 tokio::time::sleep(UPKEEP_EVERY).await;
                 kept.run_upkeep();

@@ -3,6 +3,7 @@
 mod acquired;
 mod hooks;
 mod key;
+mod listener;
 mod reserved;
 mod upstream;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::ConnectInfo;
+use axum::serve::ListenerExt;
 use clap::Args;
 use funk::runtime::Environment;
 use funk::{Event, Events, NodeState, Notice};
@@ -26,6 +28,7 @@ use crate::node::{self, NodeArgs};
 use acquired::Acquired;
 use hooks::Hooks;
 use key::KeyIn;
+use listener::LimitedListener;
 use reserved::Reserved;
 use upstream::Upstream;
 
@@ -111,17 +114,19 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
         release: arguments.release,
         ready: arguments.ready,
     };
-    let program = upstream.clone();
-    tokio::spawn(async move { program.acquired.keep(&program).await });
     let mut server = None;
     let status = node::run_with(
         arguments.node,
         |builder, _| builder.service(hooks),
         |cluster, lines| {
+            let program = upstream.clone();
+            let keep = async move { program.acquired.keep(&program).await };
+            cluster.spawn_supervised("the task that watches the program", keep);
             let layer = ShardLayer::new(cluster.clone(), arguments.key.key());
             let application = tower::service_fn(move |request| upstream.clone().pass_on(request));
             let sharded = layer.deadline(arguments.deadline).layer(application);
-            server = Some(tokio::spawn(serve(listener, sharded, cluster.events())));
+            let serve = serve(listener, sharded, cluster.events());
+            server = Some(cluster.spawn_supervised("the HTTP server", serve));
             lines.serves_http(address);
             if let Some(web) = web {
                 web.serve(cluster, lines);
@@ -141,6 +146,8 @@ async fn serve(listener: TcpListener, sharded: Sharded, events: Events) {
     let sharded = sharded.map_request(name_the_client);
     let app = Router::new().fallback_service(sharded);
     let app = app.into_make_service_with_connect_info::<SocketAddr>();
+    // Axum knows the clients' addresses of another listener only through this adapter.
+    let listener = LimitedListener::new(listener).tap_io(|_| {});
     let server = axum::serve(listener, app).with_graceful_shutdown(leaving(events));
     if let Err(error) = server.await {
         tracing::error!(%error, "HTTP clients are not served any more");

@@ -112,7 +112,7 @@ impl Scratch {
         self.start(way, &[&["node", "--json"], arguments].concat())
     }
 
-    fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
+    pub(crate) fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
         let mut command = self.command(arguments);
         if let Some((program, more)) = way.split_first() {
             let funk = std::mem::replace(&mut command, Command::new(program));

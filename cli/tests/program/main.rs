@@ -2,6 +2,10 @@
 #![allow(clippy::disallowed_methods, reason = "the tests are outside the nodes")]
 
 mod arguments;
+#[cfg(unix)]
+mod broken_output;
+#[cfg(unix)]
+mod busy;
 mod certificates;
 mod commands;
 mod common;

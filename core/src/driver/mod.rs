@@ -3,7 +3,9 @@
 //! It owns the engine. Whatever happens becomes an input; after each input the outputs are drained and carried out in
 //! order, then one timer is armed. Requests do not pass through here: they read what the loop publishes.
 
+mod failure;
 mod hooks;
+mod lapses;
 mod lookup;
 mod ready;
 mod start;
@@ -28,10 +30,12 @@ use crate::node::{Command, Ending, Node, Status};
 use crate::observer::Observer;
 use crate::requests::pull_tags;
 use crate::routing::ServingTable;
+use crate::runtime::Timer;
 use crate::time::Time;
 use crate::transport::Peer;
 use crate::wire::{decode_datagram, encode_datagram};
 use hooks::{HookEnded, Hooks};
+use lapses::Lapses;
 use start::RaftMember;
 
 /// How far the lease clock and the monotonic clock may part before the machine counts as having slept (rule L0).
@@ -66,6 +70,7 @@ struct Driver {
     lead: Duration,
     members_changed: bool,
     shown_lease: LeaseView,
+    lapses: Lapses,
     /// To be told once all that the engine wants is carried out: whoever hears of a change finds it when it looks.
     news: Vec<Event>,
     tags_set: Vec<TagsSet>,
@@ -124,18 +129,23 @@ impl Driver {
             lead,
             members_changed: true,
             shown_lease: LeaseView::default(),
+            lapses: Lapses::default(),
             news: Vec::new(),
             tags_set: Vec::new(),
         }
     }
 
-    async fn run(mut self, mut sources: Sources) {
+    /// Runs until the node is to stop.
+    async fn serve(&mut self, sources: &mut Sources) {
         let found = self.raft.as_ref().and_then(|raft| raft.device.found());
         self.handle(found.unwrap_or(Input::Tick));
         self.carry_out().await;
         loop {
-            let wake = self.wait(&mut sources).await;
+            let wake = self.wait(sources).await;
             self.look_at_the_clocks();
+            if !self.has_left && self.leaving.is_empty() && !self.is_superseded {
+                self.lapses.check(&self.node, &self.engine);
+            }
             match wake {
                 Wake::Command(Command::Stop(done)) => {
                     self.stopping.extend(done);
@@ -182,20 +192,20 @@ impl Driver {
                 self.abandon_log(&mut sources.facts).await;
                 self.carry_out().await;
             }
-            if self.raft_has_failed() || (self.has_left && self.has_answered()) {
+            if self.has_failed() || (self.has_left && self.has_answered()) {
                 break;
             }
         }
-        self.stop().await;
     }
 
     async fn wait(&mut self, sources: &mut Sources) -> Wake {
         let timers = [self.engine.poll_timeout(), self.hooks.poll_timeout()];
         let deadline = timers.into_iter().flatten().min();
+        self.lapses.sleeps_until(deadline);
         let environment = self.node.environment.clone();
         let timer = async move {
             match deadline {
-                Some(deadline) => environment.sleep_until(deadline).await,
+                Some(deadline) => Timer::new(environment.sleep_until(deadline)).await,
                 None => std::future::pending().await,
             }
         };
@@ -221,6 +231,7 @@ impl Driver {
             Some((from, bytes)) = sources.datagrams.recv() => Wake::Datagram(from, bytes),
             Some((node, cluster)) = sources.refused.recv() => Wake::Input(Input::ForeignCluster { node, cluster }),
             () = raft_failed => Wake::Timer,
+            () = self.node.supervisor.failed() => Wake::Timer,
             () = timer => Wake::Timer,
         }
     }
@@ -242,6 +253,7 @@ impl Driver {
         if let Some(observer) = &self.observer {
             observer.input(&self.engine, now, &input);
         }
+        self.lapses.observe(now, &input);
         if let Input::Applied { change, .. } = &input {
             let now_ms = self.node.environment.wall_nanos() / 1_000_000;
             let before = self.node.routes.load();
@@ -526,17 +538,6 @@ impl Driver {
         is_last || fails
     }
 
-    /// A store that failed, or an entry that cannot be applied: the node must not go on.
-    fn raft_has_failed(&self) -> bool {
-        let Some(raft) = &self.raft else { return false };
-        let failure = raft.device.failure().borrow().clone();
-        if let Some(reason) = &failure {
-            tracing::error!(node = %self.node.instance, %reason, "the node stops because of an error");
-            self.node.failure.get_or_init(|| reason.clone());
-        }
-        failure.is_some()
-    }
-
     /// Shows handles what the node is.
     fn publish(&mut self) {
         self.node
@@ -581,7 +582,8 @@ impl Driver {
         self.node.announce_change();
     }
 
-    async fn stop(mut self) {
+    /// Stops serving, and tells the engine and the subscribers.
+    async fn stop(&mut self) -> Ending {
         if self.has_left && !self.is_superseded {
             // The goodbye is on its way; a connection that closes at once would take it along.
             self.node
@@ -594,12 +596,12 @@ impl Driver {
         self.node.lease.revoke();
         self.handle(Input::Stop);
         self.carry_out().await;
-        self.jobs.shutdown().await;
-        if let Some(raft) = &self.raft {
-            raft.close().await;
-        }
+        ending
+    }
+
+    /// The last step: wakes everything that waits for the node's end.
+    fn finish(self, ending: Ending) {
         self.node.raft.store(None);
-        self.node.transport.close().await;
         self.node.extensions.clear();
         let ended = self.node.events.lock().map(|mut events| events.take());
         drop(ended);

@@ -26,7 +26,7 @@ use crate::raft::{
 use crate::requests::proposals::OpenWrites;
 use crate::requests::{load, observe};
 use crate::routing::{CallIds, Clocks, LeaseCell, ServingTable};
-use crate::runtime::Environment;
+use crate::runtime::{Environment, Supervisor};
 use crate::settings::Balance;
 use crate::storage::Storage;
 use crate::transport::{BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Transport};
@@ -45,11 +45,19 @@ async fn start_here(checked: Checked) -> Result<Cluster, StartError> {
         return Err(StartError::NoRuntime);
     }
     let environment = Environment::current();
-    let started = start_within(environment.clone(), checked);
-    environment.scope(started).await
+    let supervisor = Supervisor::new(&environment);
+    // The transport and raft take the environment in which they are started.
+    let essential = environment.essential(&supervisor);
+    let started = start_within(essential.clone(), supervisor, checked);
+    essential.scope(started).await
 }
 
-async fn start_within(environment: Environment, checked: Checked) -> Result<Cluster, StartError> {
+async fn start_within(
+    essential: Environment,
+    supervisor: Arc<Supervisor>,
+    checked: Checked,
+) -> Result<Cluster, StartError> {
+    let environment = essential.ordinary();
     let Checked {
         cluster,
         node,
@@ -80,7 +88,7 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         instance: instance.clone(),
     };
     let (gate, refused) = ClusterGate::new();
-    let opened = open_and_listen(&environment, &storage, &*transport, &gate, local);
+    let opened = open_and_listen(&essential, &storage, &*transport, &gate, local);
     let (store, stores, incoming) = opened.await?;
     storage.note_run(&environment, boot).await;
     let config = EngineConfig {
@@ -114,7 +122,7 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
                 state,
                 (&rpc, routes.clone()),
                 facts_sender.clone(),
-                &environment,
+                &essential,
             );
             Some(member.await?)
         }
@@ -160,15 +168,16 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         stopped: AtomicBool::new(false),
         failure: OnceLock::new(),
         environment,
+        supervisor,
     });
     if !settings.seed_names.is_empty() {
         let names = settings.seed_names.clone();
         let follow = lookup::follow(node.clone(), names, facts_sender.clone());
-        node.environment.spawn(follow);
+        node.spawn_supervised("the lookup of seeds", follow);
     }
-    let datagrams = spawn_listeners(&node, incoming, facts_sender, is_member);
+    let datagrams = spawn_listeners(&node, &essential, incoming, facts_sender, is_member);
     if is_member && settings.balance == Balance::Measured {
-        node.environment.spawn(load::measure(node.clone()));
+        node.spawn_supervised("the measurement of load", load::measure(node.clone()));
     }
     let hooks = Hooks::new(settings.timing.acquire_timeout);
     let driver = Driver::new(
@@ -179,7 +188,7 @@ async fn start_within(environment: Environment, checked: Checked) -> Result<Clus
         hooks,
         drained_sender,
     );
-    node.environment.spawn(driver.run(Sources {
+    essential.spawn(driver.run(Sources {
         commands,
         facts,
         datagrams,
@@ -226,23 +235,24 @@ async fn open_and_listen(
 /// The tasks beside the driver: what peers ask, what services are ready for, and what a non-member is told of the cluster.
 fn spawn_listeners(
     node: &Arc<Node>,
+    essential: &Environment,
     incoming: mpsc::Receiver<Incoming>,
     facts: mpsc::UnboundedSender<Input>,
     is_member: bool,
 ) -> mpsc::Receiver<(Peer, Bytes)> {
-    let environment = &node.environment;
     let (datagrams_sender, datagrams) = mpsc::channel(DATAGRAM_QUEUE);
-    environment.spawn(streams::receive(
+    essential.spawn(streams::receive(
         node.clone(),
         incoming,
         datagrams_sender,
         facts.clone(),
     ));
     if !is_member {
-        environment.spawn(observe::follow(node.clone(), facts));
+        let follow = observe::follow(node.clone(), facts);
+        node.spawn_supervised("the task that follows the cluster", follow);
     }
     if !node.services.is_empty() {
-        environment.spawn(ready::watch(node.clone()));
+        node.spawn_supervised("the readiness check", ready::watch(node.clone()));
     }
     datagrams
 }
@@ -316,9 +326,12 @@ impl RaftMember {
         storage.record_successor(&self.environment, successor).await;
     }
 
-    /// Stops the raft member and lets go of its store.
-    pub(super) async fn close(&self) {
+    pub(super) async fn stop(&self) {
         self.device.shutdown().await;
+    }
+
+    /// Unlocks the store, after [`stop`](Self::stop).
+    pub(super) async fn close_store(&self) {
         self.storage.close(&self.environment).await;
     }
 

@@ -31,7 +31,8 @@ fn other_spelling(paths: &Paths, is_new: bool) -> io::Result<Option<String>> {
         let mut names = entries
             .iter()
             .filter_map(|entry| entry.strip_prefix('.')?.strip_suffix(".token"));
-        let other = names.find(|name| name.eq_ignore_ascii_case(&paths.file) && *name != paths.file);
+        let other =
+            names.find(|name| name.eq_ignore_ascii_case(&paths.file) && *name != paths.file);
         if let Some(other) = other {
             return Ok(Some(other.to_owned()));
         }

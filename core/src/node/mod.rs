@@ -26,7 +26,7 @@ use crate::meters::Meters;
 use crate::raft::RaftDevice;
 use crate::requests::proposals::OpenWrites;
 use crate::routing::{CallIds, ClockReading, Clocks, Executions, LeaseCell, ServingTable};
-use crate::runtime::Environment;
+use crate::runtime::{Environment, Supervisor, Task};
 use crate::service::ErasedService;
 use crate::spans::Effort;
 use crate::time::Time;
@@ -47,7 +47,9 @@ pub(crate) struct Node {
     pub(crate) instance: Instance,
     /// The versions of the protocol that it speaks.
     pub(crate) versions: VersionRange,
+    /// For ordinary tasks, which may call the application.
     pub(crate) environment: Environment,
+    pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) gate: ClusterGate,
     pub(crate) rpc: Rpc,
@@ -105,6 +107,16 @@ impl Node {
     /// Wakes every call and guard that waits for a change.
     pub(crate) fn announce_change(&self) {
         self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Spawns an ordinary task whose panic is a failure of the node.
+    pub(crate) fn spawn_supervised(
+        &self,
+        what: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Task<()> {
+        let watched = self.supervisor.clone().watch(what, task);
+        self.environment.spawn(watched)
     }
 
     /// Who answers calls to the service of this name.

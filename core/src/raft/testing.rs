@@ -345,7 +345,10 @@ impl Node {
                     change,
                 } => self.changes.push((index, term, change)),
                 Input::MembersChanged { done } => self.members_changed.push(done),
-                Input::StoreIsOlder { .. } | Input::Behind(_) | Input::CaughtUp(_) | Input::DiskTakes(_) => {}
+                Input::StoreIsOlder { .. }
+                | Input::Behind(_)
+                | Input::CaughtUp(_)
+                | Input::DiskTakes(_) => {}
                 other => panic!("raft does not say {other:?}"),
             }
             self.told.push(input);

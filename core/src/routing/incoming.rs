@@ -294,6 +294,7 @@ pub(crate) async fn work<F: Future>(
     };
     watch.worked(busy);
     node.traffic.served();
+    node.supervisor.note_progress();
     node.meters.worked(environment, begun, &worked);
     worked
 }

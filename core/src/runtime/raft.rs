@@ -13,8 +13,9 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
 use pin_project_lite::pin_project;
+use tokio::sync::oneshot;
 
-use super::Environment;
+use super::{Environment, Timer, on_local_reactor};
 use crate::pace::Pace;
 use crate::time::Time;
 
@@ -86,7 +87,7 @@ pin_project! {
     #[derive(Debug)]
     pub(crate) struct PacedSleep {
         #[pin]
-        step: tokio::time::Sleep,
+        step: Timer,
         // As it is given, after this step.
         left: Duration,
     }
@@ -96,7 +97,7 @@ impl PacedSleep {
     fn new(span: Duration) -> Self {
         let (step, left) = next_step(span);
         Self {
-            step: Environment::with_current(|current| current.sleep(step)),
+            step: Timer::new(Environment::with_current(|current| current.sleep(step))),
             left,
         }
     }
@@ -124,7 +125,7 @@ impl Future for PacedSleep {
             }
             let (step, left) = next_step(*this.left);
             let sleep = Environment::with_current(|current| current.sleep(step));
-            this.step.set(sleep);
+            this.step.set(Timer::new(sleep));
             *this.left = left;
         }
     }
@@ -174,8 +175,9 @@ pub(crate) struct Seam;
 
 #[allow(clippy::disallowed_methods, reason = "the seam itself")]
 impl AsyncRuntime for Seam {
-    type JoinError = tokio::task::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
+    type JoinError = oneshot::error::RecvError;
+    // Not tokio's handle: that completes only when the application's runtime gets to the task, even if the standby has run it.
+    type JoinHandle<T: OptionalSend + 'static> = oneshot::Receiver<T>;
     type Sleep = PacedSleep;
     type Instant = RaftInstant;
     type TimeoutError = tokio::time::error::Elapsed;
@@ -192,8 +194,11 @@ impl AsyncRuntime for Seam {
         T::Output: OptionalSend + 'static,
     {
         let environment = Environment::current();
-        let gated = environment.gated(future.boxed());
-        tokio::spawn(super::CURRENT.scope(environment, gated))
+        let (sender, output) = oneshot::channel();
+        let gated = environment.gated(future.map(|output| drop(sender.send(output))).boxed());
+        let task = super::CURRENT.scope(environment.clone(), gated);
+        tokio::spawn(environment.adopt(task.boxed()));
+        output
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -210,7 +215,8 @@ impl AsyncRuntime for Seam {
         future: F,
     ) -> Self::Timeout<R, F> {
         let span = |current: &Environment| current.true_span(current.raft_timeout(duration));
-        let timed = tokio::time::timeout(Environment::with_current(span), future);
+        let timed =
+            on_local_reactor(|| tokio::time::timeout(Environment::with_current(span), future));
         Timeout { timed }
     }
 
@@ -219,12 +225,14 @@ impl AsyncRuntime for Seam {
         future: F,
     ) -> Self::Timeout<R, F> {
         let left = |current: &Environment| current.true_span(deadline.0.since(current.now()));
-        let timed = tokio::time::timeout(Environment::with_current(left), future);
+        let timed =
+            on_local_reactor(|| tokio::time::timeout(Environment::with_current(left), future));
         Timeout { timed }
     }
 
-    fn is_panic(error: &Self::JoinError) -> bool {
-        error.is_panic()
+    fn is_panic(_: &Self::JoinError) -> bool {
+        // Openraft aborts no task, and nothing asks once the runtime has shut down.
+        true
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

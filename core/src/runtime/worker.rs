@@ -51,10 +51,13 @@ impl Worker {
             return Ok(Self::at_once());
         }
         let (jobs, due) = mpsc::channel::<Job>();
+        let (group, what) = (environment.1.clone(), format!("thread {name}"));
         thread(environment, name, move || {
             for job in due {
-                // Whoever waits for it learns that it did not end.
-                let _ = catch_unwind(AssertUnwindSafe(job));
+                // The caller learns that the job did not complete, but nobody waits for some jobs.
+                if let (Err(panic), Some(group)) = (catch_unwind(AssertUnwindSafe(job)), &group) {
+                    group.supervisor.panicked(&what, &*panic);
+                }
             }
         })?;
         Ok(Self(Kind::Thread(jobs)))
@@ -126,7 +129,7 @@ pub(super) fn thread(
     name: &str,
     body: impl FnOnce() + Send + 'static,
 ) -> io::Result<()> {
-    let (environment, runtime) = (environment.clone(), Handle::try_current().ok());
+    let (environment, runtime) = (environment.ordinary(), Handle::try_current().ok());
     let named = std::thread::Builder::new().name(name.to_owned());
     let spawned = named.spawn(move || {
         let _entered = runtime.as_ref().map(Handle::enter);

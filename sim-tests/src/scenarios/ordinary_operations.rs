@@ -13,6 +13,11 @@ use crate::stack::{Failure, Outcome, Plan, World};
 /// Longer than a node waits before it reports what it waits for.
 const DIAGNOSIS: Duration = Duration::from_secs(10);
 
+const REPLACE: Operation = Operation::Replace {
+    node: 0,
+    after: ms(500),
+};
+
 pub(super) const LOST_DURING_RESTART: Scenario = Scenario {
     name: "machine-lost-during-restart",
     about: "one of three restarts gracefully and another is lost meanwhile: the two serve",
@@ -26,12 +31,12 @@ pub(super) const LOST_DURING_RESTART: Scenario = Scenario {
 pub(super) const REPLACED_IN_TURN: Scenario = Scenario {
     name: "machines-replaced-in-turn",
     about: "machines die and are replaced under new names: each settled cluster survives another loss",
-    plan: |seed| with(seed, 3, &[Operation::Replace { node: 0 }; 2]),
+    plan: |seed| with(seed, 3, &[REPLACE; 2]),
     play: |world| {
         // The vote moves at once, not after the timeout of rule M2.
         form(world)?;
         let from = world.sim.elapsed();
-        world.operate(Operation::Replace { node: 0 })?;
+        world.operate(REPLACE)?;
         let took = world.sim.elapsed() - from;
         world.expect("M3", took < world.plan.timing.replace_after, || {
             format!("the replacement took {took:?}")

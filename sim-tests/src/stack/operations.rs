@@ -31,6 +31,8 @@ pub enum Operation {
     Replace {
         /// The lost one.
         node: usize,
+        /// How much later the new one starts.
+        after: Duration,
     },
     /// A node joins.
     ScaleOut,
@@ -116,8 +118,9 @@ impl World {
                 self.restart_during_loss(node, lost)?;
                 "machines lost during a restart"
             }
-            (Operation::Replace { node }, Some(spare)) if tolerates_loss => {
+            (Operation::Replace { node, after }, Some(spare)) if tolerates_loss => {
                 self.lose(take(&mut removable, node));
+                self.run_for(after)?;
                 self.start(spare);
                 self.expect_tolerance(spare)?;
                 "machines replaced"

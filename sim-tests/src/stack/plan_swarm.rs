@@ -286,10 +286,11 @@ fn operations(seed: u64) -> Vec<Operation> {
     }
     let operations = (0..random.between(1, 3)).map(|_| {
         let (node, other) = (random.below(12) as usize, random.below(12) as usize);
+        let after = random.span(ms(0), ms(2_000));
         random.pick(&[
             Operation::Restart { node, lost: other },
-            Operation::Replace { node },
-            Operation::Replace { node },
+            Operation::Replace { node, after },
+            Operation::Replace { node, after },
             Operation::ScaleOut,
             Operation::ScaleIn { node },
             Operation::ScaleIn { node },

@@ -73,7 +73,8 @@ impl Endpoint {
             return self.shed(incoming);
         };
         let slots = (attempt, unvalidated);
-        self.tasks.spawn(self.clone().handshake(incoming, slots));
+        self.tasks
+            .spawn_inbound(self.clone().handshake(incoming, slots));
     }
 
     fn shed(&self, incoming: quinn::Incoming) {

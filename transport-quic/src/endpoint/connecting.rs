@@ -267,6 +267,7 @@ impl Endpoint {
         if kind == PeerKind::Client {
             return self.admit_client(link);
         }
+        self.tasks.promote();
         let at = PeerAddr {
             node: Some(node.clone()),
             addr,

@@ -184,7 +184,9 @@ async fn names_that_differ_in_case_never_share_a_file() {
     let scratch = Scratch::new("fenced-case");
     let dir = mounted(&scratch.0, IgnoringCase);
     dir.write("Ann", OLD, "apples").await.unwrap();
-    EarlierRelease::claim(&dir, "Bob", OLD).unwrap().write("apples");
+    EarlierRelease::claim(&dir, "Bob", OLD)
+        .unwrap()
+        .write("apples");
     for (first, second) in [("Ann", "ann"), ("Bob", "BOB")] {
         for rejected in [
             dir.read(second, NEW).await.map(drop),

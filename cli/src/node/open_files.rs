@@ -1,0 +1,22 @@
+//! The limit on open files, which HTTP connections share with the node's store.
+
+/// Raises the soft limit to the hard one. The usual 1,024 are used up by one burst of connections.
+pub(super) fn raise_limit() {
+    #[cfg(unix)]
+    {
+        use rustix::process::{Resource, getrlimit, setrlimit};
+
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = limit.maximum;
+        // Some systems reject their own hard limit. The soft one stays then.
+        let _ = setrlimit(Resource::Nofile, limit);
+    }
+}
+
+/// How many files this process may have open, if there is a limit.
+pub(crate) fn limit() -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    None
+}

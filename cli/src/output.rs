@@ -1,0 +1,239 @@
+//! Standard output and standard error, which may be closed, full or never read. None of that may stop a node.
+//!
+//! A node's lines go through bounded queues to threads that write them. Lines that do not fit, or cannot be written, are dropped and
+//! counted. Other commands write directly: they may wait for their reader.
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Bytes that may wait for one stream: some thousand lines.
+const MAX_QUEUED_BYTES: usize = 1 << 20;
+/// How long the program waits at its exit for queued lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static STDOUT: OnceLock<Arc<Queue>> = OnceLock::new();
+static STDERR: OnceLock<Arc<Queue>> = OnceLock::new();
+
+/// Like `eprintln!`, which panics if the line cannot be written.
+macro_rules! errln {
+    ($($format:tt)*) => {
+        $crate::output::write_stderr((format!($($format)*) + "\n").as_bytes())
+    };
+}
+pub(crate) use errln;
+
+/// Writes to standard error, through the queue if there is one. Errors are ignored: there is nowhere to report them.
+pub(crate) fn write_stderr(text: &[u8]) {
+    match STDERR.get() {
+        Some(queue) => queue.push(text.to_vec()),
+        None => drop(io::stderr().write_all(text)),
+    }
+}
+
+/// Standard error for the log. The subscriber writes each event in one piece.
+pub(crate) struct Log;
+
+impl Write for Log {
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        write_stderr(text);
+        Ok(text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// From now on, nothing waits for standard error, not even a panic.
+pub(crate) fn queue_stderr() -> io::Result<()> {
+    let notice = |count| {
+        format!(
+            "funk: {count} lines of the log were dropped: standard error was full or not read\n"
+        )
+    };
+    let _ = STDERR.set(Queue::start("funk-stderr", io::stderr(), notice)?);
+    std::panic::set_hook(Box::new(|panic| {
+        let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+        errln!("thread '{}' {panic}", thread.name().unwrap_or("unnamed"));
+        if backtrace.status() == BacktraceStatus::Captured {
+            errln!("{backtrace}");
+        }
+    }));
+    Ok(())
+}
+
+/// Starts the queue for standard output. `notice` makes the line that stands for a number of dropped ones.
+pub(crate) fn queue_stdout(
+    notice: impl Fn(u64) -> String + Send + 'static,
+) -> io::Result<Arc<Queue>> {
+    let queue = Queue::start("funk-stdout", io::stdout(), notice)?;
+    let _ = STDOUT.set(queue.clone());
+    Ok(queue)
+}
+
+fn queues() -> impl Iterator<Item = (&'static str, &'static Arc<Queue>)> {
+    let all = [("stdout", &STDOUT), ("stderr", &STDERR)].into_iter();
+    all.filter_map(|(name, queue)| Some((name, queue.get()?)))
+}
+
+/// The number of lines dropped so far, by stream.
+pub(crate) fn dropped() -> impl Iterator<Item = (&'static str, u64)> {
+    queues().map(|(name, queue)| (name, queue.state().dropped))
+}
+
+/// Flushes the queues when it is dropped, for at most [`FLUSH_TIMEOUT`].
+pub(crate) struct FlushAtExit;
+
+impl Drop for FlushAtExit {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        queues().for_each(|(_, queue)| queue.flush(deadline));
+    }
+}
+
+/// Lines on their way to one stream.
+#[derive(Default)]
+pub(crate) struct Queue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// Each with the number of lines that were dropped right before it.
+    lines: VecDeque<(u64, Vec<u8>)>,
+    /// Includes the line that is being written.
+    bytes: usize,
+    /// Lines dropped since the last one that was queued.
+    gap: u64,
+    dropped: u64,
+}
+
+impl Queue {
+    fn start(
+        name: &str,
+        stream: impl Write + Send + 'static,
+        notice: impl Fn(u64) -> String + Send + 'static,
+    ) -> io::Result<Arc<Self>> {
+        let queue = Arc::new(Self::default());
+        let (own, thread) = (queue.clone(), std::thread::Builder::new());
+        (thread.name(name.to_owned())).spawn(move || own.write_to(stream, notice))?;
+        Ok(queue)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a line, with its newline, or drops it. Never waits for the stream.
+    pub(crate) fn push(&self, line: Vec<u8>) {
+        let mut state = self.state();
+        if state.bytes + line.len() > MAX_QUEUED_BYTES {
+            state.gap += 1;
+            state.dropped += 1;
+            return;
+        }
+        state.bytes += line.len();
+        let gap = std::mem::take(&mut state.gap);
+        state.lines.push_back((gap, line));
+        self.changed.notify_all();
+    }
+
+    fn write_to(&self, mut stream: impl Write, notice: impl Fn(u64) -> String) {
+        let mut write = |text: &[u8]| stream.write_all(text).and_then(|()| stream.flush()).is_ok();
+        let mut unreported = 0;
+        loop {
+            let (gap, line) = self.next();
+            unreported += gap;
+            if unreported > 0 && write(notice(unreported).as_bytes()) {
+                unreported = 0;
+            }
+            let lost = u64::from(!write(&line));
+            unreported += lost;
+            let mut state = self.state();
+            state.bytes -= line.len();
+            state.dropped += lost;
+            self.changed.notify_all();
+        }
+    }
+
+    fn next(&self) -> (u64, Vec<u8>) {
+        let mut state = self.state();
+        loop {
+            if let Some(next) = state.lines.pop_front() {
+                return next;
+            }
+            state = (self.changed.wait(state)).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    fn flush(&self, deadline: Instant) {
+        let left = deadline.saturating_duration_since(Instant::now());
+        drop((self.changed).wait_timeout_while(self.state(), left, |state| state.bytes > 0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Each write waits to be told whether it succeeds.
+    struct Stream(mpsc::Receiver<bool>, mpsc::Sender<Vec<u8>>);
+
+    impl Write for Stream {
+        fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+            if self.0.recv() == Ok(false) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            self.1.send(text.to_vec()).unwrap();
+            Ok(text.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn start() -> (Arc<Queue>, mpsc::Sender<bool>, mpsc::Receiver<Vec<u8>>) {
+        let ((allow, allowed), (write, written)) = (mpsc::channel(), mpsc::channel());
+        let queue = Queue::start("test", Stream(allowed, write), |count| {
+            format!("{count} lost")
+        });
+        (queue.unwrap(), allow, written)
+    }
+
+    #[test]
+    fn lines_beyond_the_limit_are_dropped_and_reported_in_their_place() {
+        let (queue, allow, written) = start();
+        for letter in *b"abcde" {
+            queue.push(vec![letter; MAX_QUEUED_BYTES / 2]);
+        }
+        assert_eq!(queue.state().dropped, 3);
+        // It returns although nothing can be written.
+        queue.flush(Instant::now() + Duration::from_millis(1));
+        drop(allow);
+        queue.flush(Instant::now() + Duration::from_secs(60));
+        queue.push(b"f".to_vec());
+        let starts: Vec<u8> = written.iter().take(4).map(|line| line[0]).collect();
+        assert_eq!(starts, b"ab3f");
+    }
+
+    #[test]
+    fn writing_resumes_after_errors() {
+        let (queue, allow, written) = start();
+        // The first line, the notice of it, and the second line.
+        (0..3).for_each(|_| allow.send(false).unwrap());
+        drop(allow);
+        ["a", "b", "c"]
+            .iter()
+            .for_each(|line| queue.push(line.as_bytes().to_vec()));
+        assert_eq!(written.recv().unwrap(), b"2 lost");
+        assert_eq!(written.recv().unwrap(), b"c");
+        assert_eq!(queue.state().dropped, 2);
+    }
+}

@@ -1,0 +1,121 @@
+//! Standard output and standard error that are closed, full or never read.
+
+use std::io::{PipeReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
+
+use crate::common::{Scratch, until};
+
+/// Killed when dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn closed_pipe() -> Stdio {
+    std::io::pipe().unwrap().1.into()
+}
+
+/// A pipe that takes no more, as long as its reader is kept.
+fn full_pipe() -> (PipeReader, Stdio) {
+    let (reader, writer) = std::io::pipe().unwrap();
+    let mut filler = writer.try_clone().unwrap();
+    std::thread::spawn(move || while filler.write_all(&[b'\n'; 4_096]).is_ok() {});
+    (reader, writer.into())
+}
+
+fn get(addr: &str, path: &str) -> String {
+    let mut response = String::new();
+    if let Ok(mut stream) = TcpStream::connect(addr) {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
+        let _ = stream.write_all(request.as_bytes());
+        let _ = stream.read_to_string(&mut response);
+    }
+    response
+}
+
+/// A node that logs all that it does serves calls, counts the lines that it loses, and leaves on SIGTERM.
+fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
+    let scratch = Scratch::new(name);
+    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
+    let http = free.unwrap().to_string();
+    let mut command = scratch.command(&["node", "--name", "n1", "--listen", "127.0.0.1:0"]);
+    command.args(["--http", &http]).env("FUNK_LOG", "trace");
+    let mut node = Process(command.stdout(stdout).stderr(stderr).spawn().unwrap());
+    until(|| get(&http, "/readyz"), |got| got.contains("200 OK"));
+    let status = get(&http, "/status");
+    let status = status.split_once("\r\n\r\n").unwrap().1;
+    let status: serde_json::Value = serde_json::from_str(status).unwrap();
+    let addr = status["members"][0]["addr"].as_str().unwrap();
+    let call = [
+        "call",
+        "--connect",
+        addr,
+        "--increment",
+        "--idempotent",
+        "a",
+    ];
+    let is_counted = |metrics: &String| {
+        let name = "funk_output_lines_dropped_total{node=\"n1\",stream=\"stderr\"} ";
+        let mut counts = metrics.lines().filter_map(|line| line.strip_prefix(name));
+        counts.any(|count| count != "0")
+    };
+    until(|| get(&http, "/metrics"), is_counted);
+    scratch.funk(&call).succeeds();
+    let id = node.0.id().to_string();
+    assert!(Command::new("kill").arg(id).status().unwrap().success());
+    let ended = until(|| node.0.try_wait().unwrap(), Option::is_some);
+    assert_eq!(ended.unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_node_outlives_the_readers_of_its_output() {
+    serves_and_leaves("output-closed", closed_pipe(), closed_pipe());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_serves_with_its_output_on_a_full_disk() {
+    let full = || std::fs::File::create("/dev/full").unwrap().into();
+    serves_and_leaves("output-full", full(), full());
+}
+
+#[test]
+fn a_node_does_not_wait_for_readers_that_have_stopped() {
+    let ((_out, stdout), (_err, stderr)) = (full_pipe(), full_pipe());
+    serves_and_leaves("output-unread", stdout, stderr);
+}
+
+#[test]
+fn commands_keep_their_exit_status_on_closed_pipes() {
+    let scratch = Scratch::new("output-commands");
+    for (arguments, status) in [
+        (&["config", "check"][..], 0),
+        (&["config", "check", "--failover", "0"], 2),
+        (&["node", "--failover", "0"], 2),
+        (&["demo", "--nodes", "0"], 2),
+    ] {
+        let mut command = scratch.command(arguments);
+        let ended = command.stdout(closed_pipe()).stderr(closed_pipe()).status();
+        assert_eq!(ended.unwrap().code(), Some(status), "{arguments:?}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_full_disk_at_the_start_is_no_status_that_keeps_systemd_from_restarting() {
+    let scratch = Scratch::new("start-full");
+    let dir = scratch.join("n1");
+    std::fs::create_dir(&dir).unwrap();
+    // A file that a new node must write.
+    std::os::unix::fs::symlink("/dev/full", format!("{dir}/identity.new")).unwrap();
+    let ran = scratch.funk(&["node", "--listen", "127.0.0.1:0", "--data-dir", &dir]);
+    ran.fails(1, &["No space left on device", "free some disk space"]);
+    assert!(
+        include_str!("../../../deploy/funk.service").contains("RestartPreventExitStatus=2 6\n")
+    );
+}

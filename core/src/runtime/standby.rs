@@ -1,0 +1,365 @@
+//! A thread that runs the essential tasks of nodes while the application's runtime is too busy for them.
+//!
+//! Tokio has no priorities, and looks at sockets and timers only once in 61 polls of a busy worker: with handlers that compute for
+//! 20 ms, that is once a second. A runtime of their own would protect pings and heartbeats, but they share their connection with the
+//! calls, and every call would have to change threads four times.
+//!
+//! So each essential task is an ordinary task of the application's runtime, its *home*, whose future the standby thread can poll as
+//! well. The standby takes over when the home runtime lags, and hands back when it has recovered. It has a reactor of its own, to which
+//! [`Timer`](super::Timer)s and sockets move meanwhile.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::panic::catch_unwind;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::mpsc;
+use tracing::Dispatch;
+use tracing::subscriber::NoSubscriber;
+
+use super::system_monotonic;
+
+/// How often the home runtime is checked. A lag is noticed within two checks, well before a leader's authority expires.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a probe waits for the reactor and its turn in the run queue. A heartbeat does so several times, too.
+const PROBE_YIELDS: usize = 2;
+/// Checks in a row that must pass before the tasks are handed back.
+const RECOVERY_CHECKS: u32 = 10;
+/// Checks without any progress after which the application counts as hung, not busy: five seconds. Its shards are then better served
+/// by another node, so the standby lets the lease expire.
+const HUNG_CHECKS: u32 = 500;
+/// How long the standby polls tasks before it looks at its own sockets and timers.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// The standby's runtime, on its thread alone.
+    static REACTOR: OnceCell<Handle> = const { OnceCell::new() };
+}
+
+/// Whether the caller runs on a standby thread.
+#[doc(hidden)]
+pub fn is_on_standby() -> bool {
+    REACTOR.try_with(|own| own.get().is_some()) == Ok(true)
+}
+
+/// Creates a timer or a socket on the reactor that serves the calling thread.
+#[doc(hidden)]
+pub fn on_local_reactor<T>(create: impl FnOnce() -> T) -> T {
+    let own = REACTOR.try_with(|own| own.get().cloned()).ok().flatten();
+    let _entered = own.as_ref().map(Handle::enter);
+    create()
+}
+
+/// The standby of one tokio runtime, shared by all nodes on it. Its thread ends when this is dropped.
+pub(super) struct Standby {
+    home: Handle,
+    tasks: Mutex<BTreeMap<u64, Arc<SharedTask>>>,
+    next_id: AtomicU64,
+    queue: mpsc::UnboundedSender<Arc<SharedTask>>,
+    /// Whether the standby has taken over.
+    is_active: AtomicBool,
+    is_probing: AtomicBool,
+    /// Whether the home runtime has run a probe or a request since the last check.
+    has_progressed: AtomicBool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[allow(clippy::disallowed_methods, reason = "the seam itself")]
+impl Standby {
+    /// The standby of the caller's runtime, started if there is none.
+    pub(super) fn of_current_runtime() -> io::Result<Arc<Self>> {
+        static ALL: Mutex<Vec<Weak<Standby>>> = Mutex::new(Vec::new());
+        let home = Handle::try_current().map_err(io::Error::other)?;
+        let mut all = lock(&ALL);
+        all.retain(|standby| standby.strong_count() > 0);
+        let mut running = all.iter().filter_map(Weak::upgrade);
+        if let Some(standby) = running.find(|standby| standby.home.id() == home.id()) {
+            return Ok(standby);
+        }
+        let (queue, woken) = mpsc::unbounded_channel();
+        let standby = Arc::new(Self {
+            home,
+            tasks: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            queue,
+            is_active: AtomicBool::new(false),
+            is_probing: AtomicBool::new(false),
+            has_progressed: AtomicBool::new(false),
+        });
+        let weak = Arc::downgrade(&standby);
+        let thread = std::thread::Builder::new().name("funk-standby".to_owned());
+        // A runtime on one thread may have a subscriber of that thread alone.
+        let subscriber = tracing::dispatcher::get_default(Dispatch::clone);
+        let is_inherited = standby.home.runtime_flavor() == RuntimeFlavor::CurrentThread
+            && !subscriber.is::<NoSubscriber>();
+        thread.spawn(move || {
+            let _subscriber = is_inherited.then(|| tracing::dispatcher::set_default(&subscriber));
+            run(&weak, woken);
+        })?;
+        all.push(Arc::downgrade(&standby));
+        Ok(standby)
+    }
+
+    /// Makes `future` available to the standby whenever `is_essential` is set. The result must be spawned on the home runtime.
+    pub(super) fn share(
+        self: &Arc<Self>,
+        future: BoxFuture<'static, ()>,
+        is_essential: Arc<AtomicBool>,
+    ) -> HomeTask {
+        let id = self.next_id.fetch_add(1, Relaxed);
+        let task = Arc::new(SharedTask {
+            standby: self.clone(),
+            future: Mutex::new(Some(future)),
+            is_essential,
+            home_waker: OnceLock::new(),
+            wait: AtomicU8::new(WOKEN),
+            is_queued: AtomicBool::new(false),
+            is_done: AtomicBool::new(false),
+        });
+        lock(&self.tasks).insert(id, task.clone());
+        task.wake_by_ref();
+        let waker = Waker::from(task.clone());
+        HomeTask { id, task, waker }
+    }
+
+    /// The application is busy, not hung.
+    pub(super) fn note_progress(&self) {
+        // Called for each request: most calls only read the cache line.
+        if !self.has_progressed.load(Relaxed) {
+            self.has_progressed.store(true, Relaxed);
+        }
+    }
+
+    /// Whether the home runtime has kept a probe or an essential task waiting since the last check.
+    fn lags(self: &Arc<Self>) -> bool {
+        let metrics = self.home.metrics();
+        let is_parked = |worker| metrics.worker_park_unpark_count(worker) % 2 == 1;
+        let is_probe_late = self.is_probing.load(SeqCst);
+        if !is_probe_late && !(0..metrics.num_workers()).all(is_parked) {
+            self.probe();
+        }
+        let mut is_task_late = false;
+        for task in lock(&self.tasks).values() {
+            // No other worker can steal the task that a busy one is to run next.
+            if task.is_essential.load(Relaxed) && task.is_late() {
+                is_task_late = true;
+                if task.belongs_to_standby() {
+                    task.enqueue();
+                }
+            }
+        }
+        is_probe_late || is_task_late
+    }
+
+    fn probe(self: &Arc<Self>) {
+        self.is_probing.store(true, SeqCst);
+        let standby = self.clone();
+        self.home.spawn(async move {
+            for _ in 0..PROBE_YIELDS {
+                standby.note_progress();
+                tokio::task::yield_now().await;
+            }
+            standby.is_probing.store(false, SeqCst);
+        });
+    }
+
+    /// Takes over, or hands back. Each task is polled once in its new place, which moves its timers and sockets there.
+    fn set_active(&self, is_active: bool) {
+        if self.is_active.swap(is_active, SeqCst) != is_active {
+            let tasks: Vec<_> = lock(&self.tasks).values().cloned().collect();
+            let essential = tasks.iter().filter(|task| task.is_essential.load(Relaxed));
+            essential.for_each(Wake::wake_by_ref);
+        }
+    }
+}
+
+/// The body of the standby's thread.
+fn run(standby: &Weak<Standby>, woken: mpsc::UnboundedReceiver<Arc<SharedTask>>) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = match builder.enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return warn_of_no_standby(&error),
+    };
+    REACTOR.with(|own| drop(own.set(runtime.handle().clone())));
+    runtime.block_on(async {
+        tokio::select! {
+            biased;
+            () = watch(standby) => {}
+            () = poll_tasks(woken) => {}
+        }
+    });
+}
+
+pub(super) fn warn_of_no_standby(error: &io::Error) {
+    tracing::warn!(
+        %error,
+        "the standby thread cannot be started, so a busy application can cost this node its lease; raise the limits on threads \
+         and open files"
+    );
+}
+
+/// Decides where the tasks run. Counts checks instead of time, so that a suspended process does not look hung.
+#[allow(clippy::disallowed_methods, reason = "the seam itself")]
+async fn watch(standby: &Weak<Standby>) {
+    let (mut passed, mut without_progress) = (RECOVERY_CHECKS, 0_u32);
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(standby) = standby.upgrade() else {
+            return;
+        };
+        let has_tasks = !lock(&standby.tasks).is_empty();
+        let lags = has_tasks && standby.lags();
+        passed = if lags { 0 } else { passed.saturating_add(1) };
+        without_progress = match standby.has_progressed.swap(false, Relaxed) || !lags {
+            true => 0,
+            false => without_progress.saturating_add(1),
+        };
+        standby.set_active(passed < RECOVERY_CHECKS && without_progress < HUNG_CHECKS);
+        if without_progress == HUNG_CHECKS {
+            // A subscriber that panics must not end this thread.
+            let _ = catch_unwind(|| {
+                tracing::warn!(
+                    "the async runtime has been blocked for {:?}, so its nodes stop renewing their leases; move blocking work to \
+                     `spawn_blocking`, or look for a deadlock",
+                    CHECK_INTERVAL * HUNG_CHECKS
+                );
+            });
+        }
+    }
+}
+
+async fn poll_tasks(mut woken: mpsc::UnboundedReceiver<Arc<SharedTask>>) {
+    let mut spent = Duration::ZERO;
+    while let Some(task) = woken.recv().await {
+        let begun = system_monotonic();
+        task.poll_on_standby();
+        spent += system_monotonic() - begun;
+        if spent >= TIME_SLICE {
+            spent = Duration::ZERO;
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Values of [`SharedTask::wait`].
+const IDLE: u8 = 0;
+const WOKEN: u8 = 1;
+const SEEN_BY_CHECK: u8 = 2;
+
+/// A future that either thread may poll. It is its own waker, because futures may keep a waker from an earlier poll.
+struct SharedTask {
+    standby: Arc<Standby>,
+    /// `None`: completed or aborted.
+    future: Mutex<Option<BoxFuture<'static, ()>>>,
+    is_essential: Arc<AtomicBool>,
+    /// Unset until the first poll at home, which needs no wake-up.
+    home_waker: OnceLock<Waker>,
+    /// How long it has been waiting for a poll.
+    wait: AtomicU8,
+    /// Whether it is in the standby's queue, which therefore holds each task at most once.
+    is_queued: AtomicBool,
+    is_done: AtomicBool,
+}
+
+impl SharedTask {
+    fn belongs_to_standby(&self) -> bool {
+        self.standby.is_active.load(SeqCst) && self.is_essential.load(Relaxed)
+    }
+
+    /// Whether it was already waiting at the last check.
+    fn is_late(&self) -> bool {
+        let seen = (self.wait).compare_exchange(WOKEN, SEEN_BY_CHECK, Relaxed, Relaxed);
+        seen == Err(SEEN_BY_CHECK) && !self.is_done.load(Relaxed)
+    }
+
+    fn enqueue(self: &Arc<Self>) {
+        if !self.is_queued.swap(true, SeqCst) {
+            // The thread outlives all tasks, or never takes over.
+            let _ = self.standby.queue.send(self.clone());
+        }
+    }
+
+    fn wake_at_home(&self) {
+        if let Some(waker) = self.home_waker.get() {
+            waker.wake_by_ref();
+        }
+    }
+
+    fn poll(&self, waker: &Waker) -> Poll<()> {
+        let mut slot = lock(&self.future);
+        self.wait.store(IDLE, Relaxed);
+        if let Some(future) = slot.as_mut() {
+            std::task::ready!(future.as_mut().poll(&mut Context::from_waker(waker)));
+        }
+        *slot = None;
+        self.is_done.store(true, Relaxed);
+        Poll::Ready(())
+    }
+
+    fn poll_on_standby(self: &Arc<Self>) {
+        self.is_queued.store(false, SeqCst);
+        // Whatever the task spawns belongs to the home runtime.
+        let _home = self.standby.home.enter();
+        if !self.belongs_to_standby() || self.poll(&Waker::from(self.clone())).is_ready() {
+            self.wake_at_home();
+        }
+    }
+}
+
+impl Wake for SharedTask {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.wait.load(Relaxed) == IDLE {
+            self.wait.store(WOKEN, Relaxed);
+        }
+        match self.belongs_to_standby() {
+            true => self.enqueue(),
+            false => self.wake_at_home(),
+        }
+    }
+}
+
+/// The side of a shared future that the home runtime polls. Dropping it drops the future, so tasks end by an abort and with their
+/// runtime, as all others do.
+pub(super) struct HomeTask {
+    id: u64,
+    task: Arc<SharedTask>,
+    waker: Waker,
+}
+
+impl Future for HomeTask {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let task = &self.task;
+        // The waker of a tokio task never changes.
+        task.home_waker.get_or_init(|| cx.waker().clone());
+        if task.belongs_to_standby() && !task.is_done.load(Relaxed) {
+            task.enqueue();
+            return Poll::Pending;
+        }
+        task.poll(&self.waker)
+    }
+}
+
+impl Drop for HomeTask {
+    fn drop(&mut self) {
+        lock(&self.task.standby.tasks).remove(&self.id);
+        let future = lock(&self.task.future).take();
+        drop(future);
+    }
+}
