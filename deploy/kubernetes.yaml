@@ -104,8 +104,8 @@ spec:
               protocol: UDP
             - name: http
               containerPort: 9090
-          # An update goes on to the next node when this one has started: not before all shards have settled. It never gives up,
-          # since killing a node that waits for the others helps nobody.
+          # An update goes on to the next node when this one has started: not before all shards have settled and a voter
+          # can fail. It never gives up, since killing a node that waits for the others helps nobody.
           startupProbe:
             httpGet:
               path: /settledz

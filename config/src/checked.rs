@@ -263,9 +263,13 @@ mod tests {
             check(config).map(|checked| checked.timing.lease.as_millis())
         };
         assert_eq!([lease(0.2), lease(2.5)], [Ok(200), Ok(2_500)]);
-        for wrong in [-1.0, 0.0, 0.19, 61.0, 1e300, f64::NAN, f64::INFINITY] {
+        for wrong in [-1.0, 0.0, 0.19, 61.0, 1e300] {
             let error = lease(wrong).unwrap_err();
             assert!(error.contains("seconds from 0.2 to 60"), "{error}");
+        }
+        for wrong in [f64::NAN, f64::INFINITY] {
+            let error = lease(wrong).unwrap_err();
+            assert!(error.contains("expected a number of seconds"), "{error}");
         }
     }
 

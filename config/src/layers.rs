@@ -91,6 +91,18 @@ impl Config {
                 Err(what) => errors.push(format!("{name} {value} ({origin}): {what}")),
             }
         };
+        // JSON has no such numbers: they would count as not given.
+        let spans = [
+            ("failover", self.failover),
+            ("drain-timeout", self.drain_timeout),
+        ];
+        for (name, seconds) in spans {
+            if let Some(seconds) = seconds.filter(|seconds| !seconds.is_finite()) {
+                errors.push(format!(
+                    "--{name} '{seconds}': expected a number of seconds"
+                ));
+            }
+        }
         for (name, value) in given(&self) {
             add(&name, value, Origin::Given, &mut errors);
         }

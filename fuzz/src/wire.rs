@@ -49,8 +49,8 @@ pub fn datagram(bytes: &[u8]) {
 
 /// What callers, owners and clients say to each other; the first byte says which message it is.
 pub fn call_message(bytes: &[u8]) {
-    // The last kind is a shard map, of which the next question is made.
-    let is_map = bytes.first().is_some_and(|kind| *kind > 7);
+    // Every other kind is a shard map, of which the next question is made.
+    let is_map = !matches!(bytes.first(), None | Some(0..=7 | 9..=11));
     let bound = if is_map { MAP } else { CALL_MESSAGE };
     let Some(again) = bound.hold(bytes.len(), || reencode_call_message(bytes)) else {
         return;

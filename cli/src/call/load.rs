@@ -263,7 +263,7 @@ impl Load {
                 }
             };
             let is_ambiguous = matches!(error, CallError::Ambiguous(_))
-                || (perhaps_executed && error.is_not_executed());
+                || (perhaps_executed && error.is_retryable());
             return call.without_answer(is_ambiguous, error);
         }
     }

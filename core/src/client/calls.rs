@@ -140,7 +140,7 @@ impl Shared {
             let may_go_on = match &result {
                 Ok(_) => false,
                 Err(CallError::Ambiguous(_)) => request.idempotent,
-                Err(error) => error.is_not_executed(),
+                Err(error) => error.is_retryable(),
             };
             let now = self.environment.now();
             if !may_go_on || now < begun + within || now >= until {

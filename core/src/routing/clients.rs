@@ -191,7 +191,7 @@ async fn deliver_for_client(
         .map(|perhaps| perhaps.reason.clone());
     match delivered {
         Some(Delivered::EpochPassed) => ClientResponse::EpochPassed(perhaps),
-        Some(Delivered::Result(Err(error))) if error.is_not_executed() => match perhaps {
+        Some(Delivered::Result(Err(error))) if error.is_retryable() => match perhaps {
             Some(reason) => ClientResponse::Open(reason),
             None => Err(error).into(),
         },
@@ -215,13 +215,13 @@ mod tests {
         let late = ClientResponse::from(Err(deadline));
         assert_eq!(late, ClientResponse::NotExecuted("an owner".into()));
         for error in [CallError::Stopped, CallError::Overloaded("x".into())] {
-            assert!(error.is_not_executed());
+            assert!(error.is_retryable());
             let response = ClientResponse::from(Err(error.clone()));
             let reason = format!("a node that can take it ({error})");
             assert_eq!(response, ClientResponse::NotExecuted(reason));
         }
         let ambiguous = CallError::Ambiguous("perhaps".into());
-        assert!(!ambiguous.is_not_executed());
+        assert!(!ambiguous.is_retryable());
         assert_eq!(
             ClientResponse::from(Err(ambiguous)),
             ClientResponse::Ambiguous("perhaps".into())

@@ -21,32 +21,29 @@ async fn ask(routes: &Router, path: &str, host: &str) -> (StatusCode, String) {
     (status, String::from_utf8(body.to_vec()).unwrap())
 }
 
-/// Asks until the answer has this status: the reasons heard before it.
-async fn until(routes: &Router, path: &str, wanted: StatusCode) -> Vec<String> {
-    let mut reasons = Vec::new();
-    loop {
-        let (status, reason) = ask(routes, path, "127.0.0.1:9090").await;
-        if status == wanted {
-            return reasons;
-        }
-        if reasons.last() != Some(&reason) {
-            reasons.push(reason);
-        }
+/// Asks until the answer has this status.
+async fn until(routes: &Router, path: &str, wanted: StatusCode) {
+    while ask(routes, path, "127.0.0.1:9090").await.0 != wanted {
         Environment::current().sleep(Duration::from_millis(1)).await;
     }
 }
 
 #[test]
-fn a_rollout_waits_while_shards_have_to_move() {
+fn a_rollout_waits_until_a_dead_voter_is_replaced_and_the_shards_have_moved() {
     simulate(async {
         let mut world = World::start(Router::new).await;
         let routes = health::routes(world.nodes[0].cluster.clone(), &[]);
         until(&routes, "/settledz", StatusCode::OK).await;
         world.kill(2).await;
         until(&routes, "/settledz", StatusCode::SERVICE_UNAVAILABLE).await;
-        let reasons = until(&routes, "/settledz", StatusCode::OK).await;
-        let is_gone = |reason: &String| reason.starts_with("n3 is ");
-        assert!(reasons.iter().any(is_gone), "{reasons:?}");
+        // Simulated time, long enough for n3's shards to move.
+        Environment::current().sleep(Duration::from_secs(10)).await;
+        world.settled().await;
+        let (status, reason) = ask(&routes, "/settledz", "[::1]").await;
+        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+        assert!(reason.contains("n3"), "{reason}");
+        let _replacement = world.start_cluster(4).await;
+        until(&routes, "/settledz", StatusCode::OK).await;
         assert_eq!(ask(&routes, "/readyz", "[::1]").await.0, StatusCode::OK);
         assert_eq!(
             ask(&routes, "/metrics", "[::1]").await.0,

@@ -55,8 +55,12 @@ impl World {
 
     /// Cuts the power of the node at this place: it stays down.
     pub fn crash(&mut self, at: usize) {
-        let (sim, shared) = (&mut self.sim, &self.shared);
-        cut_power(sim, &self.names, shared, at, Unsynced::Torn);
+        // A disk that has lied would lose its store, which is another fault.
+        let unsynced = match self.shared.lock().nodes[at].disk.lies {
+            true => Unsynced::Kept,
+            false => Unsynced::Torn,
+        };
+        cut_power(&mut self.sim, &self.names, &self.shared, at, unsynced);
     }
 
     /// A copy of what the disk of a node holds.

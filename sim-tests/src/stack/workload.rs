@@ -347,7 +347,7 @@ pub async fn call(
             Some(value) => Outcome::Answered(value, answer.epoch.0),
             None => Outcome::Unknown,
         },
-        Err(error) if error.is_not_executed() => Outcome::NotExecuted,
+        Err(error) if error.is_retryable() => Outcome::NotExecuted,
         Err(_) => Outcome::Unknown,
     };
     history.end(number, outcome.clone(), error);

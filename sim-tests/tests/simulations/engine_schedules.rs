@@ -5,7 +5,7 @@
 use funk_sim_tests::pinned::{PINNED, Pin, Simulator};
 use funk_sim_tests::sweep::{Seeds, Sweep};
 
-/// The same on every machine, however slow. CI runs the next 1,600.
+/// The same on every machine, however slow. `.ci/full seeds` runs others.
 const SCHEDULES: u64 = 1_000;
 /// So many schedules reach every situation often enough.
 const ENOUGH: u64 = 300;

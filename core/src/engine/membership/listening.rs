@@ -1,6 +1,6 @@
 //! What others say: what is refused, and why.
 
-use foca::Message;
+use foca::{Message, State};
 
 use super::identity::Identity;
 use super::packet::{Packet, SwimMessage};
@@ -71,7 +71,12 @@ impl Membership {
     pub(super) fn handle_message(&mut self, mut message: SwimMessage) {
         let is_undead = message.header.message == Message::TurnUndead;
         if self.farewell.is_some() {
-            if !is_undead {
+            // Two nodes that both leave would otherwise answer each other's goodbye for ever.
+            let is_goodbye = message
+                .members
+                .iter()
+                .any(|member| *member.id() == message.header.src && member.state() == State::Down);
+            if !is_undead && !is_goodbye {
                 self.send_goodbye(message.header.src);
             }
             return;

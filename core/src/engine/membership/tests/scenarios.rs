@@ -188,6 +188,17 @@ fn a_node_that_left_and_is_still_driven_tells_whoever_asks_and_then_is_silent() 
 }
 
 #[test]
+fn nodes_that_leave_together_do_not_answer_each_others_goodbye() {
+    let mut net = formed(1, 2);
+    let before = net.sent;
+    for name in ["n0", "n1"] {
+        net.with(name, |node, now| node.leave(now));
+    }
+    net.run(SECOND * 10);
+    assert!(net.sent - before < 50, "{} packets", net.sent - before);
+}
+
+#[test]
 fn a_restarted_node_joins_at_once_as_another_run() {
     for seed in 0..6 {
         let mut net = formed(seed, 5);
