@@ -64,8 +64,8 @@ impl Rollout<'_> {
 
     fn make_leader(&self, node: usize) {
         if self.fleet.leader(node) != node {
-            let (name, addresses) = (self.fleet.name(node), self.fleet.addresses());
-            let order = arguments!["ctl", "step-down", "--to", name, "--connect", addresses];
+            let (name, address) = (self.fleet.name(node), self.fleet.address(node));
+            let order = arguments!["ctl", "step-down", "--to", name, "--connect", address];
             let mut ctl = Process::start(self.place, "step-down", &order);
             assert!(ctl.wait().success(), "{}", ctl.describe());
         }
