@@ -12,7 +12,7 @@ use funk_quic::{Authority, ClientPort, QuicConfig, QuicTransport};
 use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
-use crate::common::{HANG, Scratch, until};
+use crate::common::{HANG, Scratch, heavy, until};
 
 const FAILOVER: Duration = Duration::from_secs(3);
 const BURST: usize = 2_000;
@@ -82,6 +82,7 @@ async fn load(node: &Cluster, shard: ShardId, tasks: usize, millis: u8) {
 
 #[test]
 fn local_calls_and_slow_handlers_leave_the_lease_alone() {
+    let _alone = heavy();
     two_workers().block_on(async {
         let [(owner, guard), (other, others_guard)] = start(&Authority::new().unwrap()).await;
         for (caller, millis) in [(&owner, 0), (&owner, 100), (&other, 100)] {
@@ -94,6 +95,7 @@ fn local_calls_and_slow_handlers_leave_the_lease_alone() {
 
 #[test]
 fn a_burst_of_clients_leaves_the_lease_alone() {
+    let _alone = heavy();
     let (authority, runtime) = (Authority::new().unwrap(), two_workers());
     let [(node, guard), (_other, others_guard)] = runtime.block_on(start(&authority));
     let credentials = authority.client_credentials(&NodeId::new("caller").unwrap());

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::common::Scratch;
+use crate::common::{Scratch, heavy};
 use crate::skip::skip;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -173,6 +173,7 @@ fn card(node: &str, is: &str) -> String {
 
 #[test]
 fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
+    let _alone = heavy();
     let Some((_browser, at)) = browser() else {
         return;
     };
@@ -242,6 +243,7 @@ fn browser() -> Option<(Running, String)> {
 
 #[test]
 fn the_console_shows_a_killed_node_and_shards_on_their_way() {
+    let _alone = heavy();
     let Some((_browser, at)) = browser() else {
         return;
     };

@@ -2,6 +2,8 @@
 
 use std::process::{Command, Output};
 
+use crate::common::heavy;
+
 fn funk(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_funk"))
         .args(arguments)
@@ -15,6 +17,7 @@ fn text(bytes: &[u8]) -> &str {
 
 #[test]
 fn three_nodes_survive_everything_and_only_the_object_is_on_standard_output() {
+    let _alone = heavy();
     // A small load: this test shares its machine with others, and judges safety, not speed.
     let output = funk(&[
         "demo",

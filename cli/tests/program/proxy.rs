@@ -30,7 +30,8 @@ impl Program {
     }
 
     fn start_at(addr: SocketAddr, name: &'static str) -> Self {
-        let listener = TcpListener::bind(addr).unwrap();
+        // A child that another test has just forked holds the closed listener until it execs.
+        let listener = until(|| TcpListener::bind(addr), Result::is_ok).unwrap();
         let addr = listener.local_addr().unwrap();
         let heard: Arc<Mutex<Vec<String>>> = Arc::default();
         let has_ended: Arc<AtomicBool> = Arc::default();

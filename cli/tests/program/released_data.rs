@@ -13,6 +13,7 @@ use crate::common::Scratch;
 /// Three nodes of the first release (store format 1) after 10,600 increments, 212 to each of 50 counters.
 const STORE_OF_7B1E7F9: &str = "store-1-7b1e7f9.tar.xz";
 /// Three nodes of the second release (store format 1), and the file `values` with a line for each of their 50 counters.
+/// Their log has an operator's orders, too: n2 is cordoned, so it would serve nothing alone.
 const STORE_OF_98A61C3: &str = "store-1-98a61c3.tar.xz";
 /// The folder `counters` of a `FencedDir` of the second release.
 const FENCED_DIR_OF_98A61C3: &str = "fenced-dir-98a61c3.tar.xz";
@@ -72,8 +73,8 @@ fn the_store_of_98a61c3_opens_whole() {
         assert_eq!(found["torn_bytes"], 0);
         assert_eq!(found["snapshot"]["last"], 10_002);
         assert_eq!(found["log"]["last"], 12_011);
-        assert_eq!(recovered_counters(&scratch, node), expected, "{node}");
     }
+    assert_eq!(recovered_counters(&scratch, "n1"), expected);
 }
 
 #[tokio::test]
