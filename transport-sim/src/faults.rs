@@ -81,10 +81,10 @@ impl SimCluster {
     /// sim.client(&NodeId::new("client").unwrap(), move |client, _node| {
     ///     let calls = calls.clone();
     ///     async move {
-    ///         loop {
-    ///             let call = client.call(Request::key("apples", ""));
+    ///         for key in ["apples", "pears", "plums", "figs", "dates", "limes"].into_iter().cycle() {
+    ///             let call = client.call(Request::key(key, ""));
     ///             let count = |answer: &funk::Answer| std::str::from_utf8(&answer.body).unwrap().parse().unwrap();
-    ///             let _ = calls.record("apples", call, |answer| Increment(answer.map(count))).await;
+    ///             let _ = calls.record(key, call, |answer| Increment(answer.map(count))).await;
     ///         }
     ///     }
     /// });
