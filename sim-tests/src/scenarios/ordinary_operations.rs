@@ -65,7 +65,12 @@ pub(super) const OLD_MACHINES: Scenario = Scenario {
 pub(super) const FOLLOWERS_CUT_APART: Scenario = Scenario {
     name: "two-followers-cannot-talk",
     about: "the link between two followers is cut: their calls are relayed",
-    plan: |seed| with(seed, 3, &[Operation::CutLink { node: 0, other: 0 }]),
+    plan: |seed| {
+        let mut plan = with(seed, 3, &[Operation::CutLink { node: 0, other: 0 }]);
+        // Only a call that times out while the link is still cut counts as failed.
+        plan.load.deadline = ms(1_000);
+        plan
+    },
     play: operate,
 };
 
