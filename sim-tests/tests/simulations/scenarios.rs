@@ -51,5 +51,5 @@ fn some_hold_over_quic() {
 #[test]
 fn c7_calls_to_nodes_that_leave_are_not_ambiguous() {
     let storm = scenarios::find("resharding-storm").unwrap();
-    storm.run(4, Transport::Tcp).unwrap();
+    storm.run(20, Transport::Tcp).unwrap();
 }
