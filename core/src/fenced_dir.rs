@@ -7,6 +7,7 @@
 //! | `.NAME.fence/` | the newest token and the operations in flight, which fence without the lock: [`fence`] |
 
 use std::collections::BTreeMap;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::{fs, io};
@@ -79,6 +80,10 @@ pub struct FencedDir {
     /// By the names of the files that are in use.
     queues: Arc<Mutex<BTreeMap<String, Weak<Queue>>>>,
 }
+
+// Part of the released API, and not inferred through `dyn Mount`. The real mount has no state.
+impl UnwindSafe for FencedDir {}
+impl RefUnwindSafe for FencedDir {}
 
 /// Those who want one file take turns, so that only the first of them tries its lock and needs a thread.
 type Queue = tokio::sync::Mutex<()>;

@@ -63,6 +63,11 @@ pub enum Standstill {
         /// Those that came back without the data that they had.
         emptied: Vec<NodeId>,
     },
+    /// A majority of the voters answers, and yet there is no leader.
+    NoLeader {
+        /// How many voters the cluster has.
+        voters: usize,
+    },
     /// Some nodes are alive, as others report, but do not answer this one. The leader may be among them.
     Unreachable {
         /// Those nodes.
@@ -73,11 +78,6 @@ pub enum Standstill {
     VotersMissing {
         /// Those that do not answer.
         gone: Vec<NodeId>,
-    },
-    /// A majority of the voters answers, and yet there is no leader.
-    NoLeader {
-        /// How many voters the cluster has.
-        voters: usize,
     },
 }
 
