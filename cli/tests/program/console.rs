@@ -274,9 +274,8 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
         page.until("+document.querySelector('#squares').dataset.flown > 0")
             .await;
         page.picture("hand-off").await;
-        // Not always the newest change: the browser can starve another node, too.
         page.until(
-            "[...document.querySelectorAll('#history li span')].some((span) => span.textContent.includes('n3 does not answer'))",
+            "document.querySelector('#history li span').textContent === 'n3 does not answer'",
         )
         .await;
         page.picture("dead").await;
