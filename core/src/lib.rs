@@ -7,97 +7,65 @@
 //!
 //! Begin with [`Cluster::builder`]; write a [`Service`]; send it [`Request`]s with [`Cluster::call`].
 
-pub mod builder;
-pub mod call;
-pub mod client;
-pub mod cluster;
-mod config;
-mod context;
-mod driver;
-mod ending;
-mod endpoints;
+mod api;
 #[doc(hidden)]
 pub mod engine;
-mod event_log;
-#[doc(hidden)]
-pub mod extension;
-mod fenced_dir;
-#[doc(hidden)]
-pub mod fuzzing;
-pub mod guard;
-pub mod health;
-mod history;
-pub mod ids;
-pub mod inspect;
-pub mod key;
-pub mod limits;
-#[doc(hidden)]
-pub mod log_message;
-mod lookup;
-mod meters;
-#[doc(hidden)]
-#[cfg_attr(not(funk_mutants), allow(unused))]
-pub mod mutants;
-mod names;
 mod node;
-#[doc(hidden)]
-pub mod observer;
-#[doc(hidden)]
-pub mod pace;
-mod plan;
 mod raft;
-pub mod recover;
-mod requests;
-mod routing;
 pub mod runtime;
-pub mod service;
-#[doc(hidden)]
-pub mod settings;
-#[cfg(feature = "signal")]
-mod signals;
-mod spans;
-pub mod state;
 pub mod storage;
-#[doc(hidden)]
-pub mod store;
-pub mod time;
-pub mod timing;
+mod telemetry;
+mod testing;
 pub mod transport;
-pub mod typed;
-pub mod versions;
+mod types;
+#[doc(hidden)]
+pub mod wal;
 #[doc(hidden)]
 pub mod wire;
 
-pub use builder::{Builder, ConfigError, StartError};
-pub use call::{Answer, CallError, ProposeError, Proposed, Request};
-pub use client::Client;
-pub use cluster::{Cluster, Events, MemberInfo, Notice, Route};
-pub use context::{Caller, Metadata};
-pub use endpoints::{EndpointChange, Endpoints, OwnerEndpoint};
-pub use engine::Standstill;
-pub use engine::cordons::Cordon;
-pub use engine::events::{Event, NodeState, Role};
-pub use engine::membership::{MemberState, TagError, Tags};
-pub use engine::orders::{Order, OrderError, Orders};
-pub use engine::replicated::StaleEpoch;
-pub use engine::shard_map::{MapMember, ShardMap};
-pub use event_log::PastEvent;
-pub use fenced_dir::{FencedDir, FencedError};
-pub use guard::ShardGuard;
-pub use health::Health;
-pub use history::{MapChange, PhaseTimes, ShardMove};
-pub use ids::{Epoch, Instance, MemberKind, NodeId, ShardId};
-pub use node::{Ending, TrafficCounts};
-pub use plan::{Plan, PlanError, Planned};
-pub use requests::cordon::CordonError;
-pub use requests::status::NodeStatus;
-pub use requests::weights::WeightsError;
-pub use requests::{cordon, orders, status, weights};
-pub use service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
-pub use settings::Balance;
+pub use api::{builder, client, cluster, guard, service, typed};
+pub use node::rpc::{cordon, orders, weights};
+pub use storage::{inspect, recover};
+pub use telemetry::{health, status};
+pub use types::{call, ids, key, limits, state, time, timing, versions};
+// For the other crates of this workspace. Not covered by semantic versioning.
+#[doc(hidden)]
+pub use {
+    engine::log::entry as log_message,
+    node::extension,
+    testing::{fuzzing, mutants, observer},
+    types::{settings, timeout_scale as pace},
+    wal as store,
+};
+
+pub use api::builder::{Builder, ConfigError, StartError};
+pub use api::client::Client;
+pub use api::cluster::{Cluster, Events, MemberInfo, Notice, Route};
+pub use api::endpoints::{EndpointChange, Endpoints, OwnerEndpoint};
+pub use api::fenced_dir::{FencedDir, FencedError};
+pub use api::guard::ShardGuard;
+pub use api::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 #[cfg(feature = "signal")]
-pub use signals::Signals;
-pub use spans::{Propagator, set_propagator};
-pub use state::{Applied, ReplicatedState, RestoreError, SnapshotWriter};
+pub use api::signals::Signals;
+pub use node::rpc::cordon::CordonError;
+pub use node::rpc::weights::WeightsError;
+pub use node::{Ending, TrafficCounts};
 pub use storage::{Durability, Storage, StorageError};
-pub use timing::Timing;
+pub use telemetry::event_log::PastEvent;
+pub use telemetry::health::Health;
+pub use telemetry::map_history::{MapChange, PhaseTimes, ShardMove};
+pub use telemetry::plan::{Plan, PlanError, Planned};
+pub use telemetry::spans::{Propagator, set_propagator};
+pub use telemetry::status::NodeStatus;
+pub use types::call::{Answer, CallError, ProposeError, Proposed, Request};
+pub use types::context::{Caller, Metadata};
+pub use types::cordons::Cordon;
+pub use types::events::{Event, MemberState, NodeState, Role};
+pub use types::ids::{Epoch, Instance, MemberKind, NodeId, ShardId};
+pub use types::orders::{Order, OrderError, Orders};
+pub use types::settings::Balance;
+pub use types::shard_map::{MapMember, ShardMap, StaleEpoch};
+pub use types::stall::Standstill;
+pub use types::state::{Applied, ReplicatedState, RestoreError, SnapshotWriter};
+pub use types::tags::{TagError, Tags};
+pub use types::timing::Timing;

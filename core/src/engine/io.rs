@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cordons::{Cordon, Cordons};
-use super::events::Event;
+use super::log::entry::LogMessage;
+use super::log::state::{Change, Replicated};
 use super::membership::Tags;
 use super::message::Message;
-use super::orders::{Order, Orders};
-use super::replicated::{Change, Replicated};
-use super::shard_map::ShardMap;
-use crate::ids::{
+use crate::types::cordons::{Cordon, Cordons};
+use crate::types::events::Event;
+use crate::types::ids::{
     BootId, ClusterId, Epoch, Instance, LogIndex, NodeId, PeerAddr, RaftId, ShardId, StoreId, Term,
 };
-use crate::log_message::LogMessage;
-use crate::pace::Pace;
-use crate::time::Time;
-use crate::transport::Peer;
+use crate::types::orders::{Order, Orders};
+use crate::types::peer::Peer;
+use crate::types::shard_map::ShardMap;
+use crate::types::time::Time;
+use crate::types::timeout_scale::Pace;
 
 /// Everything that the engine learns.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap::BootstrapMessage;
-use crate::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
-use crate::time::Time;
+use crate::types::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
+use crate::types::time::Time;
 
 /// One datagram of the protocol. Lossy: every message is repeated until its effect is seen.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub struct Grant {
     /// The committed map that the leader granted under; the grant counts once its proposal is applied.
     pub map: LogIndex,
     /// `L`: for how long the leader will wait, whatever the receiver is configured with.
-    #[serde(with = "crate::timing::nanos")]
+    #[serde(with = "crate::types::timing::nanos")]
     pub lease: Duration,
 }
 

@@ -20,66 +20,58 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
 mod accessors;
-mod applied;
+mod admin;
 pub mod bootstrap;
-mod carrying_out;
-mod catching_up;
-pub mod cordons;
 mod counters;
-pub mod events;
-pub mod flaps;
 pub mod io;
-mod leading;
-mod lease;
+mod leader;
 mod lifecycle;
-pub mod map_encoding;
+pub(crate) mod log;
+pub(crate) mod map;
 pub mod membership;
 pub mod message;
-pub mod orders;
-mod own_shards;
-mod pacing;
-mod pings;
-pub mod placement;
+mod owner;
 mod quorum;
-mod raft_members;
-mod replaced;
-pub mod replicated;
-mod serving;
-pub mod shard_map;
-mod standstill;
+mod stall;
+mod successor;
+mod timeout_scale;
 mod timer;
 
-pub use cordons::{Cordon, Cordons};
+pub use crate::types::cordons::{Cordon, Cordons};
+pub use crate::types::events::{Event, NodeState, Role};
+pub use crate::types::orders::{Order, OrderError, Orders, Progress};
+pub use crate::types::stall::Standstill;
+pub use crate::types::{cordons, events, orders, shard_map};
 pub use counters::Counters;
-pub use events::{Event, NodeState, Role};
 pub use io::{Input, Leadership, LeaseView, MemberChange, Output, RaftMembers, Routes};
+pub use leader::flaps;
+pub use log::state as replicated;
+pub use map::{encoding as map_encoding, placement};
 pub use membership::Tags;
 pub use message::Message;
-pub use orders::{Order, OrderError, Orders, Progress};
-pub use pings::MAX_UNACQUIRABLE;
+pub use owner::pings::MAX_UNACQUIRABLE;
 pub use quorum::Quorum;
-pub use standstill::Standstill;
 pub use timer::Timer;
 
-use crate::ids::{
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{
     BootId, ClusterId, ClusterName, Epoch, Instance, LogIndex, MemberKind, NodeId, PeerAddr,
     RaftId, ShardId, StoreId, Term,
 };
-use crate::mutants::{Mutant, mutated};
-use crate::settings::Settings;
-use crate::time::Time;
-use crate::transport::Peer;
-use crate::versions;
+use crate::types::peer::Peer;
+use crate::types::settings::Settings;
+use crate::types::shard_map::ShardMap;
+use crate::types::time::Time;
+use crate::types::versions;
 use bootstrap::Bootstrap;
-use catching_up::CatchingUp;
-use flaps::Flaps;
-use leading::{Context, Leading};
-use lease::Lease;
+use leader::flaps::Flaps;
+use leader::{Context, Leading};
+use log::state::{Change, Pending, Replicated};
 use membership::{Member, MemberEvent, MemberState, Membership, MembershipOutput};
-use pacing::Pacing;
-use replicated::{Change, Pending, Replicated};
-use serving::{Serving, Steps};
-use shard_map::ShardMap;
+use owner::catch_up::CatchingUp;
+use owner::lease::Lease;
+use owner::serving::{Serving, Steps};
+use timeout_scale::Pacing;
 use timer::{Alarm, earliest};
 
 /// What an engine is told at its birth and keeps.
@@ -164,7 +156,7 @@ pub struct Engine {
     /// The revision of the members that was shown last.
     shown_members: u64,
     shown_lease: LeaseView,
-    watch: standstill::Watch,
+    watch: stall::Watch,
     pacing: Pacing,
     /// Addresses behind the names among the seeds.
     looked_up: Vec<SocketAddr>,
@@ -218,7 +210,7 @@ impl Engine {
             routes_changed: true,
             shown_members: 0,
             shown_lease: LeaseView::default(),
-            watch: standstill::Watch::new(now),
+            watch: stall::Watch::new(now),
             pacing: Pacing::new(&config.settings.timing, now),
             looked_up: Vec::new(),
             config,

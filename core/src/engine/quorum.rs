@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::Engine;
 use super::membership::Member;
-use super::standstill::list;
-use crate::ids::{MemberKind, NodeId, RaftId};
-use crate::mutants::{Mutant, mutated};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{MemberKind, NodeId, RaftId};
+use crate::types::stall::list;
 
 /// The voters, as one node sees them.
 #[derive(Clone, PartialEq, Eq, Debug)]

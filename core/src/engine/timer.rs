@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::time::Time;
+use crate::types::time::Time;
 
 /// What is due at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{Command, Node};
-use crate::limits::MAX_WAITING_CALLS;
+use crate::types::limits::MAX_WAITING_CALLS;
 
 /// Calls that wait, counted against [`MAX_WAITING_CALLS`].
 #[derive(Default)]

@@ -1,7 +1,12 @@
 //! One node's shared state: written by the driver, read by handles, guards and calls.
 
 mod calls;
+pub(crate) mod config;
 mod counters;
+pub(crate) mod driver;
+pub mod extension;
+pub(crate) mod routing;
+pub(crate) mod rpc;
 mod traffic;
 mod unacquired;
 
@@ -15,26 +20,31 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
-use crate::call::{Answer, CallError};
-use crate::engine::membership::{Member, Tags};
-use crate::engine::{Cordon, Event, NodeState, Order, Progress, Quorum, Role, Routes, Standstill};
-use crate::event_log::EventLog;
-use crate::extension::{AsService, Extensions};
-use crate::history::{History, Phase};
-use crate::ids::{ClusterId, ClusterName, Instance, NodeId, Term};
-use crate::meters::Meters;
+use crate::api::service::ErasedService;
+use crate::engine::membership::Member;
+use crate::engine::{Quorum, Routes};
 use crate::raft::RaftDevice;
-use crate::requests::proposals::OpenWrites;
-use crate::routing::{CallIds, ClockReading, Clocks, Executions, LeaseCell, ServingTable};
 use crate::runtime::{Environment, Supervisor, Task};
-use crate::service::ErasedService;
-use crate::spans::Effort;
-use crate::time::Time;
+use crate::telemetry::event_log::EventLog;
+use crate::telemetry::map_history::{History, Phase};
+use crate::telemetry::metrics::Meters;
+use crate::telemetry::spans::Effort;
 use crate::transport::{ClusterGate, Transport};
-use crate::versions::VersionRange;
+use crate::types::call::{Answer, CallError};
+use crate::types::cordons::Cordon;
+use crate::types::events::{Event, NodeState, Role};
+use crate::types::ids::{ClusterId, ClusterName, Instance, NodeId, Term};
+use crate::types::orders::{Order, Progress};
+use crate::types::stall::Standstill;
+use crate::types::tags::Tags;
+use crate::types::time::Time;
+use crate::types::versions::VersionRange;
 use crate::wire::{Conversations, Rpc};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
 pub(crate) use counters::SharedCounters;
+use extension::{AsService, Extensions};
+use routing::{CallIds, ClockReading, Clocks, Executions, LeaseCell, ServingTable};
+use rpc::proposals::OpenWrites;
 pub use traffic::TrafficCounts;
 pub(crate) use traffic::{AnsweredBy, Traffic, Work};
 pub(crate) use unacquired::Unacquired;
@@ -274,7 +284,7 @@ mod tests {
 
     use super::*;
     use crate::engine::membership::MemberState;
-    use crate::ids::{BootId, Epoch, ShardId};
+    use crate::types::ids::{BootId, Epoch, ShardId};
 
     fn is_the_word_of_serde<T: DeserializeOwned + fmt::Display + PartialEq>(value: T) -> bool {
         let word = value.to_string();

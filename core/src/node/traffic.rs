@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Answer, CallError};
-use crate::spans::Effort;
+use crate::telemetry::spans::Effort;
+use crate::types::call::{Answer, CallError};
 
 /// Numbers of calls and requests since a node started. See [`NodeStatus::traffic`](crate::NodeStatus::traffic).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::ids::ShardId;
-use crate::limits::{MAX_REASON_BYTES, MAX_UNACQUIRED};
+use crate::types::ids::ShardId;
+use crate::types::limits::{MAX_REASON_BYTES, MAX_UNACQUIRED};
 
 /// Why shards of this node could not be acquired, for whoever waits for them.
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::log_record::Origin;
 use super::log_store::Stores;
-use crate::ids::ClusterId;
+use crate::types::ids::ClusterId;
 
 /// One for each device; clones are the same.
 ///

@@ -11,7 +11,7 @@ use super::rpc::Refusal;
 use super::snapshot::Snapshot;
 use super::types::{LogId, TypeConfig, Vote};
 use super::{Device, INSTALL_SNAPSHOT};
-use crate::mutants::{Mutant, mutated};
+use crate::testing::mutants::{Mutant, mutated};
 
 /// How often a write in flight is checked.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);

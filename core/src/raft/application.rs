@@ -17,10 +17,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::types::{Response, TypeConfig};
 use super::{Failure, Stopped};
 use crate::engine::Input;
-use crate::ids::{Epoch, LogIndex, ShardId};
-use crate::limits::MAX_STATE_BYTES;
 use crate::runtime::{Environment, Worker};
-use crate::state::{Applied, NoState, ReplicatedState, SnapshotWriter};
+use crate::types::ids::{Epoch, LogIndex, ShardId};
+use crate::types::limits::MAX_STATE_BYTES;
+use crate::types::state::{Applied, NoState, ReplicatedState, SnapshotWriter};
 
 /// How long those who wait for an entry may wait for others to be applied after it: to wake them for each would cost more
 /// than to apply it.

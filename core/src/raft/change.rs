@@ -12,8 +12,8 @@ use openraft::{ChangeMembers, ServerState};
 use super::Device;
 use super::types::{MemberAddr, Metrics, StoredMembership};
 use crate::engine::MemberChange;
-use crate::ids::RaftId;
-use crate::mutants::{Mutant, mutated};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::RaftId;
 
 type Change = ChangeMembers<RaftId, MemberAddr>;
 

@@ -13,10 +13,10 @@ use super::Device;
 use super::log_store::{KeptSnapshot, Stores};
 use super::snapshot::SNAPSHOT_RESUME_WITHIN;
 use super::types::{LogId, Metrics};
-use crate::ids::RaftId;
-use crate::limits::MAX_LOG_BYTES;
 use crate::runtime::Environment;
-use crate::time::Time;
+use crate::types::ids::RaftId;
+use crate::types::limits::MAX_LOG_BYTES;
+use crate::types::time::Time;
 
 /// Bytes of new entries after which a snapshot is taken, however few entries they are, unless it is larger itself: openraft counts
 /// entries, and one may be a megabyte. More than this is not kept for the case that somebody may want it.

@@ -13,14 +13,12 @@ use super::log_record::{Head, LogRecord, Replay};
 use super::log_store::{KeptSnapshot, Stores};
 use super::snapshot::SnapshotData;
 use super::types::{LogEntry, SnapshotMeta, index_of, snapshot_number, term_of};
-use crate::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
-use crate::store::files::Files;
-use crate::store::identity::{self, IDENTITY_FILE, Identity};
-use crate::store::inspection::{
-    Inspection, LogInspection, MembershipInspection, SnapshotInspection,
-};
-use crate::store::segments::{self, Found, Log};
-use crate::store::{Fault, StorageError, snapshot_file};
+use crate::types::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
+use crate::wal::files::Files;
+use crate::wal::identity::{self, IDENTITY_FILE, Identity};
+use crate::wal::inspection::{Inspection, LogInspection, MembershipInspection, SnapshotInspection};
+use crate::wal::segments::{self, Found, Log};
+use crate::wal::{Fault, StorageError, snapshot_file};
 
 /// The log of a store that was never completed has a checkpoint of nothing, and no more.
 const UNBORN_BYTES: u64 = 128;
@@ -201,7 +199,7 @@ pub(crate) fn inspect(files: &dyn Files, dir: &Path) -> Result<Inspection, Stora
     let last = head.last.as_ref();
     Ok(Inspection {
         dir: dir.to_owned(),
-        format_version: crate::store::FORMAT_VERSION,
+        format_version: crate::wal::FORMAT_VERSION,
         cluster: contents.identity.cluster.clone(),
         node: contents.identity.node.clone(),
         store: contents.identity.store,

@@ -11,7 +11,7 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::types::{self, Entry, MemberAddr, TypeConfig};
-use crate::ids::RaftId;
+use crate::types::ids::RaftId;
 
 /// A type of openraft that is sent or stored.
 pub(super) trait Format: Sized {

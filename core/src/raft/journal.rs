@@ -12,11 +12,11 @@ use tokio::sync::oneshot;
 
 use super::log_record::{Head, LogRecord};
 use super::types::LogId;
-use crate::mutants::{Mutant, mutated};
-use crate::pace::Latest;
 use crate::runtime::{Environment, Worker};
-use crate::store::files::Files;
-use crate::store::segments::Log;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::timeout_scale::Latest;
+use crate::wal::files::Files;
+use crate::wal::segments::Log;
 
 /// The log on the disk.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::format;
 use super::types::{LogEntry, LogId, Vote};
-use crate::ids::ClusterId;
+use crate::types::ids::ClusterId;
 
 /// Which cluster a log belongs to. Written before the log's first entry; without meaning while the log is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -36,19 +36,21 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use crate::engine::replicated::StaleEpoch;
+use crate::engine::log::entry::LogMessage;
 use crate::engine::{Input, MemberChange, RaftMembers};
-use crate::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId, Term};
-use crate::limits::{
+use crate::runtime::{Environment, Task};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::transport::{BoxFuture, Peer};
+use crate::types::ids::{
+    ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId, Term,
+};
+use crate::types::limits::{
     MAX_APP_ENTRY_BYTES, MAX_LOG_BYTES, MAX_LOG_MESSAGE_BYTES, MAX_STATE_BYTES, MAX_UNAPPLIED_BYTES,
 };
-use crate::log_message::LogMessage;
-use crate::mutants::{Mutant, mutated};
-use crate::runtime::{Environment, Task};
-use crate::settings::Settings;
-use crate::time::Time;
-use crate::timing::Timing;
-use crate::transport::{BoxFuture, Peer};
+use crate::types::settings::Settings;
+use crate::types::shard_map::StaleEpoch;
+use crate::types::time::Time;
+use crate::types::timing::Timing;
 
 mod accepted_cluster;
 mod acknowledge;
@@ -56,7 +58,8 @@ mod application;
 mod change;
 mod compaction;
 pub(crate) mod durable;
-mod facts;
+mod events;
+mod export;
 mod format;
 pub(crate) mod fuzzing;
 mod journal;
@@ -64,11 +67,10 @@ mod log_record;
 mod log_store;
 mod network;
 mod openraft_faults;
-mod recall;
 pub(crate) mod recover;
 mod reversions;
+mod rollback;
 mod rpc;
-mod saving;
 mod serve;
 mod snapshot;
 mod state_machine;
@@ -90,8 +92,8 @@ use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};
 use compaction::Receivers;
 use network::{Addresses, Network};
-use recall::Recall;
 use reversions::Reversions;
+use rollback::Recall;
 use serve::IncomingSnapshot;
 use state_machine::StateMachine;
 use timers::NonVoters;
@@ -322,12 +324,12 @@ impl RaftDevice {
             transferred: AtomicU64::new(0),
             tasks: Mutex::new(Vec::new()),
         });
-        let facts = environment.spawn(facts::run(device.clone()));
+        let facts = environment.spawn(events::run(device.clone()));
         let keep = config.settings.snapshot_every / 2;
         let compaction = environment.spawn(compaction::run(device.clone(), stores, keep));
         device.tasks().extend([facts, compaction]);
         if asks {
-            let recall = environment.spawn(recall::run(device.clone(), network));
+            let recall = environment.spawn(rollback::run(device.clone(), network));
             device.tasks().push(recall);
         }
         Ok(Self(device))
@@ -336,7 +338,7 @@ impl RaftDevice {
     /// What the engine must know before it says anything: the cluster of a log that was found in the store.
     pub(crate) fn found(&self) -> Option<Input> {
         let seen = self.0.raft.metrics().borrow_watched().clone();
-        let (cluster, only_own) = facts::initialised(&self.0, &seen)?;
+        let (cluster, only_own) = events::initialised(&self.0, &seen)?;
         Some(Input::Initialised { cluster, only_own })
     }
 

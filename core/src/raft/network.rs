@@ -3,7 +3,7 @@
 //! AppendEntries go one at a time to each member (openraft's sequential stream) on purpose: with several in
 //! flight `replication/inflight_append_queue.rs::drain_acked` takes an answer to an early request for one to a
 //! later request that ends at the same log id, and reports the later one's sending time. The `q` of rule L3 would
-//! then be later than any heartbeat that was answered. See [`facts`](super::facts).
+//! then be later than any heartbeat that was answered. See [`facts`](super::events).
 
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
@@ -29,17 +29,16 @@ use super::accepted_cluster::AcceptedCluster;
 use super::compaction::Receivers;
 use super::log_store::{KeptSnapshot, Stores};
 use super::reversions::{ReversionCount, Reversions};
-use super::rpc::Knowledge;
-use super::rpc::{Call, Reply, Request, RpcDecodeError, SnapshotChunk};
+use super::rpc::{Call, Knowledge, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
 use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
-use crate::ids::{PeerAddr, RaftId};
-use crate::mutants::{Mutant, mutated};
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
-use crate::timing::Timing;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::BoxFuture;
+use crate::types::ids::{PeerAddr, RaftId};
+use crate::types::timing::Timing;
 
 /// Slowest link that entries and snapshots are sent over without a timeout, in bytes a second.
 const SLOWEST_LINK: u64 = 1 << 20;

@@ -17,14 +17,14 @@ use super::log_record::{Head, Origin};
 use super::snapshot::{self, ApplicationPart, SNAPSHOT_CHUNK_BYTES, SnapshotData, unreadable};
 use super::state_machine::fold;
 use super::types::{MemberAddr, SnapshotMeta, StoredMembership, Vote};
-use crate::engine::replicated::EPOCH_LEAP;
-use crate::ids::{ClusterId, LogIndex, NodeId, RaftId, StoreId};
-use crate::limits::MAX_STATE_BYTES;
+use crate::engine::log::state::EPOCH_LEAP;
 use crate::runtime::Environment;
-use crate::state::{Applied, ReplicatedState};
-use crate::store::files::Files;
-use crate::store::identity::{self, Identity};
-use crate::store::{Fault, StorageError, snapshot_file};
+use crate::types::ids::{ClusterId, LogIndex, NodeId, RaftId, StoreId};
+use crate::types::limits::MAX_STATE_BYTES;
+use crate::types::state::{Applied, ReplicatedState};
+use crate::wal::files::Files;
+use crate::wal::identity::{self, Identity};
+use crate::wal::{Fault, StorageError, snapshot_file};
 
 /// What [`force_new_cluster`](crate::recover::force_new_cluster) has done.
 #[derive(Clone, PartialEq, Eq, Debug)]

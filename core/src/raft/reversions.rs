@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use crate::ids::RaftId;
+use crate::types::ids::RaftId;
 
 /// One counter for each member that this node has a client for. Clones share them.
 #[derive(Clone, Default)]

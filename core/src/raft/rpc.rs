@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
-use crate::ids::{ClusterId, RaftId};
-use crate::versions::FIRST;
+use crate::types::ids::{ClusterId, RaftId};
+use crate::types::versions::FIRST;
 
 /// Version of the encoding. Another one is refused, and the refusal says which this node speaks.
 pub(super) const RPC_VERSION: u8 = 1;
@@ -194,7 +194,7 @@ impl Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{NodeId, StoreId};
+    use crate::types::ids::{NodeId, StoreId};
     use proptest::prelude::*;
 
     fn id(n: u64) -> RaftId {
@@ -208,7 +208,7 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    fn log_id(term: u64, index: u64) -> super::super::types::LogId {
+    fn log_id(term: u64, index: u64) -> crate::raft::types::LogId {
         openraft::LogId {
             leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term),
             index,

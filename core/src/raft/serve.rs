@@ -11,10 +11,10 @@ use super::Device;
 use super::rpc::{Call, Refusal, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_WITHIN, Snapshot};
 use super::types::{SnapshotMeta, TypeConfig, Vote, index_of, term_of};
-use crate::ids::{RaftId, Term};
-use crate::mutants::{Mutant, mutated};
-use crate::time::Time;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::Peer;
+use crate::types::ids::{RaftId, Term};
+use crate::types::time::Time;
 
 /// A snapshot that is arriving. What is there survives a lost connection: the sender asks how much that is, and goes on from
 /// there. It is given up for another snapshot, for another leader, and after [`SNAPSHOT_RESUME_WITHIN`].
@@ -159,7 +159,7 @@ impl Device {
         }
     }
 
-    fn fix(&self, cluster: &crate::ids::ClusterId) -> Result<(), Refusal> {
+    fn fix(&self, cluster: &crate::types::ids::ClusterId) -> Result<(), Refusal> {
         match self.accepted.fix(*cluster, false) {
             Ok(true) => Ok(()),
             Ok(false) => Err(Refusal::OtherCluster),

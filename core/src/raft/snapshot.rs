@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::application::Due;
 use super::format;
 use super::types::{StoredMembership, TypeConfig};
-use crate::ids::{ClusterId, Epoch, LogIndex, ShardId};
-use crate::log_message::LogMessageError;
+use crate::engine::log::entry::LogMessageError;
 use crate::runtime::Environment;
-use crate::store::files::Files;
-use crate::store::snapshot_file;
-use crate::versions::{FIRST, VersionRange};
+use crate::types::ids::{ClusterId, Epoch, LogIndex, ShardId};
+use crate::types::versions::{FIRST, VersionRange};
+use crate::wal::files::Files;
+use crate::wal::snapshot_file;
 
 /// Bytes of a snapshot in one request: a few of them fill any link, and a frame has room for it.
 pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;

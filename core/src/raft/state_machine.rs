@@ -21,13 +21,13 @@ use super::types::{
     Entry, LogEntry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, index_of, term_of,
 };
 use crate::engine::Input;
-use crate::engine::replicated::{Change, Replicated};
-use crate::ids::{Instance, LogIndex};
-use crate::log_message::LogMessage;
-use crate::mutants::{Mutant, mutated};
+use crate::engine::log::entry::LogMessage;
+use crate::engine::log::state::{Change, Replicated};
 use crate::runtime::Environment;
-use crate::state::SnapshotWriter;
-use crate::versions::VersionRange;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{Instance, LogIndex};
+use crate::types::state::SnapshotWriter;
+use crate::types::versions::VersionRange;
 
 /// The state machine that openraft drives.
 pub(crate) struct StateMachine {
@@ -395,14 +395,14 @@ impl Builder {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Failure;
-    use super::super::application::SharedState;
     use super::*;
-    use crate::engine::map_encoding::encode_assignment;
-    use crate::engine::placement::{Candidate, place};
-    use crate::engine::shard_map::ShardMap;
-    use crate::ids::{BootId, NodeId, Term};
-    use crate::versions::FIRST;
+    use crate::engine::map::encoding::encode_assignment;
+    use crate::engine::map::placement::{Candidate, place};
+    use crate::raft::Failure;
+    use crate::raft::application::SharedState;
+    use crate::types::ids::{BootId, NodeId, Term};
+    use crate::types::shard_map::ShardMap;
+    use crate::types::versions::FIRST;
 
     impl StateMachine {
         /// One that no raft drives.
@@ -416,8 +416,8 @@ mod tests {
                     node: NodeId::new("n1").unwrap(),
                     boot: BootId(1),
                 },
-                store: crate::ids::StoreId(1),
-                settings: crate::settings::Settings {
+                store: crate::types::ids::StoreId(1),
+                settings: crate::types::settings::Settings {
                     snapshot_every: 1_000,
                     ..Default::default()
                 },

@@ -16,12 +16,12 @@ use tokio::sync::mpsc;
 
 use super::rpc::{Call, Reply, Request};
 use super::*;
-use crate::engine::replicated::{Change, Replicated};
+use crate::engine::log::state::{Change, Replicated};
 use crate::engine::{Leadership, RaftMembers};
-use crate::ids::{BootId, PeerAddr};
-use crate::settings::Settings;
-use crate::state::{Applied, ReplicatedState, RestoreError};
 use crate::transport::BoxFuture;
+use crate::types::ids::{BootId, PeerAddr};
+use crate::types::settings::Settings;
+use crate::types::state::{Applied, ReplicatedState, RestoreError};
 
 /// How long anything may take before a test fails, by the simulated clock.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -275,7 +275,7 @@ impl RaftPeers for Link {
             );
             self.hub.trace.lock().unwrap().push(record);
             let from = Peer {
-                version: crate::versions::NEWEST,
+                version: crate::types::versions::NEWEST,
                 instance: self.instance.clone(),
                 kind: crate::transport::PeerKind::Node,
                 addr: self.addr,

@@ -13,12 +13,12 @@ use tokio::sync::watch;
 
 use super::Device;
 use crate::engine::RaftMembers;
-use crate::ids::{RaftId, Term};
-use crate::mutants::{Mutant, mutated};
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
-use crate::time::Time;
-use crate::timing::Timing;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{RaftId, Term};
+use crate::types::time::Time;
+use crate::types::timing::Timing;
 
 /// No pause makes a silence longer than this, however slow the leader's own times are: a non-voter with the times of `lan` takes its
 /// leader for lost after twice as long, and those of the first release do not follow the pace.

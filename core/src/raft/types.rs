@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::replicated::StaleEpoch;
-use crate::ids::{LogIndex, RaftId, Term};
-use crate::log_message::{LogMessage, LogMessageError};
-use crate::versions::VersionRange;
+use crate::engine::log::entry::{LogMessage, LogMessageError};
+use crate::types::ids::{LogIndex, RaftId, Term};
+use crate::types::shard_map::StaleEpoch;
+use crate::types::versions::VersionRange;
 
 openraft::declare_raft_types!(
     /// At most one leader a term (`leader_id_std`): terms name leaders in the protocol.
@@ -91,7 +91,7 @@ pub(in crate::raft) fn snapshot_number(meta: &SnapshotMeta) -> u64 {
 #[cfg(test)]
 mod for_tests {
     use super::*;
-    use crate::ids::{NodeId, StoreId};
+    use crate::types::ids::{NodeId, StoreId};
 
     impl Entry {
         /// Bytes that need not be a message.

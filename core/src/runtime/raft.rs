@@ -16,8 +16,8 @@ use pin_project_lite::pin_project;
 use tokio::sync::oneshot;
 
 use super::{Environment, Timer, on_local_reactor};
-use crate::pace::Pace;
-use crate::time::Time;
+use crate::types::time::Time;
+use crate::types::timeout_scale::Pace;
 
 /// What openraft runs on: the node's environment, with every random number drawn from the task's seed.
 pub(crate) type Runtime = DeterministicRng<Seam>;

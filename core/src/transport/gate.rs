@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
-use crate::ids::{ClusterId, NodeId};
-use crate::mutants::{Mutant, mutated};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{ClusterId, NodeId};
 
 /// Refused peers that the node has not heard of yet. More are dropped: they dial again.
 const REFUSED_QUEUE: usize = 64;

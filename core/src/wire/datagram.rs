@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::message::Message;
-use crate::limits::MAX_DATAGRAM_BYTES;
-use crate::versions::VersionRange;
+use crate::types::limits::MAX_DATAGRAM_BYTES;
+use crate::types::versions::VersionRange;
 
 /// Kind bytes. They never change their meaning; a kind that goes leaves a gap. 0 is never used.
 const GOSSIP: u8 = 1;
@@ -147,10 +147,10 @@ mod tests {
 
     use super::{decode_datagram as decode, encode_datagram as encode, *};
     use crate::engine::message::{Grant, Ping, Pong};
-    use crate::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
-    use crate::limits::MAX_GOSSIP_BYTES;
-    use crate::time::Time;
-    use crate::versions::{FIRST, NEWEST};
+    use crate::types::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
+    use crate::types::limits::MAX_GOSSIP_BYTES;
+    use crate::types::time::Time;
+    use crate::types::versions::{FIRST, NEWEST};
 
     fn encode_datagram(message: &Message) -> Bytes {
         encode(message, FIRST)

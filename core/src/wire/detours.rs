@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::ids::{NodeId, PeerAddr};
-use crate::time::Time;
+use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::time::Time;
 
 /// Minimum time between two log messages about the same peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -11,20 +11,20 @@
 //! Public so that it can be fuzzed; users of the library have no need of it, and it may change in any release.
 
 mod body;
-pub mod conversation;
 pub mod datagram;
 mod detours;
 pub mod frame;
-mod room;
+mod permits;
+pub mod pool;
 pub mod rpc;
 pub mod stream;
 
 pub(crate) use body::{decode, decode_shared, encode, shared};
-pub use conversation::{Conversations, serve_all};
-pub(crate) use conversation::{Line, is_last};
 pub use datagram::{WireError, decode_datagram, encode_datagram};
 pub use frame::{FrameError, read_frame, write_frame};
-pub(crate) use room::Place;
+pub(crate) use permits::Place;
+pub use pool::{Conversations, serve_all};
+pub(crate) use pool::{Line, is_last};
 pub use rpc::{
     Lost, NotSent, Rpc, RpcError, ask, is_given_up, read_request, respond, respond_on, serve,
 };
@@ -32,4 +32,4 @@ pub(crate) use stream::open_with;
 pub use stream::{AcceptError, StreamKind, accept};
 
 /// The newest version of the protocol that this program writes: the second byte of every datagram and stream.
-pub const PROTOCOL_VERSION: u8 = crate::versions::NEWEST;
+pub const PROTOCOL_VERSION: u8 = crate::types::versions::NEWEST;

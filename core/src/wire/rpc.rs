@@ -11,13 +11,13 @@ use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 
 use super::frame::{FrameError, read_frame, write_frame, write_frame_after};
-use super::room::{Place, Room};
+use super::permits::{Place, Room};
 use super::stream::{self, StreamKind};
-use crate::ids::PeerAddr;
-use crate::limits::MAX_FRAME_BYTES;
-use crate::mutants::{Mutant, mutated};
 use crate::runtime::Environment;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::{Peer, Stream, Transport, TransportError};
+use crate::types::ids::PeerAddr;
+use crate::types::limits::MAX_FRAME_BYTES;
 
 /// Why a call brought no response. The two sides of it are what callers act on: may it have been executed?
 #[derive(Clone, Debug, thiserror::Error)]
@@ -245,11 +245,11 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::sync::mpsc;
 
-    use super::super::stream::accept;
-    use super::super::stream::tests::pair;
     use super::*;
-    use crate::ids::{BootId, Instance, NodeId};
     use crate::transport::{BoxFuture, Incoming, LocalNode, TransportCounters};
+    use crate::types::ids::{BootId, Instance, NodeId};
+    use crate::wire::stream::accept;
+    use crate::wire::stream::tests::pair;
 
     const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -290,7 +290,7 @@ mod tests {
                 let addr = to.addr;
                 let kind = crate::transport::PeerKind::Node;
                 let peer = Peer {
-                    version: crate::versions::FIRST,
+                    version: crate::types::versions::FIRST,
                     instance,
                     kind,
                     addr,
@@ -328,7 +328,7 @@ mod tests {
             let (kind, stream) = accept(
                 &environment,
                 theirs,
-                crate::versions::VersionRange::SPOKEN,
+                crate::types::versions::VersionRange::SPOKEN,
                 PATIENCE,
             )
             .await
@@ -411,7 +411,7 @@ mod tests {
                 let (_, stream) = accept(
                     &Environment::system(),
                     theirs,
-                    crate::versions::VersionRange::SPOKEN,
+                    crate::types::versions::VersionRange::SPOKEN,
                     PATIENCE,
                 )
                 .await

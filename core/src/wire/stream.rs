@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use super::frame::{FrameError, write_frame_after};
 use crate::runtime::Environment;
 use crate::transport::Stream;
-use crate::versions::VersionRange;
+use crate::types::versions::VersionRange;
 
 /// What a stream is for: its first byte. Values never change their meaning; 0 is never used.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -36,7 +36,7 @@ pub enum StreamKind {
     Clock = 10,
     /// The shard map in force, for clients. Since version 2.
     Map = 11,
-    /// A byte stream to an [extension](crate::extension). Only nodes that have the extension open one, to such nodes.
+    /// A byte stream to an [extension](crate::node::extension). Only nodes that have the extension open one, to such nodes.
     Extension = 12,
     /// What has changed the shard map; clients may ask, too. Since version 2.
     History = 13,

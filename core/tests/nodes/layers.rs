@@ -1,96 +1,115 @@
-//! The order of the library's modules: each uses those above it and no others, so that no circle closes unseen.
+//! The layers of the library, as ARCHITECTURE.md draws them. A module may use only those that its line names.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// From the ground up. Those in one line belong together: a service is given the handle of the node that runs it.
-const LAYERS: &[&[&str]] = &[
-    &["limits"],
-    &["names"],
-    &["ids"],
-    &["versions"],
-    &["time"],
-    &["pace"],
-    &["timing"],
-    &["mutants"],
-    &["settings"],
-    &["runtime"],
-    &["lookup"],
-    &["transport"],
-    &["engine", "log_message"],
-    &["history"],
-    &["plan"],
-    &["event_log"],
-    &["observer"],
-    &["context"],
-    &["call"],
-    &["spans"],
-    &["key"],
-    &["state"],
-    &["store"],
-    &["raft"],
-    &["storage"],
-    &["wire"],
-    &[
-        "service",
-        "cluster",
-        "ending",
-        "extension",
-        "guard",
-        "meters",
-        "node",
-        "requests",
-        "routing",
-    ],
-    &["health"],
-    &["config"],
-    &["driver"],
-    &["builder"],
-    &["client"],
-    &["endpoints"],
-    &["typed"],
-    &["fenced_dir"],
-    &["inspect"],
-    &["recover"],
-    &["signals"],
+/// Values, and the switches of deliberate faults. Every module may use them.
+const BASE: &[&str] = &["types", "testing::mutants"];
+
+/// What a node's shared state, its handles and its reports are made of. They refer to each other: a service is given the handle of
+/// the node that runs it.
+#[rustfmt::skip]
+const NODE: &[&str] = &[
+    "runtime", "transport", "engine", "raft", "storage", "wire", "node", "telemetry", "api::cluster", "api::guard", "api::service",
+    "api::shutdown", "testing::observer",
+];
+
+/// Each module with those that it may use besides itself and [`BASE`]. The longest matching path names a module.
+const LAYERS: &[(&str, &[&[&str]])] = &[
+    ("types", &[]),
+    ("testing::mutants", &[]),
+    // No clock, task, socket or disk: the engine is a pure state machine.
+    ("engine", &[]),
+    ("testing::observer", &[&["engine"]]),
+    ("runtime", &[]),
+    ("transport", &[&["runtime"]]),
+    ("wal", &[&["runtime"]]),
+    ("raft", &[&["runtime", "transport", "engine", "wal"]]),
+    ("storage", &[&["runtime", "engine", "wal", "raft"]]),
+    ("wire", &[&["runtime", "transport", "engine", "raft"]]),
+    ("node", &[NODE]),
+    ("telemetry", &[NODE]),
+    ("api::cluster", &[NODE]),
+    ("api::guard", &[NODE]),
+    ("api::service", &[NODE]),
+    ("api::shutdown", &[NODE]),
+    ("node::driver", &[NODE]),
+    ("api", &[NODE, &["node::driver"]]),
 ];
 
 /// Files and folders with one of these in their names may use any module.
 const TEST_NAMES: [&str; 3] = ["tests", "fuzzing", "conformance"];
 
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&module))
+/// The entry of [`LAYERS`] that a path belongs to.
+fn module_of(path: &[&str]) -> Option<&'static str> {
+    let is_prefix = |name: &&str| path.starts_with(&name.split("::").collect::<Vec<_>>());
+    let names = LAYERS.iter().map(|(name, _)| *name);
+    names.filter(is_prefix).max_by_key(|name| name.len())
 }
 
-/// The modules that code names after `crate::`, alone or in braces.
-fn used<'a>(code: &'a str) -> Vec<&'a str> {
-    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let name = |text: &'a str| &text[..text.find(|c| !is_name(c)).unwrap_or(text.len())];
-    let mut all = Vec::new();
-    for (at, _) in code.match_indices("crate::") {
-        let rest = &code[at + "crate::".len()..];
-        let Some(group) = rest.strip_prefix('{') else {
-            all.push(name(rest));
-            continue;
+fn may_use(module: &str, used: &str) -> bool {
+    let (_, allowed) = LAYERS.iter().find(|(name, _)| *name == module).unwrap();
+    module == used || BASE.contains(&used) || allowed.concat().contains(&used)
+}
+
+/// Names, `::` and single other characters.
+fn tokens(code: &str) -> Vec<&str> {
+    let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let length = match rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+            Some(0) if rest.starts_with("::") => 2,
+            Some(0) => first.len_utf8(),
+            end => end.unwrap_or(rest.len()),
         };
-        let mut depth = 0;
-        let mut starts = true;
-        for (at, c) in group.char_indices() {
-            match c {
-                '{' => depth += 1,
-                '}' if depth == 0 => break,
-                '}' => depth -= 1,
-                ',' if depth == 0 => starts = true,
-                c if starts && is_name(c) => {
-                    all.push(name(&group[at..]));
-                    starts = false;
+        tokens.push(&rest[..length]);
+        rest = rest[length..].trim_start();
+    }
+    tokens
+}
+
+/// Reads the path or the `use` tree at the start of `tokens` into `found`, and returns what follows it.
+fn read_tree<'a, 't>(
+    mut tokens: &'t [&'a str],
+    mut path: Vec<&'a str>,
+    found: &mut Vec<Vec<&'a str>>,
+) -> &'t [&'a str] {
+    loop {
+        let (&token, rest) = tokens.split_first().unwrap();
+        tokens = rest;
+        match token {
+            "{" => {
+                while tokens[0] != "}" {
+                    tokens = read_tree(tokens, path.clone(), found);
+                    tokens = tokens.strip_prefix(&[","]).unwrap_or(tokens);
                 }
-                _ => {}
+                return &tokens[1..];
+            }
+            "crate" => path.clear(),
+            "super" => drop(path.pop()),
+            name => path.push(name),
+        }
+        match tokens {
+            ["::", rest @ ..] => tokens = rest,
+            ["as", _, rest @ ..] | rest => {
+                found.push(path);
+                return rest;
             }
         }
     }
-    all
+}
+
+/// The absolute paths that the code of the module `here` names through `crate::` or `super::`.
+fn used<'a>(code: &'a str, here: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let (tokens, mut found) = (tokens(code), Vec::new());
+    let mut rest = &tokens[..];
+    while !rest.is_empty() {
+        rest = match rest {
+            ["crate" | "super", "::", ..] => read_tree(rest, here.to_vec(), &mut found),
+            _ => &rest[1..],
+        };
+    }
+    found
 }
 
 /// The files under `path`, which is relative to `source`, without those that only tests use.
@@ -109,53 +128,54 @@ fn product_files(source: &Path, path: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Every use of a higher layer in the crate whose code is in `source`, and the modules that were checked.
-fn check(source: &Path) -> (Vec<String>, BTreeSet<String>) {
-    let (mut breaches, mut checked) = (Vec::new(), BTreeSet::new());
+/// Every forbidden use in the crate whose code is in `source`, and the modules that were checked.
+fn check(source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
+    let (mut violations, mut checked) = (Vec::new(), BTreeSet::new());
     for file in product_files(source, Path::new("")) {
-        let top = Path::new(file.iter().next().unwrap());
-        let module = top.file_stem().unwrap().to_str().unwrap();
-        if module == "lib" {
+        let stem = file.with_extension("");
+        let parts = stem.iter().map(|part| part.to_str().unwrap());
+        let here: Vec<_> = parts.filter(|part| *part != "mod").collect();
+        if here == ["lib"] || here == ["testing"] {
             continue;
         }
-        let own = layer(module).unwrap_or_else(|| panic!("{module} has no place in LAYERS"));
+        let module = module_of(&here).unwrap_or_else(|| panic!("{here:?} is not in LAYERS"));
         let text = fs::read_to_string(source.join(&file)).unwrap();
-        let code = text.split("\n#[cfg(test)]\nmod ").next().unwrap();
-        let lines = code
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"));
+        let lines = text.lines().map(|line| line.split("//").next().unwrap());
         let code: String = lines.flat_map(|line| [line, "\n"]).collect();
-        let above = |used: &&str| layer(used).is_some_and(|layer| layer > own);
-        breaches.extend(
-            used(&code)
-                .into_iter()
-                .filter(above)
-                .map(|used| format!("{} uses {used}", file.display())),
-        );
-        checked.insert(module.to_owned());
+        let code = code.split("\nmod tests {").next().unwrap();
+        for path in used(code, &here) {
+            // A re-export of the crate root would hide which module is used.
+            if !module_of(&path).is_some_and(|used| may_use(module, used)) {
+                violations.push(format!("{} uses {}", file.display(), path.join("::")));
+            }
+        }
+        checked.insert(module);
     }
-    (breaches, checked)
+    (violations, checked)
 }
 
 #[test]
-fn no_module_uses_one_that_is_built_on_it() {
-    let (breaches, checked) = check(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
-    assert!(breaches.is_empty(), "{breaches:#?}");
-    for module in LAYERS.concat() {
+fn modules_use_only_the_layers_below_them() {
+    let (violations, checked) = check(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    assert!(violations.is_empty(), "{violations:#?}");
+    for (module, _) in LAYERS {
         assert!(checked.contains(module), "no file of {module} was checked");
     }
 }
 
 #[test]
-fn breaches_are_found_wherever_the_checkout_is() {
+fn violations_are_found_wherever_the_checkout_is() {
     let checkout = format!("layers-tests-{}", std::process::id());
     let source = Path::new(env!("CARGO_TARGET_TMPDIR")).join(checkout);
     fs::create_dir_all(source.join("engine")).unwrap();
-    let code = "use crate::{ids::{raft, c}, driver, raft::f}; crate::client::h()";
+    let code = "use crate::{types::{raft, c as d}, node::driver, Event}; super::runtime::now();";
     fs::write(source.join("engine/mod.rs"), code).unwrap();
     fs::write(source.join("engine/tests.rs"), code).unwrap();
-    let (breaches, _) = check(&source);
+    let (violations, _) = check(&source);
     fs::remove_dir_all(&source).unwrap();
-    let expected = ["driver", "raft", "client"].map(|used| format!("engine/mod.rs uses {used}"));
-    assert_eq!(breaches, expected);
+    let expected = ["node::driver", "Event", "runtime::now"];
+    assert_eq!(
+        violations,
+        expected.map(|used| format!("engine/mod.rs uses {used}"))
+    );
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::time::Time;
-use crate::timing::Timing;
+use crate::types::time::Time;
+use crate::types::timing::Timing;
 
 /// Due at once, then at doubling intervals from a ping interval up to a gossip probe interval.
 #[derive(Clone, Copy, Debug)]

@@ -9,9 +9,9 @@ use super::{
     Backoff, Bootstrap, BootstrapMessage, BootstrapOutput, CandidateView, Invite, MAX_SET_MEMBERS,
     Refusal, Status, is_later_run, peer_addr,
 };
-use crate::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
-use crate::mutants::{Mutant, mutated};
-use crate::transport::Peer;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
+use crate::types::peer::Peer;
 
 /// Invitations without a promise after which another candidate is preferred, if there is one.
 const PATIENCE: u32 = 12;

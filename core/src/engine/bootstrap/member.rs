@@ -6,9 +6,9 @@ use super::{
     Backoff, Bootstrap, BootstrapMessage, BootstrapOutput, CandidateView, Invite, MAX_SET_MEMBERS,
     Refusal, Status, is_later_run, peer_addr,
 };
-use crate::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
-use crate::mutants::{Mutant, mutated};
-use crate::transport::Peer;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
+use crate::types::peer::Peer;
 
 /// The set that this node is promised to.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{BootId, ClusterId, Instance, RaftId};
+use crate::types::ids::{BootId, ClusterId, Instance, RaftId};
 
 /// Most members of one bootstrap set, so that an invitation with names of full length fits into a datagram. Where
 /// more are expected, the first so many of them promise, and the initiator only waits to see the others.
@@ -100,8 +100,8 @@ pub enum Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{NodeId, StoreId};
-    use crate::limits::MAX_DATAGRAM_BYTES;
+    use crate::types::ids::{NodeId, StoreId};
+    use crate::types::limits::MAX_DATAGRAM_BYTES;
 
     #[test]
     fn the_largest_invitation_fits_a_datagram() {

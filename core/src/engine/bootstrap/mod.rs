@@ -41,7 +41,7 @@ mod message;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-mod world;
+mod tests_world;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -52,11 +52,11 @@ use rand_chacha::ChaCha8Rng;
 pub use message::{BootstrapMessage, Invite, MAX_SET_MEMBERS, Refusal, Status};
 
 use super::counters::Counters;
-use crate::ids::{BootId, ClusterId, Instance, NodeId, PeerAddr, RaftId, StoreId};
-use crate::mutants::{Mutant, mutated};
-use crate::time::Time;
-use crate::timing::Timing;
-use crate::transport::Peer;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{BootId, ClusterId, Instance, NodeId, PeerAddr, RaftId, StoreId};
+use crate::types::peer::Peer;
+use crate::types::time::Time;
+use crate::types::timing::Timing;
 use backoff::Backoff;
 use initiator::OwnSet;
 use member::Promised;

@@ -1,6 +1,6 @@
 //! Thousands of starts in a world without a runtime, and single messages where the world is too coarse.
 
-use super::world::{Faults, World};
+use super::tests_world::{Faults, World};
 use super::*;
 
 const CALM: Faults = Faults {
@@ -95,7 +95,7 @@ fn there_is_never_more_than_one_real_cluster() {
 #[cfg(funk_mutants)]
 #[test]
 fn the_world_sees_what_is_wrong() {
-    use crate::mutants::{Mutant, set_mutant};
+    use crate::testing::mutants::{Mutant, set_mutant};
     for mutant in [
         Mutant::BootstrapPromiseIgnored,
         Mutant::BootstrapWithoutAllPromises,
@@ -186,7 +186,7 @@ fn view(n: u16, boot: u64) -> CandidateView {
 
 fn peer(view: &CandidateView) -> Peer {
     Peer {
-        version: crate::versions::NEWEST,
+        version: crate::types::versions::NEWEST,
         instance: view.instance.clone(),
         kind: crate::transport::PeerKind::Node,
         addr: view.addr,

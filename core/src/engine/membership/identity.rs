@@ -9,9 +9,9 @@ use std::net::{SocketAddr, SocketAddrV6};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{BootId, ClusterId, Instance, MemberKind, NodeId, PeerAddr, StoreId};
-use crate::mutants::{Mutant, mutated};
-use crate::versions::VersionRange;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{BootId, ClusterId, Instance, MemberKind, NodeId, PeerAddr, StoreId};
+use crate::types::versions::VersionRange;
 
 /// One version of what a node says about itself.
 ///

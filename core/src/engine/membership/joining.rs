@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-use crate::time::Time;
+use crate::types::time::Time;
 
 /// Addresses asked in one round while alone.
 const SEEDS_A_ROUND_ALONE: usize = 8;

@@ -1,52 +1,16 @@
 //! A member as the rest of the engine sees it.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::identity::Identity;
-use super::tags::Tags;
-use crate::ids::{Instance, MemberKind, StoreId};
-use crate::time::Time;
-use crate::versions::VersionRange;
-
-/// Whether a member is alive, according to gossip.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum MemberState {
-    /// The node answers.
-    Alive,
-    /// The node did not answer a probe, and has not yet shown that it is alive.
-    Suspect,
-    /// The node has announced that it leaves, and is still there.
-    Leaving,
-    /// The node has announced that it leaves, and is gone.
-    Left,
-    /// The node stopped answering without an announcement.
-    Failed,
-}
-
-/// One word in lower case, as in JSON.
-impl fmt::Display for MemberState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Leaving => "leaving",
-            Self::Left => "left",
-            Self::Failed => "failed",
-        })
-    }
-}
+use crate::types::events::MemberState;
+use crate::types::ids::{Instance, MemberKind, StoreId};
+use crate::types::tags::Tags;
+use crate::types::time::Time;
+use crate::types::versions::VersionRange;
 
 impl MemberState {
-    /// Whether the node still runs, as far as is known: it is alive, suspect or leaving.
-    pub fn is_there(self) -> bool {
-        !matches!(self, MemberState::Left | MemberState::Failed)
-    }
-
     pub(super) fn of(state: foca::State, identity: &Identity) -> Self {
         match (state, identity.profile.leaving) {
             (foca::State::Alive, false) => MemberState::Alive,
@@ -173,9 +137,9 @@ pub enum MemberEvent {
 
 #[cfg(test)]
 mod tests {
-    use super::super::identity::identity;
     use super::*;
-    use crate::ids::BootId;
+    use crate::engine::membership::identity::identity;
+    use crate::types::ids::BootId;
 
     const T: Time = Time(5);
 

@@ -26,39 +26,40 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
 use super::Counters;
-use crate::ids::{BootId, ClusterId, ClusterName, Instance, MemberKind, NodeId, PeerAddr, StoreId};
-use crate::pace::Pace;
-use crate::time::Time;
-use crate::timing::MIN_PROBE;
-use crate::transport::Peer;
-use crate::versions::VersionRange;
+use crate::types::ids::{
+    BootId, ClusterId, ClusterName, Instance, MemberKind, NodeId, PeerAddr, StoreId,
+};
+use crate::types::peer::Peer;
+use crate::types::time::Time;
+use crate::types::timeout_scale::Pace;
+use crate::types::timing::MIN_PROBE;
+use crate::types::versions::VersionRange;
 
 mod identity;
+mod inbound;
 mod joining;
-mod listening;
 mod member;
+mod outbound;
 mod packet;
 mod round_trips;
-mod speaking;
 mod suspicion;
 mod swim;
 mod tag_pulls;
-mod tags;
 #[cfg(test)]
 mod tests;
 mod view;
 
+pub use crate::types::events::MemberState;
+pub use crate::types::limits::MAX_KNOWN;
+pub use crate::types::tags::{ENDPOINT_PREFIX, TagError, Tags, ZONE_TAG};
 use identity::{Identity, Profile, portable};
 use joining::Joining;
-pub use member::{Member, MemberEvent, MemberState};
+pub use member::{Member, MemberEvent};
 use packet::{NameDigest, Packet, PacketError, SwimMessage};
 use round_trips::RoundTrips;
 use swim::Swim;
 use tag_pulls::TagPulls;
-pub use tags::{ENDPOINT_PREFIX, TagError, Tags, ZONE_TAG};
 
-/// Names known at once, dead ones too; gossip about others is refused and counted until some are forgotten.
-pub const MAX_KNOWN: usize = 4_096;
 /// How often goodbyes are repeated while the node is still driven.
 const GOODBYE_ROUNDS: u32 = 3;
 

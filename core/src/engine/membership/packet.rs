@@ -8,8 +8,8 @@ use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
-use crate::ids::{ClusterId, ClusterName};
-use crate::limits::MAX_GOSSIP_BYTES;
+use crate::types::ids::{ClusterId, ClusterName};
+use crate::types::limits::MAX_GOSSIP_BYTES;
 
 /// First byte of each gossip packet.
 const VERSION: u8 = 1;
@@ -371,9 +371,9 @@ impl From<WireMember> for Member<Identity> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::identity::identity;
     use super::*;
-    use crate::ids::{ClusterId, StoreId};
+    use crate::engine::membership::identity::identity;
+    use crate::types::ids::{ClusterId, StoreId};
 
     fn digest() -> NameDigest {
         NameDigest::of(&ClusterName::new("test").unwrap())

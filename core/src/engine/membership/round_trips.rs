@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Membership;
-use crate::ids::{MemberKind, NodeId};
-use crate::mutants::{Mutant, mutated};
-use crate::time::Time;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{MemberKind, NodeId};
+use crate::types::time::Time;
 
 /// Answers of a node that are looked at: the quickest of them counts.
 const LATEST: usize = 5;

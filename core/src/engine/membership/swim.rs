@@ -13,9 +13,9 @@ use rand_chacha::ChaCha8Rng;
 use super::MembershipTiming;
 use super::identity::Identity;
 use super::packet::{Codec, MAX_SWIM_BYTES, SwimMessage};
-use crate::ids::NodeId;
-use crate::pace::Pace;
-use crate::time::Time;
+use crate::types::ids::NodeId;
+use crate::types::time::Time;
+use crate::types::timeout_scale::Pace;
 
 /// Members asked to probe on our behalf, and told of news at once.
 const FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();

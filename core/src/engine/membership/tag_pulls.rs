@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ids::NodeId;
-use crate::mutants::{Mutant, mutated};
-use crate::time::Time;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::NodeId;
+use crate::types::time::Time;
 
 /// Pulls under way at once: a node that joins hundreds must not open hundreds of streams.
 pub(super) const MAX_PULLS: usize = 8;

@@ -2,8 +2,8 @@
 
 use super::identity::Identity;
 use super::{Known, Member, MemberEvent, MemberState, Membership, MembershipOutput};
-use crate::ids::NodeId;
-use crate::time::Time;
+use crate::types::ids::NodeId;
+use crate::types::time::Time;
 
 /// A dead member is remembered, though not shown, for so many `stale_after`: it may be the other half of a long
 /// partition, and old gossip must not bring it back.

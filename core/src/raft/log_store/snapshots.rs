@@ -7,7 +7,7 @@ use crate::raft::format;
 use crate::raft::snapshot::SnapshotData;
 use crate::raft::types::{SnapshotMeta, snapshot_number};
 use crate::runtime::Environment;
-use crate::store::snapshot_file;
+use crate::wal::snapshot_file;
 
 /// A snapshot as it is kept.
 #[derive(Clone, Debug)]

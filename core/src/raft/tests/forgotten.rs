@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::raft::rpc::Knowledge;
 use crate::raft::types::Vote;
-use crate::store::sim_disk::{SimDisk, Unsynced};
+use crate::wal::sim_disk::{SimDisk, Unsynced};
 
 /// Nodes with a disk each.
 struct World {

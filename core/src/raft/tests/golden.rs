@@ -13,7 +13,7 @@ use crate::raft::log_record::{Head, LogRecord, Origin};
 use crate::raft::rpc::{Knowledge, SnapshotChunk};
 use crate::raft::snapshot::{self, SnapshotData};
 use crate::raft::types::{LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};
-use crate::versions::VersionRange;
+use crate::types::versions::VersionRange;
 
 /// One line per value: its name, then its bytes. Lines may be added, but never changed.
 const GOLDEN: &str = include_str!("golden.txt");

@@ -10,7 +10,7 @@ use super::overtaken::{FLUSH, Follower, id};
 use super::*;
 use crate::raft::rpc::Knowledge;
 use crate::raft::types::{LogEntry, LogId, Vote};
-use crate::store::sim_disk::{SimDisk, Unsynced};
+use crate::wal::sim_disk::{SimDisk, Unsynced};
 
 /// Longer than any timeout of a request.
 const NEVER: Duration = Duration::from_secs(3_600);

@@ -10,12 +10,12 @@ use super::rpc::{Call, Refusal, Reply, Request};
 use super::testing::{CLUSTER, Cluster, addr, name, simulate};
 use super::types::TypeConfig;
 use super::*;
-use crate::engine::map_encoding::encode_assignment;
-use crate::engine::placement::{Candidate, place};
-use crate::engine::replicated::{Change, VoidReason};
-use crate::engine::shard_map::ShardMap;
-use crate::ids::BootId;
-use crate::state::ReplicatedState;
+use crate::engine::log::state::{Change, VoidReason};
+use crate::engine::map::encoding::encode_assignment;
+use crate::engine::map::placement::{Candidate, place};
+use crate::types::ids::BootId;
+use crate::types::shard_map::ShardMap;
+use crate::types::state::ReplicatedState;
 
 mod durable;
 mod forgotten;

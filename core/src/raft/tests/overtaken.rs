@@ -6,11 +6,11 @@ use openraft::vote::leader_id_std::CommittedLeaderId;
 use openraft::{EntryPayload, Membership};
 
 use super::*;
-use crate::ids::Epoch;
 use crate::raft::rpc::SnapshotChunk;
 use crate::raft::testing::Journal;
 use crate::raft::types::{LogEntry, LogId, Vote};
-use crate::store::sim_disk::{SimDisk, Unsynced};
+use crate::types::ids::Epoch;
+use crate::wal::sim_disk::{SimDisk, Unsynced};
 
 const TERM: u64 = 5;
 pub(super) const FLUSH: Duration = Duration::from_millis(30);
@@ -63,7 +63,7 @@ impl Follower {
             call,
         };
         let leader = Peer {
-            version: crate::versions::NEWEST,
+            version: crate::types::versions::NEWEST,
             instance: Instance {
                 node: name(1),
                 boot: BootId(1),

@@ -1,7 +1,7 @@
 //! An application that is slow or large, and members that are behind while much is written.
 
 use super::*;
-use crate::state::SnapshotWriter;
+use crate::types::state::SnapshotWriter;
 
 /// One leader that takes a snapshot every few entries.
 async fn leading(seed: u64, bounds: Bounds) -> Cluster {
@@ -64,7 +64,7 @@ fn a_newcomer_needs_one_snapshot_however_many_are_taken_meanwhile() {
 struct Sized(usize);
 
 impl ReplicatedState for Sized {
-    fn apply(&mut self, entry: crate::state::Applied<'_>) -> Bytes {
+    fn apply(&mut self, entry: crate::types::state::Applied<'_>) -> Bytes {
         let text = std::str::from_utf8(entry.bytes).unwrap();
         self.0 = text.trim().parse().unwrap();
         Bytes::new()
@@ -79,7 +79,7 @@ impl ReplicatedState for Sized {
         SnapshotWriter::new(move |out| out.write_all(&vec![b'x'; bytes]))
     }
 
-    fn restore(&mut self, snapshot: Bytes) -> Result<(), crate::state::RestoreError> {
+    fn restore(&mut self, snapshot: Bytes) -> Result<(), crate::types::state::RestoreError> {
         self.0 = snapshot.len();
         Ok(())
     }

@@ -6,13 +6,13 @@ use super::*;
 fn an_application_that_panics_stops_the_node() {
     struct Broken;
     impl ReplicatedState for Broken {
-        fn apply(&mut self, _: crate::state::Applied<'_>) -> Bytes {
+        fn apply(&mut self, _: crate::types::state::Applied<'_>) -> Bytes {
             panic!("a bug of the application");
         }
         fn snapshot(&self) -> Bytes {
             Bytes::new()
         }
-        fn restore(&mut self, _: Bytes) -> Result<(), crate::state::RestoreError> {
+        fn restore(&mut self, _: Bytes) -> Result<(), crate::types::state::RestoreError> {
             Ok(())
         }
     }
@@ -46,7 +46,7 @@ fn request(cluster: &Cluster, from: u64, to: u64) -> Request {
 
 pub(super) fn peer(n: u64) -> Peer {
     Peer {
-        version: crate::versions::NEWEST,
+        version: crate::types::versions::NEWEST,
         instance: Instance {
             node: name(n),
             boot: BootId(1),

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Fixture, Node, RESEND, pattern, send_until_received, stays_silent};
-use crate::ids::PeerAddr;
-use crate::limits::MAX_DATAGRAM_BYTES;
 use crate::runtime::Environment;
+use crate::types::ids::PeerAddr;
+use crate::types::limits::MAX_DATAGRAM_BYTES;
 
 /// Datagrams with which a queue is flooded at most; far more than any queue should hold.
 const FLOOD: usize = 200_000;

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
 use super::{Fixture, Node, exchange, name, pattern, read_all, send_until_received, stays_silent};
-use crate::ids::PeerAddr;
 use crate::transport::{Transport, TransportError};
+use crate::types::ids::PeerAddr;
 
 /// Pairs of nodes that dial each other at the same moment.
 const DUELS: usize = 5;

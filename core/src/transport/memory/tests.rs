@@ -2,9 +2,9 @@
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::super::conformance::{self, Fixture};
 use super::*;
-use crate::ids::ClusterName;
+use crate::transport::conformance::{self, Fixture};
+use crate::types::ids::ClusterName;
 
 struct Memory(MemoryNetwork);
 
@@ -47,7 +47,7 @@ impl TestNode {
     fn start(network: &MemoryNetwork, node: &str, boot: u64) -> Self {
         let transport = network.transport();
         let incoming = transport.start(LocalNode {
-            versions: crate::versions::VersionRange::SPOKEN,
+            versions: crate::types::versions::VersionRange::SPOKEN,
             kind: crate::transport::PeerKind::Node,
             cluster: ClusterName::new("test").unwrap(),
             instance: Instance {

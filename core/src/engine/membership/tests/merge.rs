@@ -17,7 +17,7 @@ fn tell(machine: &mut Membership, news: &[SwimMember<Identity>]) {
         members: news.to_vec(),
     };
     let from = Peer {
-        version: crate::versions::NEWEST,
+        version: crate::types::versions::NEWEST,
         instance: teller.instance(),
         kind: crate::transport::PeerKind::Node,
         addr: teller.profile.addr,
@@ -109,7 +109,7 @@ fn word_of_a_newer_run_of_this_node_is_passed_on_and_of_an_older_one_is_not() {
     tell(&mut node, &[SwimMember::new(run(older), 0, State::Alive)]);
     assert_eq!(superseded(&mut node), []);
     tell(&mut node, &[SwimMember::new(run(newer), 0, State::Alive)]);
-    let expected = MembershipOutput::Superseded(crate::ids::BootId(newer));
+    let expected = MembershipOutput::Superseded(crate::types::ids::BootId(newer));
     assert_eq!(superseded(&mut node), [expected]);
 }
 
@@ -132,7 +132,7 @@ fn b4_a_namesake_in_another_cluster_supersedes_and_displaces_nobody() {
     for name in ["me", "other"] {
         let sender = of_cluster(name, newer, 2);
         let from = Peer {
-            version: crate::versions::NEWEST,
+            version: crate::types::versions::NEWEST,
             instance: sender.instance(),
             kind: crate::transport::PeerKind::Node,
             addr: sender.profile.addr,

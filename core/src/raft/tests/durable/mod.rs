@@ -8,16 +8,16 @@ use futures_util::FutureExt;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
-use super::super::durable::{self, Owner};
-use super::super::log_record::Origin;
-use super::super::log_store::KeptSnapshot;
-use super::super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use super::*;
-use crate::ids::{ClusterName, NodeId, StoreId};
+use crate::raft::durable::{self, Owner};
+use crate::raft::log_record::Origin;
+use crate::raft::log_store::KeptSnapshot;
+use crate::raft::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::storage::{Storage, StorageError};
-use crate::store::disk::Disk;
-use crate::store::files::Files;
-use crate::store::sim_disk::{SimDisk, Unsynced};
+use crate::types::ids::{ClusterName, NodeId, StoreId};
+use crate::wal::disk::Disk;
+use crate::wal::files::Files;
+use crate::wal::sim_disk::{SimDisk, Unsynced};
 
 mod crash;
 mod faults;

@@ -2,8 +2,8 @@
 
 use super::crash::HISTORY;
 use super::*;
-use crate::store::identity::IDENTITY_FILE;
-use crate::store::record::checksum;
+use crate::wal::identity::IDENTITY_FILE;
+use crate::wal::record::checksum;
 
 /// A disk with the whole history, and what it holds.
 async fn written() -> (SimDisk, Model) {

@@ -1,0 +1,374 @@
+//! Configures and starts a node. All configuration errors are reported at once.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::cluster::Cluster;
+use super::service::Service;
+use crate::node::config::{Checked, Parts};
+use crate::node::driver;
+use crate::storage::Storage;
+use crate::testing::observer::Observer;
+use crate::transport::Transport;
+use crate::types::call::DEFAULT_SERVICE;
+use crate::types::ids::{BootId, ClusterName, MemberKind, NodeId};
+use crate::types::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_WORKERS};
+use crate::types::settings::{Balance, Settings};
+use crate::types::state::ReplicatedState;
+use crate::types::tags::Tags;
+use crate::types::timing::Timing;
+use crate::types::versions::VersionRange;
+
+pub use crate::node::config::{ConfigError, StartError};
+pub use crate::types::settings::{DEFAULT_SHARDS, DEFAULT_VOTERS};
+
+/// Maximum number of seed addresses.
+pub const MAX_SEEDS: usize = 64;
+
+/// Configures a node and starts it. Created by [`Cluster::builder`].
+pub struct Builder {
+    cluster: String,
+    node: String,
+    transport: Option<Arc<dyn Transport>>,
+    tags: Vec<(String, String)>,
+    settings: Settings,
+    parts: Parts,
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Builder({} as {})", self.cluster, self.node)
+    }
+}
+
+impl Cluster {
+    /// Begins the configuration of a node called `node` in the cluster `cluster`.
+    ///
+    /// All nodes of a cluster have the same cluster name, each has a node name of its own, and it keeps that name when
+    /// it restarts. Both are DNS labels (see [`NodeId::new`]). [`Builder::start`] checks them together with everything
+    /// else.
+    pub fn builder(cluster: &str, node: &str) -> Builder {
+        Builder {
+            cluster: cluster.to_owned(),
+            node: node.to_owned(),
+            transport: None,
+            tags: Vec::new(),
+            settings: Settings::default(),
+            parts: Parts::default(),
+        }
+    }
+}
+
+impl Builder {
+    /// Sets the transport that connects the node to its peers, for example `funk_quic::QuicTransport`. Required.
+    pub fn transport(mut self, transport: Arc<dyn Transport>) -> Self {
+        self.transport = Some(transport);
+        self
+    }
+
+    /// Sets the addresses through which the node finds the cluster: a few of its nodes, at most [`MAX_SEEDS`].
+    ///
+    /// The node's own address may be among them, so all nodes can be given the same list. They can be started in any
+    /// order.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = SocketAddr>) -> Self {
+        self.settings.seeds = seeds.into_iter().collect();
+        self
+    }
+
+    /// Sets names of hosts through which the node finds the cluster, each with a port: `funk.example.com:7400`. They count
+    /// besides [`seeds`](Self::seeds).
+    ///
+    /// All addresses behind a name are used, and it is looked up again while the node misses anybody. So it may be the name of
+    /// one machine, which comes back at another address, or one name for all nodes, such as that of a headless service.
+    pub fn seed_names(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.settings.seed_names = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets how many nodes form a new cluster together if there is none yet. Use the same number on all of them.
+    ///
+    /// - 1 (the default): this node forms a cluster alone. It first looks for an existing cluster that knows it, for three seconds
+    ///   by default. If it listens on a port that the system chose, nobody can know it: it looks for one second if it has seeds, and
+    ///   not at all without any.
+    /// - 0: the node never forms a cluster, it only joins one. Use this for nodes that are added later.
+    ///
+    /// Choose more than half of the nodes that are first started together, so that they cannot form two clusters.
+    pub fn bootstrap_expect(mut self, nodes: u16) -> Self {
+        self.settings.bootstrap_expect = nodes;
+        self
+    }
+
+    /// Sets the number of shards of a new cluster: 1 to [`MAX_SHARDS`], [`DEFAULT_SHARDS`] by default.
+    ///
+    /// The number is fixed for the life of a cluster. A node that joins an existing cluster uses that cluster's number.
+    pub fn shards(mut self, shards: u32) -> Self {
+        self.settings.shards = shards;
+        self
+    }
+
+    /// Sets how many voters the leader maintains: an odd number, [`DEFAULT_VOTERS`] by default. The other nodes
+    /// replicate the log and own shards without a vote.
+    pub fn voters(mut self, voters: usize) -> Self {
+        self.settings.voters = voters;
+        self
+    }
+
+    /// Sets this node's share of the load relative to the other nodes: 1 (the default) to [`MAX_CAPACITY`].
+    ///
+    /// A node of capacity 2 is given twice the load of one of capacity 1: twice the shards, if they all weigh the same
+    /// (see [`Cluster::set_weights`]). If the number is another one at the next start, shards move accordingly.
+    pub fn capacity(mut self, capacity: u32) -> Self {
+        self.settings.capacity = capacity;
+        self
+    }
+
+    /// Limits how many shards are rebalanced at a time, at least 1. Unlimited by default.
+    ///
+    /// Shards are rebalanced when a node joins, or when capacities or weights change. The next ones follow once these
+    /// are served by their new owners, or after [`acquire_timeout`](Timing::acquire_timeout). Shards whose owner is
+    /// gone or leaves are never held back.
+    ///
+    /// Without a limit rebalancing takes the least time: a shard pauses equally long however many move with it. Set one
+    /// if the [`acquire`](Service::acquire) hook loads something that others use as well: a database, a disk, a
+    /// network. The leader's own setting counts, so give all nodes the same.
+    pub fn max_moves(mut self, shards: u32) -> Self {
+        self.settings.max_moves = Some(shards);
+        self
+    }
+
+    /// Sets what the leader balances by: the number of shards and their [weights](Cluster::set_weights), or the work that they make,
+    /// as all nodes measure it. The leader's own setting counts, so give all nodes the same.
+    ///
+    /// With [`Balance::Measured`] shards move only if that relieves the busiest node of a fifth of its work, or gives a node
+    /// twice as much as it has. So they do not wander with every difference.
+    pub fn balance(mut self, by: Balance) -> Self {
+        self.settings.balance = by;
+        self
+    }
+
+    /// Lets a node join only when an operator says so with [`Order::Admit`](crate::Order::Admit). By default whoever has a certificate
+    /// joins at once. The nodes that form the cluster need no word. The leader's own setting counts, so give all nodes the same.
+    pub fn admit_by_hand(mut self) -> Self {
+        self.settings.admits_all = false;
+        self
+    }
+
+    /// Sets the protocol's timing: a preset, [`Timing::lan`] by default, or values of your own, which
+    /// [`start`](Self::start) checks against each other.
+    ///
+    /// A rolling restart can change the timing, because the nodes of a cluster may differ in it: the leader's own
+    /// counts, and a new leader waits for leases that an earlier one made longer. Only
+    /// [`clock_error`](Timing::clock_error) must hold for the clocks of *all* machines, on whichever node it is set.
+    pub fn timing(mut self, timing: Timing) -> Self {
+        self.settings.timing = timing;
+        self
+    }
+
+    /// Makes this node a non-voter: it replicates the log and owns shards, but never votes or leads.
+    pub fn non_voter(mut self) -> Self {
+        self.settings.kind = MemberKind::NonVoter;
+        self
+    }
+
+    /// Makes this node a non-member: it sees the cluster and calls its services, but has no log and owns no shards.
+    pub fn non_member(mut self) -> Self {
+        self.settings.kind = MemberKind::NonMember;
+        self
+    }
+
+    /// Sets a tag that the node starts with. [`Cluster::set_tag`] changes it later.
+    ///
+    /// The tag `zone` ([`ZONE_TAG`](crate::engine::membership::ZONE_TAG)) names the node's failure domain, such as a
+    /// rack or a building. Voters are spread over zones.
+    pub fn tag(mut self, name: &str, value: &str) -> Self {
+        self.tags.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// Registers the service that answers requests, under the name [`DEFAULT_SERVICE`].
+    pub fn service(self, service: impl Service) -> Self {
+        self.named_service(DEFAULT_SERVICE, service)
+    }
+
+    /// Registers one of several services under a name of its own. It replaces a service that had this name before.
+    pub fn named_service(mut self, name: &str, service: impl Service) -> Self {
+        self.parts
+            .services
+            .insert(name.to_owned(), Arc::new(service));
+        self
+    }
+
+    /// Sets the application's replicated state machine: a full copy of the state on every node that has a log.
+    pub fn state(mut self, state: impl ReplicatedState) -> Self {
+        self.parts.state = Some(Box::new(state));
+        self
+    }
+
+    /// Sets where the node keeps its log: in memory by default, so that it is lost when the node stops.
+    ///
+    /// Use [`Storage::dir`] for a cluster that must survive the end of all its processes. A non-member has no log.
+    pub fn storage(mut self, storage: Storage) -> Self {
+        self.parts.storage = storage;
+        self
+    }
+
+    /// Sets after how many log entries a snapshot is taken and the log before it dropped: at least 1, 10,000 by
+    /// default. A snapshot of more than 4 MiB also waits until the log has grown by as much.
+    pub fn snapshot_every(mut self, entries: u64) -> Self {
+        self.settings.snapshot_every = entries;
+        self
+    }
+
+    /// Sets the number that identifies this run of the node. Only simulations need this.
+    ///
+    /// It must be larger than that of any earlier run under the same name. The default is the time of day, which
+    /// usually is.
+    pub fn boot_id(mut self, boot: BootId) -> Self {
+        self.parts.boot = Some(boot);
+        self
+    }
+
+    /// Claims other protocol versions than this program speaks, like an earlier or a later release. For tests of
+    /// upgrades: nothing but the numbers differs.
+    #[doc(hidden)]
+    pub fn versions(mut self, versions: VersionRange) -> Self {
+        self.settings.versions = versions;
+        self
+    }
+
+    /// Sets an observer that sees every step of the node's engine, for simulators and for debugging.
+    #[doc(hidden)]
+    pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
+        self.parts.observer = Some(observer);
+        self
+    }
+
+    /// Starts the node on the caller's tokio runtime.
+    ///
+    /// Returns as soon as the node runs. It joins the cluster in the background: [`Cluster::operational`] waits for
+    /// that.
+    pub async fn start(self) -> Result<Cluster, StartError> {
+        driver::start(self.check().map_err(StartError::Config)?).await
+    }
+
+    fn check(self) -> Result<Checked, Vec<ConfigError>> {
+        let mut errors = Vec::new();
+        let mut wrong = |key: &'static str, value: String, allowed: String| {
+            errors.push(ConfigError {
+                key,
+                value,
+                allowed,
+            });
+        };
+        let cluster = ClusterName::new(&self.cluster)
+            .map_err(|e| wrong("cluster", format!("{:?}", self.cluster), e.to_string()))
+            .ok();
+        let node = NodeId::new(&self.node)
+            .map_err(|e| wrong("node", format!("{:?}", self.node), e.to_string()))
+            .ok();
+        if self.transport.is_none() {
+            wrong(
+                "transport",
+                "missing".to_owned(),
+                "pass one, for example `funk_quic::QuicTransport`".to_owned(),
+            );
+        }
+        let names = &self.settings.seed_names;
+        for name in names {
+            let port = name
+                .rsplit_once(':')
+                .map(|(host, port)| (host, port.parse::<u16>()));
+            if !matches!(port, Some((host, Ok(port))) if !host.is_empty() && port > 0) {
+                let allowed = "must be the name of a host and a port, such as n1.example.com:7400";
+                wrong("seed_names", format!("{name:?}"), allowed.to_owned());
+            }
+        }
+        let seeds = self.settings.seeds.len() + names.len();
+        if seeds > MAX_SEEDS {
+            wrong(
+                "seeds",
+                seeds.to_string(),
+                format!(
+                    "at most {MAX_SEEDS} addresses are allowed; a few are enough, since the node learns the others from them"
+                ),
+            );
+        }
+        if self.settings.shards == 0 || self.settings.shards > MAX_SHARDS {
+            wrong(
+                "shards",
+                self.settings.shards.to_string(),
+                format!("must be 1 to {MAX_SHARDS}"),
+            );
+        }
+        if self.settings.voters.is_multiple_of(2) || self.settings.voters > MAX_WORKERS {
+            wrong(
+                "voters",
+                self.settings.voters.to_string(),
+                format!(
+                    "must be odd, at most {MAX_WORKERS}; an even number tolerates no more failures than the odd one below it"
+                ),
+            );
+        }
+        if self.settings.capacity == 0 || self.settings.capacity > MAX_CAPACITY {
+            wrong(
+                "capacity",
+                self.settings.capacity.to_string(),
+                format!("must be 1 to {MAX_CAPACITY}, relative to the other nodes"),
+            );
+        }
+        if self.settings.max_moves == Some(0) {
+            wrong(
+                "max_moves",
+                "0".to_owned(),
+                "must be at least 1, or shards would never be rebalanced".to_owned(),
+            );
+        }
+        if usize::from(self.settings.bootstrap_expect) > 1 && seeds == 0 {
+            wrong(
+                "bootstrap_expect",
+                self.settings.bootstrap_expect.to_string(),
+                "the other nodes are found through seeds: set `seeds` or `seed_names`, or expect 1"
+                    .to_owned(),
+            );
+        }
+        if self.settings.snapshot_every == 0 {
+            wrong(
+                "snapshot_every",
+                "0".to_owned(),
+                "must be at least 1 entry".to_owned(),
+            );
+        }
+        for error in self.settings.timing.check().err().unwrap_or_default() {
+            wrong(
+                error.key,
+                error.value.to_string(),
+                format!(
+                    "must be {}: {}",
+                    error.allowed.as_limit(error.value),
+                    error.why
+                ),
+            );
+        }
+        let mut tags = Tags::new();
+        for (name, value) in &self.tags {
+            if let Err(error) = tags.insert(name, value) {
+                wrong("tag", format!("{name:?}"), error.to_string());
+            }
+        }
+        match (cluster, node, self.transport) {
+            (Some(cluster), Some(node), Some(transport)) if errors.is_empty() => Ok(Checked {
+                cluster,
+                node,
+                transport,
+                tags,
+                settings: Settings {
+                    timing: self.settings.timing.with_floors(),
+                    ..self.settings
+                },
+                parts: self.parts,
+            }),
+            _ => Err(errors),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Operators' orders, as the leader carries them out (rules M14, M15). Each may be given again until it is done: to order what is so
+//! changes nothing.
+
+use super::log::entry::LogMessage;
+use super::*;
+use crate::types::orders::StandingOrder;
+
+impl Engine {
+    /// What has become of an order that this node was given, if it leads.
+    pub fn progress(&self, order: &Order) -> Progress {
+        let Some(leading) = self.leading.as_ref().filter(|leading| leading.is_ready()) else {
+            return Progress::Unknown;
+        };
+        if let Err(refusal) = self.check_order(order) {
+            return Progress::Refused(refusal);
+        }
+        let stands = self.standing(order).is_none();
+        match order {
+            Order::StepDown { .. } => Progress::Going,
+            Order::Remove { node } => {
+                let is_gone = stands
+                    && !self.raft.has(node)
+                    && self.committed.member(node).is_none()
+                    && self.pending.is_none()
+                    && !self.is_staying(node);
+                if is_gone {
+                    Progress::Done
+                } else {
+                    Progress::Going
+                }
+            }
+            Order::Pin { shard, .. } if stands => {
+                let owner = self.committed.owner(*shard).map(|owner| &owner.node);
+                let is_there = owner == self.orders.pins.get(shard);
+                // If the map is right as it is, the node cannot have the shard at present.
+                match is_there || self.pending.is_none() && leading.is_at_rest() {
+                    true => Progress::Done,
+                    false => Progress::Stands,
+                }
+            }
+            _ if stands => Progress::Done,
+            _ => Progress::Going,
+        }
+    }
+
+    pub(super) fn handle_order(&mut self, order: Order) {
+        if self.check_order(&order).is_err() {
+            return;
+        }
+        if let Order::StepDown { to } = &order {
+            return self.hand_leadership_on(to.as_ref());
+        }
+        let standing = self.standing(&order);
+        self.with_leading(|leading, cx, out, _| {
+            if let Order::Remove { node } = order {
+                leading.handle_removal(cx, node);
+            }
+            if let Some(order) = standing {
+                leading.propose_order(cx, LogMessage::Ordered(order), out);
+            }
+        });
+    }
+
+    /// What has to go into the log for it; `None`: nothing, or it is there.
+    fn standing(&self, order: &Order) -> Option<StandingOrder> {
+        let pinned = |shard| self.orders.pins.get(shard);
+        match order {
+            Order::Pin { shard, node } => {
+                let owner = || self.committed.owner(*shard).map(|owner| &owner.node);
+                // Without a name it stays where it is, or where it is to go already.
+                let node = node.as_ref().or(pinned(shard)).or_else(owner)?;
+                let order = || StandingOrder::Pin(*shard, Some(node.clone()));
+                (pinned(shard) != Some(node)).then(order)
+            }
+            Order::Unpin { shard } => pinned(shard).map(|_| StandingOrder::Pin(*shard, None)),
+            Order::Freeze => (!self.orders.frozen).then_some(StandingOrder::Freeze(true)),
+            Order::Thaw => self.orders.frozen.then_some(StandingOrder::Freeze(false)),
+            Order::Admit { node } => {
+                let is_new = !self.orders.admitted.contains(node);
+                is_new.then(|| StandingOrder::Admit(node.clone()))
+            }
+            Order::Remove { node } => {
+                let is_known = self.orders.mention(node);
+                is_known.then(|| StandingOrder::Forget(node.clone()))
+            }
+            Order::StepDown { .. } => None,
+        }
+    }
+
+    fn check_order(&self, order: &Order) -> Result<(), OrderError> {
+        let shards = self.committed.shards();
+        let is_shard = |shard: &ShardId| match shard.0 < shards {
+            true => Ok(()),
+            false => Err(OrderError::UnknownShard(*shard)),
+        };
+        let is_node = |node: &NodeId| {
+            let member = self.membership.members().get(node);
+            let may_own = member.is_some_and(|member| member.kind != MemberKind::NonMember);
+            let in_raft = || self.raft.has(node);
+            match may_own || in_raft() || self.orders.mention(node) {
+                true => Ok(()),
+                false => Err(OrderError::UnknownNode(node.clone())),
+            }
+        };
+        match order {
+            Order::Pin { shard, node } => {
+                is_shard(shard)?;
+                node.as_ref().map_or(Ok(()), is_node)?;
+                if node.is_none() && self.committed.owner(*shard).is_none() {
+                    return Err(OrderError::NoOwner(*shard));
+                }
+                if !self.orders.has_room_for_pin(*shard) {
+                    return Err(OrderError::TooMany);
+                }
+            }
+            Order::Unpin { shard } => is_shard(shard)?,
+            Order::Remove { node } => {
+                // Nobody may know it any more, since it has been removed just now.
+                let is_removed = self.leading.as_ref().is_some_and(|l| l.has_removed(node));
+                is_node(node).or_else(|error| if is_removed { Ok(()) } else { Err(error) })?;
+            }
+            Order::Admit { node } if !self.orders.has_room_for(node) => {
+                return Err(OrderError::TooMany);
+            }
+            Order::StepDown { to } if self.successor(to.as_ref()).is_none() => {
+                return Err(to
+                    .clone()
+                    .map_or(OrderError::NoSuccessor, OrderError::CannotLead));
+            }
+            Order::Freeze | Order::Thaw | Order::Admit { .. } | Order::StepDown { .. } => {}
+        }
+        let message = self.standing(order).map(LogMessage::Ordered);
+        match message.is_some_and(|message| message.version() > self.version) {
+            true => Err(OrderError::OlderNodes),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether gossip sees the node, and it has not said that it leaves.
+    fn is_staying(&self, node: &NodeId) -> bool {
+        let member = self.membership.members().get(node);
+        member
+            .is_some_and(|member| matches!(member.state, MemberState::Alive | MemberState::Suspect))
+    }
+}

@@ -1,0 +1,341 @@
+//! The next map when nothing is pending, and how many shards move at a time (rules M4, M8, P4).
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::eligible::{Nodes, is_in};
+use super::pending::Pin;
+use super::{Context, Leading, Weights};
+use crate::engine::Counters;
+use crate::engine::io::Output;
+use crate::engine::log::entry::LogMessage;
+use crate::engine::map::encoding::encode_assignment_in;
+use crate::engine::map::placement::avoid::avoid_nodes;
+use crate::engine::map::placement::relief::is_worth_it;
+use crate::engine::map::placement::{Candidate, limit_moves, place_by};
+use crate::engine::timer::Timer;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::{Instance, LogIndex, NodeId, ShardId};
+use crate::types::settings::Balance;
+use crate::types::shard_map::{Assignment, ShardMap};
+
+/// What the committed map was found to need no change for.
+#[derive(Debug)]
+pub(super) struct RightFor {
+    nodes: Nodes,
+    /// Only as long as shards are being handed over: voluntary moves wait for the end of that.
+    until_served: bool,
+}
+
+impl RightFor {
+    /// Whether nobody may have anything.
+    pub(super) fn is_for_nobody(&self) -> bool {
+        self.nodes == Nodes::default()
+    }
+}
+
+impl Leading {
+    /// The application wants these weights: they come into force with the next map.
+    pub(in crate::engine) fn handle_weights(
+        &mut self,
+        cx: &Context<'_>,
+        weights: Weights,
+        counters: &mut Counters,
+    ) {
+        let fit = |weights: &[u32]| weights.len() == cx.committed.shards() as usize;
+        if cx.committed.shards() == 0 || !weights.as_deref().is_none_or(fit) {
+            return counters.add("weights that do not fit");
+        }
+        self.weights = Some(weights);
+        self.reconsider = true;
+    }
+
+    /// Rule M16: this is how much work the shards make at present.
+    pub(in crate::engine) fn handle_loads(
+        &mut self,
+        cx: &Context<'_>,
+        loads: Arc<[u32]>,
+        counters: &mut Counters,
+    ) {
+        if loads.len() != cx.committed.shards() as usize {
+            return counters.add("loads that do not fit");
+        }
+        self.loads = Some(loads);
+        self.reconsider = true;
+    }
+
+    pub(super) fn drive_idle(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        let nodes = self.nodes(cx);
+        if nodes.wanted.is_empty() && !self.nobody_stays(cx) {
+            return;
+        }
+        let keepers = nodes.keepers.iter().filter(|keeper| is_in(cx, keeper));
+        let wanted = nodes.wanted.iter().map(|candidate| &candidate.instance);
+        let instances: BTreeSet<Instance> = wanted.chain(keepers).cloned().collect();
+        if std::mem::take(&mut self.reconsider) {
+            self.right_for = None;
+        }
+        self.right_for.take_if(|right| right.nodes != nodes);
+        let until_served = self.right_for.as_ref().map(|right| right.until_served);
+        if until_served.is_some_and(|until_served| !until_served || self.is_handing_over(cx)) {
+            self.settle_at = None;
+            return;
+        }
+        let held: BTreeSet<Instance> = cx
+            .committed
+            .members()
+            .iter()
+            .map(|member| member.instance.clone())
+            .collect();
+        let mut lost = held.difference(&instances);
+        let any_died = lost.any(|instance| !self.is_alive(cx, instance));
+        let cannot_wait = any_died || nodes.wanted.is_empty();
+        if held != instances && !self.try_settle(cx, cannot_wait) {
+            return;
+        }
+        self.settle_at = None;
+        let most = match held != instances || self.is_off_balance(cx, &nodes) {
+            true => self.budget(cx),
+            false => 0,
+        };
+        let assignment = self.next_assignment(cx, &nodes, most);
+        if changes(&assignment, cx.committed) {
+            let reason = self.reason(cx, &held, &instances, &nodes.wanted);
+            self.propose_assignment(cx, &assignment, &reason, out);
+        } else {
+            let until_served = cx.settings.max_moves.is_some() && self.is_handing_over(cx);
+            self.right_for = Some(RightFor {
+                nodes,
+                until_served,
+            });
+        }
+    }
+
+    /// Rule M16: whether the leader goes by the work that shards make. Weights that were set by hand take precedence.
+    pub(super) fn goes_by_loads(&self, cx: &Context<'_>) -> bool {
+        let by_hand = match &self.weights {
+            Some(weights) => weights.is_some(),
+            None => cx.committed.weights().is_some(),
+        };
+        cx.settings.balance == Balance::Measured && !by_hand
+    }
+
+    /// Whether shards may move only to spread the load better. Measured loads are never the same twice: then it has to be worth it.
+    fn is_off_balance(&self, cx: &Context<'_>, nodes: &Nodes) -> bool {
+        if !self.goes_by_loads(cx) || mutated(Mutant::EveryLoadMovesShards) {
+            return true;
+        }
+        self.loads.as_ref().is_some_and(|loads| {
+            let best = self.next_assignment(cx, nodes, usize::MAX);
+            is_worth_it(loads, cx.committed, &best, &nodes.wanted)
+        })
+    }
+
+    /// Rule M14: the shards that an operator has pinned, where that can be: the node shares the shards, and nothing is known that
+    /// keeps this one where it is, or away from the node.
+    pub(super) fn pinned_by_order<'a>(
+        &'a self,
+        cx: &'a Context<'_>,
+        wanted: &'a [Candidate],
+    ) -> impl Iterator<Item = (ShardId, &'a NodeId)> {
+        let there: BTreeSet<&NodeId> = wanted.iter().map(|c| &c.instance.node).collect();
+        let may_have = move |shard: ShardId, node: &NodeId| {
+            let is_held = self.pins.get(&shard).is_some_and(|pin| !pin.expired);
+            let avoided = self.avoid.get(&shard).map(|(avoided, _)| avoided);
+            there.contains(node) && !is_held && avoided != Some(node)
+        };
+        let pins = cx.orders.pins.iter().map(|(&shard, node)| (shard, node));
+        pins.filter(move |(shard, node)| shard.0 < cx.committed.shards() && may_have(*shard, node))
+    }
+
+    /// Rule M4: changes that come shortly after one another become one map. The dead cannot wait, and after the last map
+    /// nothing comes; who leaves goes on serving. Begins the wait, and returns whether it is over.
+    fn try_settle(&mut self, cx: &Context<'_>, cannot_wait: bool) -> bool {
+        let settle = if cannot_wait {
+            cx.settings.timing.settle_deaths
+        } else {
+            cx.settings.timing.settle_joins
+        };
+        let settle_at = self
+            .settle_at
+            .map_or(cx.now + settle, |at| at.min(cx.now + settle));
+        self.settle_at = Some(settle_at);
+        cx.alarm.set(settle_at, Timer::ChangesSettle);
+        cx.now >= settle_at
+    }
+
+    /// Whether the owner of a pinned shard is still there to hold on to it. Wakes when it may be no more.
+    fn holds_on(&self, cx: &Context<'_>, shard: ShardId) -> bool {
+        let Some(owner) = cx.committed.owner(shard) else {
+            return false;
+        };
+        let alive = self.is_alive(cx, owner) && !self.excused.contains(owner);
+        if alive && owner != cx.me {
+            let heard = self.followers.get(owner).and_then(|f| f.heard);
+            let since = heard.unwrap_or_default().max(self.awake_since);
+            let silent_at = since + cx.settings.timing.dead_after;
+            cx.alarm.set(silent_at, Timer::FallsSilent);
+        }
+        alive
+    }
+
+    /// The next map: of the shards whose owner could keep them at most so many move.
+    fn next_assignment(&self, cx: &Context<'_>, nodes: &Nodes, most: usize) -> Assignment {
+        let shards = if cx.committed.shards() == 0 {
+            cx.settings.shards
+        } else {
+            cx.committed.shards()
+        };
+        let held = self.pins.iter().filter(|(_, pin)| !pin.expired);
+        let mut pinned: BTreeSet<ShardId> = held.map(|(&shard, _)| shard).collect();
+        for keeper in &nodes.keepers {
+            pinned.extend(cx.committed.owned_by(keeper).map(|(shard, _)| shard));
+        }
+        let wanted = &nodes.wanted[..];
+        let ordered: Vec<(ShardId, &NodeId)> = self.pinned_by_order(cx, wanted).collect();
+        for (shard, node) in &ordered {
+            // Those that are on their way yet are placed like all others, and then moved.
+            if cx
+                .committed
+                .owner(*shard)
+                .is_some_and(|owner| owner.node == **node)
+            {
+                pinned.insert(*shard);
+            }
+        }
+        let by_hand = match &self.weights {
+            Some(weights) => weights.as_ref(),
+            None => cx.committed.weights(),
+        };
+        let loads = self.loads.as_ref().filter(|_| self.goes_by_loads(cx));
+        let weights = loads.or(by_hand);
+        let mut assignment = place_by(weights, cx.committed, shards, wanted, &pinned);
+        limit_moves(&mut assignment, cx.committed, wanted, most);
+        for (shard, node) in ordered {
+            if let Some(worker) = assignment.worker_of(node) {
+                assignment.owners[shard.0 as usize] = worker;
+                pinned.insert(shard);
+            }
+        }
+        avoid_nodes(
+            &mut assignment,
+            wanted,
+            &pinned,
+            self.avoid.iter().map(|(&shard, (node, _))| (shard, node)),
+        );
+        // What was measured is for this leader alone.
+        assignment.weights = by_hand.cloned();
+        assignment
+    }
+
+    /// How many shards may change their owner now although they need not.
+    fn budget(&self, cx: &Context<'_>) -> usize {
+        match cx.settings.max_moves {
+            _ if cx.orders.frozen && !mutated(Mutant::FrozenShardsMove) => 0,
+            // Nothing is measured yet: by numbers alone all would move that an earlier leader has placed by their work.
+            _ if self.goes_by_loads(cx) && self.loads.is_none() => 0,
+            None => usize::MAX,
+            Some(_) if self.is_handing_over(cx) => 0,
+            Some(most) => most as usize,
+        }
+    }
+
+    /// Whether a live node does not serve yet what the map in force gives it. Not for longer than an `acquire` hook
+    /// may take: a node that cannot say so, or cannot acquire, must not hold up the others for ever.
+    fn is_handing_over(&self, cx: &Context<'_>) -> bool {
+        let give_up =
+            self.in_force_since.max(self.awake_since) + cx.settings.timing.acquire_timeout;
+        if cx.now >= give_up {
+            return false;
+        }
+        let serves = |instance: &Instance| {
+            let served = if instance == cx.me {
+                cx.own_served
+            } else {
+                let follower = self.followers.get(instance);
+                follower.map_or(LogIndex(0), |follower| follower.served)
+            };
+            served >= cx.committed.index() || !self.is_alive(cx, instance)
+        };
+        let mut members = cx.committed.members().iter();
+        let waits = !members.all(|member| serves(&member.instance));
+        if waits {
+            cx.alarm.set(give_up, Timer::HandOverIsGivenUp);
+        }
+        waits
+    }
+
+    /// Proposes the next map, computed from the committed one. It supersedes whatever is pending (rule P2).
+    pub(super) fn propose(&mut self, cx: &Context<'_>, reason: &str, out: &mut VecDeque<Output>) {
+        let mut nodes = self.nodes(cx);
+        if nodes.wanted.is_empty() {
+            // Nobody may have what the operator keeps from all: it stays where it is.
+            let here = cx.committed.members().iter().map(|m| &m.instance);
+            let keeps = |instance: &&Instance| {
+                cx.cordons.contains_key(&instance.node)
+                    && self.newest_run(cx, &instance.node) == **instance
+                    && self.is_wanted(cx, instance)
+            };
+            nodes.keepers.extend(here.filter(keeps).cloned());
+        }
+        let most = self.budget(cx);
+        let assignment = self.next_assignment(cx, &nodes, most);
+        self.propose_assignment(cx, &assignment, reason, out);
+    }
+
+    fn propose_assignment(
+        &mut self,
+        cx: &Context<'_>,
+        assignment: &Assignment,
+        reason: &str,
+        out: &mut VecDeque<Output>,
+    ) {
+        self.settle_at = None;
+        self.send(
+            cx,
+            LogMessage::ProposedShardMap {
+                base: cx.committed.index(),
+                assignment: encode_assignment_in(cx.version, assignment, Some(cx.committed)),
+                reason: reason.to_owned(),
+            },
+            out,
+        );
+    }
+
+    /// Pins and avoidances that have run out are a reason to look at the map again.
+    pub(super) fn expire(&mut self, cx: &Context<'_>) {
+        let now = cx.now;
+        let mut any = false;
+        let held = |(&shard, pin): (&ShardId, &Pin)| (!pin.expired).then_some(shard);
+        let held: Vec<ShardId> = self.pins.iter().filter_map(held).collect();
+        for shard in held {
+            // Whoever would not let go of it is gone: it need not wait.
+            any |= !self.holds_on(cx, shard) && self.pins.remove(&shard).is_some();
+        }
+        let pins = self.pins.values_mut().chain(self.benched.values_mut());
+        for pin in pins.filter(|pin| !pin.expired && pin.until <= now) {
+            // It is kept: the next back-off depends on it.
+            pin.expired = true;
+            any = true;
+        }
+        let avoided = self.avoid.len();
+        self.avoid.retain(|_, (_, until)| *until > now);
+        any |= self.avoid.len() != avoided;
+        self.reconsider |= any;
+        let pins = self.pins.values().chain(self.benched.values());
+        let next = pins
+            .filter(|pin| !pin.expired)
+            .map(|pin| pin.until)
+            .chain(self.avoid.values().map(|&(_, until)| until))
+            .min();
+        cx.alarm.set(next, Timer::PinExpires);
+    }
+}
+
+/// Whether the assignment gives any shard or member another place, or a shard another weight, than the map does.
+fn changes(assignment: &Assignment, map: &ShardMap) -> bool {
+    assignment.members != map.members()
+        || assignment.weights.as_ref() != map.weights()
+        || (0..map.shards())
+            .any(|shard| assignment.owners[shard as usize] != map.worker(ShardId(shard)))
+}

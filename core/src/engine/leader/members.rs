@@ -1,0 +1,141 @@
+//! Who is in the raft group, and which nodes the operator keeps shards from (rules M0 to M3, M9).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::{Context, Leading, names, raft_members};
+use crate::engine::io::Output;
+use crate::engine::log::entry::LogMessage;
+use crate::engine::membership::Member;
+use crate::engine::timer::Timer;
+use crate::types::cordons::Cordon;
+use crate::types::ids::{Instance, NodeId};
+
+/// For how long an order to remove a node counts, if it is not repeated.
+const REMOVAL_COUNTS: Duration = Duration::from_secs(5);
+
+impl Leading {
+    /// Rule M9: it goes into the log. Whether it got there is seen when it is applied; whoever asked asks again.
+    pub(in crate::engine) fn handle_cordon(
+        &mut self,
+        cx: &Context<'_>,
+        node: NodeId,
+        cordon: Option<Cordon>,
+        out: &mut VecDeque<Output>,
+    ) {
+        if self.acts(cx) && cx.cordons.get(&node).copied() != cordon {
+            let message = LogMessage::NodeCordoned { node, cordon };
+            out.push_back(Output::Propose {
+                term: self.term,
+                message,
+            });
+        }
+    }
+
+    /// Rule M14 or M15: it goes into the log. Whoever ordered it orders it again until it is there.
+    pub(in crate::engine) fn propose_order(
+        &mut self,
+        cx: &Context<'_>,
+        message: LogMessage,
+        out: &mut VecDeque<Output>,
+    ) {
+        if self.acts(cx) {
+            out.push_back(Output::Propose {
+                term: self.term,
+                message,
+            });
+        }
+    }
+
+    /// Rule M15: a node that is gone need not be waited for.
+    pub(in crate::engine) fn handle_removal(&mut self, cx: &Context<'_>, node: NodeId) {
+        self.removed.retain(|_, until| cx.now < *until);
+        self.removed.insert(node, cx.now + REMOVAL_COUNTS);
+    }
+
+    pub(in crate::engine) fn has_removed(&self, node: &NodeId) -> bool {
+        self.removed.contains_key(node)
+    }
+
+    /// A cordon ends with its node: one that has left, or was forgotten, begins anew if it ever comes back.
+    pub(super) fn clear_cordons(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        let in_raft = |node: &NodeId| cx.raft.has(node);
+        if cx.cordons.is_empty() || cx.now < self.next_clearing || !in_raft(&cx.me.node) {
+            return;
+        }
+        let is_there = |node: &NodeId| cx.members.get(node).is_some_and(Member::is_present);
+        let gone = |node: &&NodeId| !in_raft(node) && !is_there(node) && !names(cx.committed, node);
+        let gone: Vec<NodeId> = cx.cordons.keys().filter(gone).cloned().collect();
+        for node in gone {
+            self.next_clearing = cx.now + cx.settings.timing.election_max;
+            self.handle_cordon(cx, node, None, out);
+        }
+    }
+
+    pub(super) fn drive_members(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        self.may_exit_as_voters.clear();
+        if self.changing_members {
+            return;
+        }
+        if cx.now < self.change_members_at {
+            return cx
+                .alarm
+                .set(self.change_members_at, Timer::ChangeMembersAgain);
+        }
+        let Some(ready_at) = self.ready.as_ref().map(|ready| ready.since) else {
+            return;
+        };
+        let silent_for = |node: &NodeId| {
+            if *node == cx.me.node {
+                return Duration::ZERO;
+            }
+            let heard = self.last_heard(node);
+            cx.now.since(
+                heard
+                    .unwrap_or_default()
+                    .max(ready_at)
+                    .max(self.awake_since),
+            )
+        };
+        let owns = |node: &NodeId| {
+            names(cx.committed, node) || cx.pending.is_some_and(|p| names(&p.map, node))
+        };
+        let answers = |instance: &Instance| {
+            let heard = self.followers.get(instance).and_then(|f| f.heard);
+            heard.is_some_and(|heard| cx.now < heard + cx.settings.timing.dead_after)
+        };
+        let admits = |node: &NodeId| {
+            let is_known = || cx.raft.has(node);
+            cx.settings.admits_all || cx.orders.admitted.contains(node) || is_known()
+        };
+        let is_removed = |node: &NodeId| {
+            let until = self.removed.get(node);
+            until.is_some_and(|until| cx.now < *until)
+        };
+        let situation = raft_members::Situation {
+            now: cx.now,
+            me: &cx.me.node,
+            raft: cx.raft,
+            members: cx.members,
+            timing: &cx.settings.timing,
+            voters: cx.settings.voters,
+            silent_for: &silent_for,
+            answers: &answers,
+            owns: &owns,
+            admits: &admits,
+            is_removed: &is_removed,
+        };
+        match raft_members::next_change(&situation) {
+            Some(change) => {
+                self.changing_members = true;
+                out.push_back(Output::ChangeMembers(change));
+            }
+            None => self.may_exit_as_voters = raft_members::may_exit_as_voters(&situation),
+        }
+    }
+
+    /// Whether a change of the raft configuration is in flight.
+    pub(in crate::engine) fn is_changing_members(&self) -> bool {
+        self.changing_members
+    }
+}

@@ -1,0 +1,80 @@
+//! Why shards move, as people are told it.
+
+use std::collections::BTreeSet;
+
+use super::{Context, Leading};
+use crate::engine::map::placement::Candidate;
+use crate::engine::membership::Member;
+use crate::types::ids::{Instance, NodeId};
+
+/// A reason names no more nodes or shards of a kind than this: there may be thousands.
+const NAMED: usize = 5;
+
+impl Leading {
+    /// Why shards move, for people: which nodes went or came, and why.
+    pub(super) fn reason(
+        &self,
+        cx: &Context<'_>,
+        held: &BTreeSet<Instance>,
+        next: &BTreeSet<Instance>,
+        wanted: &[Candidate],
+    ) -> String {
+        let has = |all: &BTreeSet<Instance>, node: &NodeId| all.iter().any(|run| run.node == *node);
+        let went = held.difference(next).map(|gone| {
+            let node = &gone.node;
+            let is_unready = |member: &Member| member.instance == *gone && !member.ready;
+            let why = if has(next, node) {
+                "was restarted"
+            } else if !self.is_alive(cx, gone) {
+                "does not answer"
+            } else if cx.cordons.contains_key(node) {
+                "is drained"
+            } else if cx.members.get(node).is_some_and(is_unready) {
+                "is not ready"
+            } else {
+                "leaves"
+            };
+            format!("{node} {why}")
+        });
+        let new = next.difference(held).filter(|run| !has(held, &run.node));
+        let new = some_of(new.map(|run| run.node.to_string()));
+        let came = new.map(|new| format!("{new} can take shards"));
+        let pinned = self.pinned_by_order(cx, wanted).filter(|(shard, node)| {
+            let owner = cx.committed.owner(*shard);
+            owner.is_none_or(|owner| owner.node != **node)
+        });
+        let pinned = pinned.map(|(shard, node)| format!("shard {shard} is pinned to {node}"));
+        let causes = [some_of(went), came, some_of(pinned)];
+        let causes: Vec<String> = causes.into_iter().flatten().collect();
+        match (&causes[..], &self.weights) {
+            ([], Some(_)) => "new weights".to_owned(),
+            ([], None) if self.goes_by_loads(cx) => "measured load".to_owned(),
+            ([], None) => "balance".to_owned(),
+            _ => causes.join(", "),
+        }
+    }
+}
+
+/// All of them, or the first ones and how many more there are; `None`: there are none.
+fn some_of(mut all: impl Iterator<Item = String>) -> Option<String> {
+    let mut named: Vec<String> = all.by_ref().take(NAMED).collect();
+    let more = all.count();
+    if more > 0 {
+        named.pop();
+        return Some(format!("{} and {} more", named.join(", "), more + 1));
+    }
+    (!named.is_empty()).then(|| named.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_names_all_of_a_few_and_some_of_many() {
+        let names = |count: usize| some_of((1..=count).map(|n| format!("n{n}")));
+        assert_eq!(names(0), None);
+        assert_eq!(names(5).unwrap(), "n1, n2, n3, n4, n5");
+        assert_eq!(names(6).unwrap(), "n1, n2, n3, n4 and 2 more");
+    }
+}

@@ -1,0 +1,64 @@
+//! When everybody who is there leaves (rule M13): the last map names nobody, then all may go, the leader last.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::balance::RightFor;
+use super::{Context, Leading};
+use crate::types::events::MemberState;
+use crate::types::ids::{MemberKind, NodeId};
+use crate::types::time::Time;
+
+impl Leading {
+    /// Whether this node leaves, and with it everybody else who could have shards or a vote.
+    pub(super) fn nobody_stays(&self, cx: &Context<'_>) -> bool {
+        !cx.may_own && !others(cx).into_iter().any(|node| self.stays(cx, node))
+    }
+
+    /// Gossip says who leaves. Who is not known to it, or wrongly held for dead, stays as long as it answers.
+    fn stays(&self, cx: &Context<'_>, node: &NodeId) -> bool {
+        let run = self.newest_run(cx, node);
+        let said = cx.members.get(node).filter(|said| said.instance == run);
+        match said.map(|said| said.state) {
+            Some(MemberState::Alive | MemberState::Suspect) => true,
+            Some(MemberState::Leaving | MemberState::Left) => false,
+            Some(MemberState::Failed) | None => self.is_alive(cx, &run),
+        }
+    }
+
+    /// Whether the map in force is the last: nobody stays, and nothing is left to be put down. (Shards of an owner that
+    /// does not drain are given up after `drain_timeout`, as ever.)
+    fn all_may_go(&self, cx: &Context<'_>) -> bool {
+        let right_for = self.right_for.as_ref();
+        let is_last = right_for.is_some_and(RightFor::is_for_nobody);
+        is_last && cx.pending.is_none() && self.nobody_stays(cx)
+    }
+
+    /// Tells the others that they may go, by several pings, before this node goes itself.
+    pub(super) fn see_off(&mut self, cx: &Context<'_>) {
+        if !self.all_may_go(cx) {
+            self.sees_off_until = None;
+            return;
+        }
+        let is_alone = others(cx).is_empty();
+        let takes = if is_alone {
+            Duration::ZERO
+        } else {
+            cx.settings.timing.dead_after
+        };
+        self.sees_off_until.get_or_insert(cx.now + takes);
+    }
+
+    pub(in crate::engine) fn has_seen_off(&self, now: Time) -> bool {
+        self.sees_off_until.is_some_and(|until| until <= now)
+    }
+}
+
+/// All who could have shards or a vote, but for this node.
+fn others<'a>(cx: &Context<'a>) -> BTreeSet<&'a NodeId> {
+    let gossip = cx.members.iter();
+    let gossip = gossip.filter(|(_, member)| member.kind != MemberKind::NonMember);
+    let raft = cx.raft.members.keys().map(|id| &id.node);
+    let all = gossip.map(|(node, _)| node).chain(raft);
+    all.filter(|node| **node != cx.me.node).collect()
+}

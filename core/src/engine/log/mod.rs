@@ -1,0 +1,5 @@
+//! The replicated log: its entries, the state that they build, and how the engine reacts when they are applied.
+
+mod apply;
+pub mod entry;
+pub mod state;

@@ -1,0 +1,141 @@
+//! An assignment as what differs from the map in force.
+
+use super::parts::{put_members, symbols_of, worker_of};
+use super::symbols::{Reader, put_number};
+use super::{DELTA, MapDecodeError, SHORT_DELTA};
+use crate::types::ids::{LogIndex, ShardId};
+use crate::types::limits::MAX_WORKERS;
+use crate::types::shard_map::{Assignment, AssignmentError, MapMember, ShardMap};
+
+/// The positions of the members that go or change, each counted from behind the last one, then the members that come or change.
+fn put_member_changes(out: &mut Vec<u8>, before: &[MapMember], after: &[MapMember]) {
+    let is_among = |members: &[MapMember], member: &MapMember| {
+        let at = members.binary_search_by(|other| other.instance.node.cmp(&member.instance.node));
+        at.is_ok_and(|at| members[at] == *member)
+    };
+    let gone: Vec<usize> = (0..before.len())
+        .filter(|&at| !is_among(after, &before[at]))
+        .collect();
+    put_number(out, gone.len() as u64);
+    let mut next = 0;
+    for at in gone {
+        put_number(out, (at - next) as u64);
+        next = at + 1;
+    }
+    let new = after.iter().filter(|member| !is_among(before, member));
+    put_members(out, &new.cloned().collect::<Vec<_>>());
+}
+
+/// `is_short`: of the members, too, only what differs is written.
+pub(super) fn encode(assignment: &Assignment, base: &ShardMap, is_short: bool) -> Vec<u8> {
+    // A reader sorts them, and owners are written as their positions.
+    let is_short = is_short
+        && assignment
+            .members
+            .is_sorted_by(|a, b| a.instance.node < b.instance.node);
+    let mut out = vec![if is_short { SHORT_DELTA } else { DELTA }];
+    put_number(&mut out, base.index().0);
+    match is_short {
+        true => put_member_changes(&mut out, base.members(), &assignment.members),
+        false => put_members(&mut out, &assignment.members),
+    }
+    let symbols = symbols_of(&assignment.members);
+    let mut shard = 0;
+    let mut last_end = 0;
+    let owners = &assignment.owners;
+    while shard < owners.len() {
+        if owners[shard] == base.owners()[shard] {
+            shard += 1;
+            continue;
+        }
+        let start = shard;
+        while shard < owners.len()
+            && owners[shard] == owners[start]
+            && owners[shard] != base.owners()[shard]
+        {
+            shard += 1;
+        }
+        put_number(&mut out, (start - last_end) as u64);
+        put_number(&mut out, (shard - start) as u64);
+        put_number(
+            &mut out,
+            u64::from(
+                symbols
+                    .get(usize::from(owners[start].0))
+                    .copied()
+                    .unwrap_or(0),
+            ),
+        );
+        last_end = shard;
+    }
+    out
+}
+
+impl Reader<'_> {
+    fn changed_members(
+        &mut self,
+        mut before: &[MapMember],
+    ) -> Result<Vec<MapMember>, MapDecodeError> {
+        let mut members = Vec::new();
+        let gone = self.at_most("number of members that go", before.len() as u64)?;
+        for left in (1..=gone).rev() {
+            let stay =
+                self.at_most("number of members that stay", before.len() as u64 - left)? as usize;
+            members.extend_from_slice(&before[..stay]);
+            before = &before[stay + 1..];
+        }
+        members.extend_from_slice(before);
+        members.extend(self.members()?);
+        if members.len() > MAX_WORKERS {
+            return Err(AssignmentError::Members.into());
+        }
+        members.sort_by(|a, b| a.instance.node.cmp(&b.instance.node));
+        Ok(members)
+    }
+
+    pub(super) fn delta(
+        &mut self,
+        base: &ShardMap,
+        is_short: bool,
+    ) -> Result<Assignment, MapDecodeError> {
+        let found = LogIndex(self.number()?);
+        if found != base.index() {
+            return Err(MapDecodeError::OtherBase {
+                found,
+                expected: base.index(),
+            });
+        }
+        let members = match is_short {
+            true => self.changed_members(base.members())?,
+            false => self.members()?,
+        };
+        let mut owners = base.owners().to_vec();
+        let mut shard = 0;
+        while !self.is_at_end() {
+            let left = (owners.len() - shard) as u64;
+            shard += self.at_most("gap", left)? as usize;
+            let run = self.at_most("length of a run", (owners.len() - shard) as u64)? as usize;
+            let worker = worker_of(
+                &members,
+                self.at_most("symbol", members.len() as u64)? as u32,
+            );
+            owners[shard..shard + run].fill(worker);
+            shard += run;
+        }
+        // What the delta leaves as it was may belong to somebody who is a member no more.
+        let mut known = vec![false; MAX_WORKERS + 1];
+        known[0] = true;
+        for member in &members {
+            known[usize::from(member.worker.0)] = true;
+        }
+        if let Some(at) = owners.iter().position(|owner| !known[usize::from(owner.0)]) {
+            let (shard, worker) = (ShardId(at as u32), owners[at]);
+            return Err(AssignmentError::UnknownWorker { shard, worker }.into());
+        }
+        Ok(Assignment {
+            members,
+            owners,
+            weights: base.weights().cloned(),
+        })
+    }
+}

@@ -1,0 +1,4 @@
+//! How shard maps are computed and encoded.
+
+pub mod encoding;
+pub mod placement;

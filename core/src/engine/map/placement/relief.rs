@@ -1,0 +1,87 @@
+//! Whether shards should move because of the work that they make. That is never the same twice, so most differences are left alone.
+
+use std::collections::BTreeMap;
+
+use super::Candidate;
+use crate::types::ids::{ShardId, WorkerId};
+use crate::types::shard_map::{Assignment, ShardMap};
+
+/// The busiest node has to be relieved of a fifth of its work.
+const LEAST_RELIEF: (u64, u64) = (4, 5);
+/// Or the idlest gets twice as much as it has.
+const LEAST_GAIN: u64 = 2;
+/// Loads are compared in parts of a capacity.
+const PRECISION: u64 = 1_000;
+
+/// Whether another placement spreads the work over these nodes so much better that shards should move for it.
+pub(in crate::engine) fn is_worth_it(
+    loads: &[u32],
+    map: &ShardMap,
+    next: &Assignment,
+    nodes: &[Candidate],
+) -> bool {
+    let spread = |owner: &dyn Fn(ShardId) -> WorkerId| {
+        let mut sums: BTreeMap<WorkerId, u64> = BTreeMap::new();
+        for (shard, load) in loads.iter().enumerate() {
+            *sums.entry(owner(ShardId(shard as u32))).or_default() += u64::from(*load);
+        }
+        // Worker ids go by name: that of a node that stays is the same in both maps.
+        let of = |node: &Candidate| {
+            let worker = next.worker_of(&node.instance.node)?;
+            let sum = sums.get(&worker).copied().unwrap_or_default();
+            Some(sum * PRECISION / u64::from(node.capacity.max(1)))
+        };
+        let by_capacity = nodes.iter().filter_map(of);
+        (
+            by_capacity.clone().max().unwrap_or(0),
+            by_capacity.min().unwrap_or(0),
+        )
+    };
+    let (busiest, idlest) = spread(&|shard| map.worker(shard));
+    let (busiest_then, idlest_then) = spread(&|shard| next.owners[shard.0 as usize]);
+    busiest_then * LEAST_RELIEF.1 <= busiest * LEAST_RELIEF.0 || idlest * LEAST_GAIN < idlest_then
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::engine::map::placement::{place, place_by};
+    use crate::types::ids::LogIndex;
+    use crate::types::shard_map::tests::member;
+
+    fn nodes(names: &[&str]) -> Vec<Candidate> {
+        let candidate = |name: &&str| Candidate {
+            instance: member(name, 1, 1).instance,
+            capacity: 1,
+        };
+        names.iter().map(candidate).collect()
+    }
+
+    /// Whether 8 shards, placed evenly on two nodes, should move for these loads.
+    fn is_worth(loads: [u32; 8], names: &[&str]) -> bool {
+        let (empty, none) = (ShardMap::empty(), BTreeSet::new());
+        let even = place(&empty, 8, &nodes(&["a", "b"]), &none);
+        let map = empty.apply_assignment(LogIndex(1), &even).unwrap();
+        let (weights, nodes): (Arc<[u32]>, _) = (loads.into(), nodes(names));
+        let next = place_by(Some(&weights), &map, 8, &nodes, &none);
+        is_worth_it(&loads, &map, &next, &nodes)
+    }
+
+    #[test]
+    fn small_differences_and_one_hot_shard_move_nothing() {
+        let both = ["a", "b"];
+        assert!(!is_worth([10, 11, 9, 12, 10, 10, 10, 10], &both));
+        assert!(
+            !is_worth([1_000, 1, 1, 1, 1, 1, 1, 1], &both),
+            "it is as hot elsewhere"
+        );
+        assert!(is_worth([50, 50, 50, 50, 1, 1, 1, 1], &both));
+        assert!(
+            is_worth([10; 8], &["a", "b", "c"]),
+            "a node that comes gets its share"
+        );
+    }
+}

@@ -1,0 +1,117 @@
+//! Pings and pongs: grants of the lease, and what nodes acknowledge.
+
+use crate::engine::message::{Ping, Pong};
+use crate::engine::*;
+
+/// Most shards that one pong complains about; the others wait for their turn.
+pub const MAX_UNACQUIRABLE: usize = 8;
+
+impl Engine {
+    /// Rule L1, the holder's side.
+    pub(crate) fn handle_ping(&mut self, from: &Peer, ping: Ping, heartbeat: Option<Duration>) {
+        if self.cluster != Some(ping.cluster) {
+            return self.counters.add("pings of another cluster");
+        }
+        if self.config.settings.kind == MemberKind::NonMember {
+            return;
+        }
+        let old_term = ping.term < self.newest_term && !mutated(Mutant::GrantOfOldTerm);
+        let other_run = ping.boot != self.config.instance.boot;
+        let refused = old_term || other_run && !mutated(Mutant::BootIgnoredInGrant);
+        self.see_term(ping.term);
+        if !old_term {
+            self.follow_heartbeat(heartbeat);
+        }
+        let own_clock = |stamp: Time| stamp <= self.now && stamp >= self.stamps_from;
+        match ping.grant.filter(|grant| own_clock(grant.stamp)) {
+            Some(_) if refused => self.counters.add("grants refused"),
+            Some(grant) => {
+                let from = if mutated(Mutant::LeaseFromReceipt) {
+                    self.now
+                } else {
+                    grant.stamp
+                };
+                let lease = if mutated(Mutant::OwnLeaseLength) {
+                    self.config.settings.timing.lease
+                } else {
+                    grant.lease
+                };
+                let until = from + lease;
+                self.lease.grant(self.now, until, grant.map, self.latest());
+            }
+            None => {}
+        }
+        self.dismissed |= !refused && ping.dismissed && self.is_leaving();
+        self.send_pong(PeerAddr {
+            node: Some(from.instance.node.clone()),
+            addr: from.addr,
+        });
+    }
+
+    pub(crate) fn handle_pong(&mut self, from: &Peer, pong: &Pong, slowness: Duration) {
+        if self.cluster != Some(pong.cluster) {
+            return self.counters.add("pongs of another cluster");
+        }
+        self.see_term(pong.term);
+        if from.instance.boot != pong.boot {
+            return self.counters.add("pongs of another run");
+        }
+        self.with_leading(|leading, cx, out, _| {
+            leading.handle_pong(cx, &from.instance, (pong, slowness), out);
+        });
+    }
+
+    fn send_pong(&mut self, to: PeerAddr) {
+        let Some(cluster) = self.cluster else { return };
+        let pong = Pong {
+            cluster,
+            boot: self.config.instance.boot,
+            stamp: self.now,
+            term: self.newest_term,
+            applied: self.followed(),
+            acked: self.acked(),
+            served: self.served(),
+            unacquirable: self.serving.unacquirable().take(MAX_UNACQUIRABLE).collect(),
+        };
+        self.outputs.push_back(Output::Send {
+            to,
+            message: Message::pong(pong, self.slowness()),
+        });
+    }
+
+    /// The latest proposal that this node has applied. One that owns nothing does not say so before its application has come as
+    /// far: it could not acquire anything, so it is to be given nothing (rule S8).
+    fn followed(&self) -> LogIndex {
+        match self.is_owner() || self.catching_up.is_over() {
+            true => self.latest(),
+            false => LogIndex(0),
+        }
+    }
+
+    /// Rule S2: the acknowledgement goes out as soon as the drain ends; pongs repeat it.
+    pub(crate) fn announce_ack(&mut self) {
+        let acked = self.acked();
+        if acked == self.announced_ack {
+            return;
+        }
+        self.announced_ack = acked;
+        let Some(leader) = self
+            .leader
+            .clone()
+            .filter(|leader| *leader != self.config.instance.node)
+        else {
+            return;
+        };
+        let addr = self
+            .membership
+            .members()
+            .get(&leader)
+            .map(|member| member.addr);
+        if let (Some(_), Some(addr)) = (acked, addr) {
+            self.send_pong(PeerAddr {
+                node: Some(leader),
+                addr,
+            });
+        }
+    }
+}

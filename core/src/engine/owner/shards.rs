@@ -1,0 +1,109 @@
+//! The shards of this node: from maps to what is served, as long as the lease is valid.
+
+use crate::engine::*;
+
+impl Engine {
+    pub(crate) fn set_maps(&mut self, committed: Arc<ShardMap>, pending: Option<Pending>) {
+        self.committed = committed;
+        self.pending = pending;
+        self.routes_changed = true;
+        let pending = self.pending.as_ref().map(|pending| pending.map.as_ref());
+        let steps = self
+            .serving
+            .set_maps(&self.config.instance, &self.committed, pending);
+        self.take_steps(steps);
+        self.lease.applied(self.now, self.latest());
+    }
+
+    pub(crate) fn take_steps(&mut self, steps: Steps) {
+        let never_held = self.catching_up.forget(&steps.close);
+        if !steps.close.is_empty() {
+            let mut held = steps.close.clone();
+            held.retain(|shard| !never_held.contains(shard));
+            if !held.is_empty() {
+                self.outputs.push_back(Output::Close(held));
+            }
+            self.emit(Event::ShardsLost(steps.close));
+        }
+        let due = self
+            .catching_up
+            .hold_back(self.now, &self.config.settings.timing, steps.acquire);
+        self.acquire(due);
+        if !steps.open.is_empty() {
+            self.outputs.push_back(Output::Open(steps.open.clone()));
+            self.emit(Event::ShardsGained(steps.open));
+        }
+        if !never_held.is_empty() {
+            let steps = self.serving.drained(&Vec::from_iter(never_held));
+            self.take_steps(steps);
+        }
+    }
+
+    pub(crate) fn acquire(&mut self, shards: Vec<(ShardId, Epoch)>) {
+        if !shards.is_empty() {
+            self.outputs.push_back(Output::Acquire(shards));
+        }
+    }
+
+    /// What waits for the application for longer than a hook may take counts as a hook that failed: the leader learns of it.
+    pub(crate) fn give_up_catching_up(&mut self) {
+        let failed = self.catching_up.handle_timeout(self.now);
+        if !failed.is_empty() {
+            self.counters
+                .add("shards not acquired because the application was behind");
+            self.handle_acquired(&[], &failed);
+        }
+    }
+
+    /// Whether this run is given anything by the map in force.
+    pub(crate) fn is_owner(&self) -> bool {
+        let me = &self.config.instance;
+        let member = self.committed.member(&me.node);
+        member.is_some_and(|member| member.instance == *me)
+    }
+
+    pub(crate) fn handle_acquired(
+        &mut self,
+        shards: &[(ShardId, Epoch)],
+        failed: &[(ShardId, Epoch)],
+    ) {
+        for &(shard, epoch) in failed {
+            self.counters.add("acquire hooks failed");
+            self.emit(Event::AcquireFailed { shard, epoch });
+        }
+        let steps = self.serving.acquired(self.now, shards, failed);
+        self.take_steps(steps);
+    }
+
+    /// Rule L3: a leader that hears a quorum needs no grant for itself.
+    pub(crate) fn serve_own_shards(&mut self) {
+        let until = self
+            .leading
+            .as_ref()
+            .and_then(|leading| leading.acts_until(&self.config.settings.timing));
+        if let Some(until) = until {
+            self.lease.extend(self.now, until);
+        }
+    }
+
+    /// The lease ends at `until` at the latest. The shell hears of it before it hears of anything that builds on it, the
+    /// entry that opens a new leader's term above all (rule L1a).
+    pub(crate) fn cap_lease(&mut self, until: Time) {
+        self.lease.cap(until);
+        self.show_lease();
+    }
+
+    pub(crate) fn show_lease(&mut self) {
+        let view = self.lease.view();
+        if view != self.shown_lease {
+            if view.generation != self.shown_lease.generation
+                && self.shown_lease.generation != 0
+                && self.serving.serves_any()
+            {
+                self.counters.add("leases lapsed while serving");
+            }
+            self.shown_lease = view;
+            self.outputs.push_back(Output::Lease(view));
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! What a node waits for when it has not become operational for a while, said to people. The protocol decides nothing by it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::membership::{Member, MemberState};
+use super::{Engine, Event, NodeState, Timer};
+use crate::types::ids::{MemberKind, NodeId, RaftId};
+use crate::types::stall::Standstill;
+use crate::types::time::Time;
+
+/// How long nothing may happen before it is looked into, and how often it is looked at from then on.
+const LOOK_EVERY: Duration = Duration::from_secs(8);
+/// How long before each diagnosis the voters are probed directly, and how often.
+const PROBE_FOR: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that has missed so many of them is unreachable.
+const MISSED_PROBES: u32 = 3;
+/// Most members that are probed.
+const MAX_PROBED: usize = 9;
+/// When the same reason is told again; twice as long each time.
+const TELL_AGAIN: Duration = Duration::from_secs(60);
+const TELL_AGAIN_MAX: Duration = Duration::from_secs(3_600);
+
+/// When the node is looked at, and what was found.
+#[derive(Debug)]
+pub(super) struct Watch {
+    look_at: Time,
+    probe_at: Time,
+    /// Direct probes sent to each node since the last diagnosis.
+    probes: BTreeMap<NodeId, u32>,
+    found: Option<Standstill>,
+    tell_again_at: Time,
+    tell_again: Duration,
+}
+
+impl Watch {
+    pub(super) fn new(now: Time) -> Self {
+        Self {
+            look_at: now + LOOK_EVERY,
+            probe_at: now + (LOOK_EVERY - PROBE_FOR),
+            probes: BTreeMap::new(),
+            found: None,
+            tell_again_at: now,
+            tell_again: TELL_AGAIN,
+        }
+    }
+}
+
+impl Engine {
+    /// What the node waits for, if it has waited for long.
+    pub fn standstill(&self) -> Option<&Standstill> {
+        self.watch.found.as_ref()
+    }
+
+    fn is_on_its_way(&self) -> bool {
+        matches!(self.state, NodeState::Joining | NodeState::Voting)
+    }
+
+    pub(super) fn standstill_timer(&self) -> Option<(Time, Timer)> {
+        let waits = self.is_on_its_way();
+        let at = self.watch.look_at.min(self.watch.probe_at);
+        waits.then_some((at, Timer::StandstillIsTold))
+    }
+
+    pub(super) fn watch_standstill(&mut self) {
+        if !self.is_on_its_way() {
+            self.watch = Watch::new(self.now);
+            return;
+        }
+        if self.now < self.watch.look_at {
+            return self.probe_possible_leaders();
+        }
+        let found = self.diagnose();
+        self.watch.look_at = self.now + LOOK_EVERY;
+        self.watch.probe_at = self.watch.look_at - PROBE_FOR;
+        self.watch.probes.clear();
+        let is_news = found != self.watch.found;
+        if is_news {
+            self.watch.tell_again = TELL_AGAIN;
+        }
+        if let Some(standstill) = &found
+            && (is_news || self.now >= self.watch.tell_again_at)
+        {
+            self.watch.tell_again_at = self.now + self.watch.tell_again;
+            self.watch.tell_again = (self.watch.tell_again * 2).min(TELL_AGAIN_MAX);
+            self.emit(Event::StandsStill(standstill.clone()));
+        }
+        self.watch.found = found;
+    }
+
+    /// Other nodes that gossip sees and that could lead: the voters, or all that may vote if this node knows no voters.
+    fn possible_leaders(&self) -> Vec<&Member> {
+        let voters = self.voters();
+        let could_lead = |member: &&Member| {
+            let node = &member.instance.node;
+            let votes =
+                voters.contains(node) || voters.is_empty() && member.kind == MemberKind::Voter;
+            votes && member.is_present() && *node != self.config.instance.node
+        };
+        let members = self.membership.members().values();
+        members.filter(could_lead).take(MAX_PROBED).collect()
+    }
+
+    /// Gossip hides a cut link, because it also probes through other members.
+    fn probe_possible_leaders(&mut self) {
+        if self.now < self.watch.probe_at {
+            return;
+        }
+        self.watch.probe_at = self.now + PROBE_INTERVAL;
+        let nodes = self.possible_leaders().into_iter();
+        let nodes: Vec<NodeId> = nodes.map(|member| member.instance.node.clone()).collect();
+        for node in nodes {
+            self.membership.probe_directly(&node);
+            *self.watch.probes.entry(node).or_default() += 1;
+        }
+        self.drain_membership();
+    }
+
+    /// Possible leaders that are alive, and have answered none of the direct probes.
+    fn unreachable(&self) -> Option<Standstill> {
+        let since = self.watch.look_at - PROBE_FOR;
+        let alive = self.possible_leaders().into_iter();
+        let alive = alive.filter(|member| member.state == MemberState::Alive);
+        let nodes = alive.map(|member| &member.instance.node).filter(|node| {
+            self.watch.probes.get(*node) >= Some(&MISSED_PROBES)
+                && !self.membership.has_answered(node, since)
+        });
+        let nodes: Vec<NodeId> = nodes.cloned().collect();
+        (!nodes.is_empty()).then_some(Standstill::Unreachable { nodes })
+    }
+
+    /// Whether so many voters are there, with what they had stored, that they could elect a leader.
+    pub(super) fn sees_majority(&self) -> bool {
+        let Some(voters) = self.raft.voters.last() else {
+            return false;
+        };
+        let (me, members) = (&self.config.instance.node, self.membership.members());
+        let is_there = |id: &&RaftId| {
+            let member = members.get(&id.node);
+            id.node == *me
+                || member.is_some_and(|member| member.is_present() && member.store == id.store)
+        };
+        voters.iter().filter(is_there).count() * 2 > voters.len()
+    }
+
+    fn diagnose(&self) -> Option<Standstill> {
+        let me = &self.config.instance.node;
+        let members = self.membership.members();
+        if let Some(voters) = self.raft.voters.last().filter(|voters| !voters.is_empty()) {
+            let others = voters.iter().filter(|id| id.node != *me);
+            let is_present = |node: &NodeId| members.get(node).is_some_and(Member::is_present);
+            let (there, gone): (Vec<_>, Vec<_>) = others.partition(|id| is_present(&id.node));
+            let has_other_store = |id: &&RaftId| {
+                let member = members.get(&id.node);
+                member.is_some_and(|member| member.store != id.store)
+            };
+            let emptied: Vec<_> = there.into_iter().filter(has_other_store).collect();
+            let names = |ids: Vec<&RaftId>| ids.iter().map(|id| id.node.clone()).collect();
+            if (gone.len() + emptied.len()) * 2 < voters.len() {
+                let missing =
+                    (!gone.is_empty()).then(|| Standstill::VotersMissing { gone: names(gone) });
+                let voters = voters.len();
+                return self
+                    .unreachable()
+                    .or(missing)
+                    .or(Some(Standstill::NoLeader { voters }));
+            }
+            return Some(Standstill::NoMajority {
+                voters: voters.len(),
+                gone: names(gone),
+                emptied: names(emptied),
+            });
+        }
+        let others = members
+            .values()
+            .filter(|member| member.instance.node != *me);
+        let others: Vec<&Member> = others.filter(|member| member.is_present()).collect();
+        if others.is_empty() {
+            let seeds = self.seeds();
+            let names = &self.config.settings.seed_names;
+            if seeds.is_empty() && !names.is_empty() {
+                let names = names.clone();
+                return Some(Standstill::UnknownHosts { names });
+            }
+            let others = seeds.into_iter().filter(|addr| *addr != self.config.addr);
+            let addresses: Vec<_> = others.collect();
+            return (!addresses.is_empty()).then_some(Standstill::NobodyAnswers { addresses });
+        }
+        let names = |members: &[&Member]| {
+            let names = members.iter().map(|member| member.instance.node.clone());
+            names.collect::<Vec<_>>()
+        };
+        if self.membership.heard_cluster().is_some() {
+            let nodes = names(&others);
+            return self
+                .unreachable()
+                .or(Some(Standstill::NotTakenIn { nodes }));
+        }
+        let may_found = |member: &&Member| member.kind == MemberKind::Voter && member.expect > 0;
+        let here: Vec<&Member> = members
+            .values()
+            .filter(|member| member.is_present())
+            .filter(may_found)
+            .collect();
+        match here.iter().map(|member| member.expect).max() {
+            None => Some(Standstill::NoClusterToJoin {
+                nodes: names(&others),
+            }),
+            Some(expected) if here.len() < usize::from(expected) => {
+                Some(Standstill::FoundersMissing {
+                    here: names(&here),
+                    expected,
+                })
+            }
+            Some(_) => None,
+        }
+    }
+}

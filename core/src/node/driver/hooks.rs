@@ -1,0 +1,331 @@
+//! Shards on their way in and out: guards run out, `release` and `acquire` hooks run, the engine is told.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use crate::api::cluster::Cluster;
+use crate::api::service::OwnedShard;
+use crate::engine::Input;
+use crate::node::Node;
+use crate::telemetry::map_history::Phase;
+use crate::transport::BoxFuture;
+use crate::types::ids::{Epoch, ShardId};
+use crate::types::time::Time;
+
+/// How often an `acquire` hook runs in a row when it names some of its shards each time.
+const ACQUIRE_RUNS: u32 = 8;
+
+/// What a run of hooks ended with.
+pub(super) enum HookEnded {
+    /// All `acquire` hooks; those that failed are named.
+    Acquired {
+        shards: Vec<(ShardId, Epoch)>,
+        failed: BTreeSet<ShardId>,
+    },
+    /// All `release` hooks.
+    Released { shards: Vec<(ShardId, Epoch)> },
+}
+
+/// Where a shard stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Acquiring,
+    /// Closed while `acquire` still runs: it is released when that ends.
+    AcquiringInVain,
+    /// `acquire` has succeeded.
+    Held,
+    /// Closed at the first time; guards may be in flight. At the second one the library's own futures are dropped.
+    Draining(Time, Time),
+    /// As before, and they were dropped.
+    Overdue(Time),
+    Releasing,
+}
+
+/// All shards that are held, on their way in or on their way out.
+pub(super) struct Hooks {
+    stages: BTreeMap<ShardId, (Epoch, Stage)>,
+    /// Invariant: the shards that stand at [`Stage::Draining`], by their time. There may be a million stages, and the next time is
+    /// asked for after every event.
+    deadlines: BTreeSet<(Time, ShardId)>,
+    to_acquire: Vec<(ShardId, Epoch)>,
+    to_release: Vec<(ShardId, Epoch)>,
+    /// What the engine must be told.
+    drained: Vec<(ShardId, Epoch)>,
+    acquired: Vec<(ShardId, Epoch)>,
+    failed: Vec<(ShardId, Epoch)>,
+    acquire_timeout: Duration,
+}
+
+impl Hooks {
+    pub(super) fn new(acquire_timeout: Duration) -> Self {
+        Self {
+            stages: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            to_acquire: Vec::new(),
+            to_release: Vec::new(),
+            drained: Vec::new(),
+            acquired: Vec::new(),
+            failed: Vec::new(),
+            acquire_timeout,
+        }
+    }
+
+    /// The engine wants these acquired.
+    pub(super) fn acquire(&mut self, shards: Vec<(ShardId, Epoch)>) {
+        for &(shard, epoch) in &shards {
+            let before = self.stages.insert(shard, (epoch, Stage::Acquiring));
+            debug_assert!(
+                before.is_none(),
+                "shard {shard} is {before:?} and acquired again"
+            );
+        }
+        self.to_acquire.extend(shards);
+    }
+
+    /// They are served from now on.
+    pub(super) fn opened(&mut self, shards: &[(ShardId, Epoch)]) {
+        for (shard, _) in shards {
+            debug_assert!(
+                matches!(self.stages.get(shard), Some((_, Stage::Held))),
+                "shard {shard} is opened without being held"
+            );
+        }
+    }
+
+    /// The engine wants these put down; from `deadline` on with force.
+    pub(super) fn close(&mut self, node: &Node, shards: Vec<(ShardId, Epoch)>, deadline: Time) {
+        let (table, now) = (node.table.load_full(), node.environment.now());
+        for (shard, epoch) in shards {
+            match self.stages.get_mut(&shard) {
+                Some((_, stage @ Stage::Acquiring)) => *stage = Stage::AcquiringInVain,
+                Some((_, stage @ Stage::Held)) => {
+                    *stage = Stage::Draining(now, deadline);
+                    self.deadlines.insert((deadline, shard));
+                    table.close(shard);
+                }
+                // `acquire` has failed and waits to be tried again: nothing is held.
+                None => {
+                    node.unacquired.forget(&BTreeSet::from([shard]));
+                    self.drained.push((shard, epoch));
+                }
+                Some((_, stage)) => {
+                    debug_assert!(false, "shard {shard} is {stage:?} and closed again")
+                }
+            }
+        }
+    }
+
+    /// What drains is put down with force from `deadline` on, if not earlier.
+    pub(super) fn hurry(&mut self, deadline: Time) {
+        for (_, shard) in self.deadlines.split_off(&(deadline, ShardId(0))) {
+            if let Some((_, Stage::Draining(_, until))) = self.stages.get_mut(&shard) {
+                *until = deadline;
+            }
+            self.deadlines.insert((deadline, shard));
+        }
+    }
+
+    /// Shards that are held, or on their way in or out.
+    pub(super) fn held(&self) -> usize {
+        self.stages.len()
+    }
+
+    /// The serving table says that the last guard of a closed shard may have gone.
+    pub(super) fn guards_gone(&mut self, node: &Node, shard: ShardId) {
+        if let Some((epoch, stage)) = self.stages.get_mut(&shard)
+            && let Stage::Draining(since, _) | Stage::Overdue(since) = *stage
+            && node.table.load().is_drained(shard)
+        {
+            if let Stage::Draining(_, deadline) = *stage {
+                self.deadlines.remove(&(deadline, shard));
+            }
+            let took = node.environment.now().since(since);
+            node.handed_over(Phase::Drain, took);
+            *stage = Stage::Releasing;
+            self.to_release.push((shard, *epoch));
+        }
+    }
+
+    /// Drains that take too long: the futures that the library runs are dropped.
+    pub(super) fn handle_timeout(&mut self, node: &Node) {
+        let now = node.environment.now();
+        let table = node.table.load_full();
+        let mut any = false;
+        while let Some(&(deadline, shard)) = self.deadlines.first()
+            && deadline <= now
+        {
+            self.deadlines.pop_first();
+            let Some((epoch, stage)) = self.stages.get_mut(&shard) else {
+                continue;
+            };
+            let Stage::Draining(since, _) = *stage else {
+                continue;
+            };
+            tracing::warn!(
+                node = %node.instance, %shard, %epoch,
+                "requests hold up the hand-over of a shard: they are cancelled"
+            );
+            node.counters.add("drains forced");
+            *stage = Stage::Overdue(since);
+            table.cancel(shard);
+            any = true;
+        }
+        if any {
+            node.announce_change();
+        }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// A run of hooks has ended.
+    pub(super) fn ended(&mut self, node: &Node, ended: HookEnded) {
+        match ended {
+            HookEnded::Acquired { shards, failed } => {
+                for (shard, epoch) in shards {
+                    self.acquired(node, shard, epoch, !failed.contains(&shard));
+                }
+            }
+            HookEnded::Released { shards } => {
+                for (shard, _) in &shards {
+                    self.stages.remove(shard);
+                }
+                self.drained.extend(shards);
+            }
+        }
+    }
+
+    fn acquired(&mut self, node: &Node, shard: ShardId, epoch: Epoch, ok: bool) {
+        let Some((_, stage)) = self.stages.get_mut(&shard) else {
+            return;
+        };
+        let in_vain = *stage == Stage::AcquiringInVain;
+        match (ok, in_vain) {
+            (true, false) => {
+                *stage = Stage::Held;
+                self.acquired.push((shard, epoch));
+            }
+            (true, true) => {
+                *stage = Stage::Releasing;
+                self.to_release.push((shard, epoch));
+            }
+            (false, true) => {
+                node.unacquired.forget(&BTreeSet::from([shard]));
+                self.stages.remove(&shard);
+                self.drained.push((shard, epoch));
+            }
+            (false, false) => {
+                self.stages.remove(&shard);
+                self.failed.push((shard, epoch));
+            }
+        }
+    }
+
+    /// What the engine must be told.
+    pub(super) fn poll_input(&mut self) -> Option<Input> {
+        if !self.drained.is_empty() {
+            return Some(Input::Drained(std::mem::take(&mut self.drained)));
+        }
+        if self.acquired.is_empty() && self.failed.is_empty() {
+            return None;
+        }
+        Some(Input::Acquired {
+            shards: std::mem::take(&mut self.acquired),
+            failed: std::mem::take(&mut self.failed),
+        })
+    }
+
+    /// Hooks that are due: releases first, since somebody else waits for those shards.
+    pub(super) fn poll_job(&mut self, node: &Arc<Node>) -> Option<BoxFuture<'static, HookEnded>> {
+        if !self.to_release.is_empty() {
+            let shards = std::mem::take(&mut self.to_release);
+            return Some(Box::pin(release(node.clone(), shards)));
+        }
+        if !self.to_acquire.is_empty() {
+            let shards = std::mem::take(&mut self.to_acquire);
+            return Some(Box::pin(acquire(
+                node.clone(),
+                shards,
+                self.acquire_timeout,
+            )));
+        }
+        None
+    }
+}
+
+fn owned(shards: &[(ShardId, Epoch)]) -> Vec<OwnedShard> {
+    let owned = |&(shard, epoch): &(ShardId, Epoch)| OwnedShard { shard, epoch };
+    shards.iter().map(owned).collect()
+}
+
+async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookEnded {
+    let begun = node.environment.now();
+    for (name, service) in &node.services {
+        let hook = service
+            .clone()
+            .release(Cluster::for_service(&node), owned(&shards));
+        if AssertUnwindSafe(hook).catch_unwind().await.is_err() {
+            node.counters.add("release hooks failed");
+            tracing::error!(node = %node.instance, service = %name, "a release hook panicked");
+        }
+    }
+    let took = node.environment.now().since(begun);
+    node.handed_over(Phase::Release, took);
+    HookEnded::Released { shards }
+}
+
+async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Duration) -> HookEnded {
+    let begun = node.environment.now();
+    let mut ready = owned(&shards);
+    for name in node.services.keys() {
+        ready = make_ready(&node, name, ready, timeout).await;
+    }
+    let ready: BTreeSet<ShardId> = ready.iter().map(|owned| owned.shard).collect();
+    node.unacquired.forget(&ready);
+    let failed = shards.iter().map(|(shard, _)| *shard);
+    let failed = failed.filter(|shard| !ready.contains(shard)).collect();
+    let took = node.environment.now().since(begun);
+    node.handed_over(Phase::Acquire, took);
+    HookEnded::Acquired { shards, failed }
+}
+
+/// Those of the shards that a service has made ready. Only `Ok` says so: of shards that an error does not name nobody
+/// knows whether the hook came to them before it gave up. It runs again for them, without those that are named.
+async fn make_ready(
+    node: &Arc<Node>,
+    service: &str,
+    mut shards: Vec<OwnedShard>,
+    timeout: Duration,
+) -> Vec<OwnedShard> {
+    for run in 1.. {
+        if shards.is_empty() {
+            break;
+        }
+        let hook = node.services[service].clone();
+        let hook = hook.acquire(Cluster::for_service(node), shards.clone());
+        let hook = AssertUnwindSafe(hook).catch_unwind();
+        let (named, reason) = match node.environment.timeout(timeout, hook).await {
+            Some(Ok(Ok(()))) => break,
+            Some(Ok(Err(error))) => (error.shards, error.reason),
+            Some(Err(_)) => (Vec::new(), "it panicked".to_owned()),
+            None => (Vec::new(), format!("it took longer than {timeout:?}")),
+        };
+        let named: BTreeSet<ShardId> = named.into_iter().collect();
+        let (mut failed, mut left): (Vec<_>, Vec<_>) = shards
+            .into_iter()
+            .partition(|owned| named.contains(&owned.shard));
+        if failed.is_empty() || run == ACQUIRE_RUNS {
+            failed.append(&mut left);
+        }
+        tracing::warn!(node = %node.instance, %service, %reason, shards = failed.len(), "an acquire hook failed");
+        let failed = failed.iter().map(|owned| owned.shard);
+        node.unacquired.note(failed, service, &reason);
+        shards = left;
+    }
+    shards
+}

@@ -1,0 +1,676 @@
+//! The one loop that joins engine, raft and transport.
+//!
+//! It owns the engine. Whatever happens becomes an input; after each input the outputs are drained and carried out in
+//! order, then one timer is armed. Requests do not pass through here: they read what the loop publishes.
+
+mod dns;
+mod failure;
+mod hooks;
+mod lease_expiry;
+mod ready;
+mod start;
+mod streams;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+pub(crate) use start::start;
+
+use super::routing::ServingTable;
+use super::rpc::pull_tags;
+use super::{Command, Ending, Node, Status};
+use crate::engine::{Engine, Input, LeaseView, Output};
+use crate::runtime::Timer;
+use crate::telemetry::metrics::Sample;
+use crate::testing::observer::Observer;
+use crate::transport::Peer;
+use crate::types::events::Event;
+use crate::types::ids::{ClusterId, NodeId, ShardId};
+use crate::types::tags::{TagError, Tags};
+use crate::types::time::Time;
+use crate::wire::{decode_datagram, encode_datagram};
+use hooks::{HookEnded, Hooks};
+use lease_expiry::Lapses;
+use start::RaftMember;
+
+/// How far the lease clock and the monotonic clock may part before the machine counts as having slept (rule L0).
+const SLEPT: Duration = Duration::from_millis(5);
+
+/// What a job of the driver's own ended with.
+enum Done {
+    Input(Input),
+    Hook(HookEnded),
+}
+
+struct Driver {
+    node: Arc<Node>,
+    engine: Engine,
+    observer: Option<Arc<dyn Observer>>,
+    raft: Option<RaftMember>,
+    hooks: Hooks,
+    jobs: JoinSet<Done>,
+    drained_sender: mpsc::UnboundedSender<ShardId>,
+    /// Who waits for the node to have left, or stopped.
+    leaving: Vec<oneshot::Sender<Ending>>,
+    stopping: Vec<oneshot::Sender<()>>,
+    /// The engine says that the node may go.
+    has_left: bool,
+    /// When the time to leave is up.
+    leaves_until: Option<Time>,
+    /// The engine wants to begin with an empty log.
+    abandons_log: bool,
+    /// It goes because a newer run of its name is there.
+    is_superseded: bool,
+    /// How far the lease clock was ahead of the monotonic clock at the last look.
+    lead: Duration,
+    members_changed: bool,
+    shown_lease: LeaseView,
+    lapses: Lapses,
+    /// To be told once all that the engine wants is carried out: whoever hears of a change finds it when it looks.
+    news: Vec<Event>,
+    tags_set: Vec<TagsSet>,
+}
+
+/// Somebody who waits for a tag to be set, and what came of it.
+type TagsSet = (oneshot::Sender<Result<(), TagError>>, Result<(), TagError>);
+
+/// Everything that the loop listens to.
+struct Sources {
+    commands: mpsc::UnboundedReceiver<Command>,
+    /// Raft's facts, and for a non-member what its peers tell.
+    facts: mpsc::UnboundedReceiver<Input>,
+    datagrams: mpsc::Receiver<(Peer, Bytes)>,
+    drained: mpsc::UnboundedReceiver<ShardId>,
+    /// Nodes of other clusters that the transport has refused.
+    refused: mpsc::Receiver<(NodeId, ClusterId)>,
+}
+
+/// What the loop woke up for.
+enum Wake {
+    Command(Command),
+    Input(Input),
+    Datagram(Peer, Bytes),
+    Drained(ShardId),
+    Done(Done),
+    Timer,
+}
+
+impl Driver {
+    fn new(
+        node: Arc<Node>,
+        engine: Engine,
+        observer: Option<Arc<dyn Observer>>,
+        raft: Option<RaftMember>,
+        hooks: Hooks,
+        drained_sender: mpsc::UnboundedSender<ShardId>,
+    ) -> Self {
+        let environment = &node.environment;
+        let monotonic = Time::default() + environment.monotonic();
+        let lead = environment.now().since(monotonic);
+        Self {
+            node,
+            engine,
+            observer,
+            raft,
+            hooks,
+            jobs: JoinSet::new(),
+            drained_sender,
+            leaving: Vec::new(),
+            stopping: Vec::new(),
+            has_left: false,
+            leaves_until: None,
+            abandons_log: false,
+            is_superseded: false,
+            lead,
+            members_changed: true,
+            shown_lease: LeaseView::default(),
+            lapses: Lapses::default(),
+            news: Vec::new(),
+            tags_set: Vec::new(),
+        }
+    }
+
+    /// Runs until the node is to stop.
+    async fn serve(&mut self, sources: &mut Sources) {
+        let found = self.raft.as_ref().and_then(|raft| raft.device.found());
+        self.handle(found.unwrap_or(Input::Tick));
+        self.carry_out().await;
+        loop {
+            let wake = self.wait(sources).await;
+            self.look_at_the_clocks();
+            if !self.has_left && self.leaving.is_empty() && !self.is_superseded {
+                self.lapses.check(&self.node, &self.engine);
+            }
+            match wake {
+                Wake::Command(Command::Stop(done)) => {
+                    self.stopping.extend(done);
+                    break;
+                }
+                Wake::Command(command) => self.obey(command),
+                Wake::Input(input) => {
+                    let concerns_voters = matches!(input, Input::RaftMembers(_));
+                    self.handle(input);
+                    let shown = self.node.status.load();
+                    if concerns_voters
+                        && (self.engine.voters() != shown.voters
+                            || self.engine.raft_members() != shown.raft_members)
+                    {
+                        self.members_changed = true;
+                    }
+                }
+                Wake::Datagram(from, bytes) => match decode_datagram(&bytes, self.node.versions) {
+                    Ok(message) => self.handle(Input::Message { from, message }),
+                    Err(error) => {
+                        self.node.counters.add("malformed datagrams");
+                        tracing::debug!(from = %from.instance, %error, "dropped a datagram that cannot be read");
+                    }
+                },
+                Wake::Drained(shard) => {
+                    self.hooks.guards_gone(&self.node, shard);
+                    while let Ok(shard) = sources.drained.try_recv() {
+                        self.hooks.guards_gone(&self.node, shard);
+                    }
+                }
+                Wake::Done(Done::Input(input)) => self.handle(input),
+                Wake::Done(Done::Hook(ended)) => self.hooks.ended(&self.node, ended),
+                Wake::Timer => {
+                    self.look_at_the_address();
+                    tracing::trace!(node = %self.node.instance, timer = ?self.engine.next_timer(), "woke");
+                    self.hooks.handle_timeout(&self.node);
+                    self.handle(Input::Tick);
+                    self.node.counters.set_all(self.engine.counters().iter());
+                    self.sample();
+                }
+            }
+            self.carry_out().await;
+            if std::mem::take(&mut self.abandons_log) {
+                self.abandon_log(&mut sources.facts).await;
+                self.carry_out().await;
+            }
+            if self.has_failed() || (self.has_left && self.has_answered()) {
+                break;
+            }
+        }
+    }
+
+    async fn wait(&mut self, sources: &mut Sources) -> Wake {
+        let timers = [self.engine.poll_timeout(), self.hooks.poll_timeout()];
+        let deadline = timers.into_iter().flatten().min();
+        self.lapses.sleeps_until(deadline);
+        let environment = self.node.environment.clone();
+        let timer = async move {
+            match deadline {
+                Some(deadline) => Timer::new(environment.sleep_until(deadline)).await,
+                None => std::future::pending().await,
+            }
+        };
+        let failure = self.raft.as_ref().map(|raft| raft.device.failure());
+        let raft_failed = async move {
+            if let Some(mut failure) = failure
+                && failure.wait_for(Option::is_some).await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            Some(command) = sources.commands.recv() => Wake::Command(command),
+            Some(shard) = sources.drained.recv() => Wake::Drained(shard),
+            Some(done) = self.jobs.join_next() => match done {
+                Ok(done) => Wake::Done(done),
+                // Jobs catch their panics; only an abort ends here, at the stop.
+                Err(_) => Wake::Timer,
+            },
+            Some(input) = sources.facts.recv() => Wake::Input(input),
+            Some((from, bytes)) = sources.datagrams.recv() => Wake::Datagram(from, bytes),
+            Some((node, cluster)) = sources.refused.recv() => Wake::Input(Input::ForeignCluster { node, cluster }),
+            () = raft_failed => Wake::Timer,
+            () = self.node.supervisor.failed() => Wake::Timer,
+            () = timer => Wake::Timer,
+        }
+    }
+
+    fn now(&self) -> Time {
+        self.node.environment.now()
+    }
+
+    fn sample(&self) {
+        let sample = Sample {
+            engine: &self.engine,
+            held: self.hooks.held(),
+        };
+        self.node.meters.sample(&self.node, &sample);
+    }
+
+    fn handle(&mut self, input: Input) {
+        let now = self.now();
+        if let Some(observer) = &self.observer {
+            observer.input(&self.engine, now, &input);
+        }
+        self.lapses.observe(now, &input);
+        if let Input::Applied { change, .. } = &input {
+            let now_ms = self.node.environment.wall_nanos() / 1_000_000;
+            let before = self.node.routes.load();
+            self.node.history.note(&before.map, change, now_ms);
+        }
+        self.engine.handle_input(now, input);
+        if let Some(observer) = &self.observer {
+            observer.handled(&self.engine, now);
+        }
+    }
+
+    /// Rule L0: a machine that slept does not know for how long it was gone.
+    fn look_at_the_clocks(&mut self) {
+        let monotonic = Time::default() + self.node.environment.monotonic();
+        let lead = self.now().since(monotonic);
+        if lead.saturating_sub(self.lead) > SLEPT {
+            tracing::warn!(
+                node = %self.node.instance, slept = ?(lead - self.lead),
+                "the machine was suspended: this node serves nothing until its lease is renewed"
+            );
+            self.handle(Input::ClockJumped);
+        }
+        self.lead = lead;
+    }
+
+    /// The machine may have been given another one.
+    fn look_at_the_address(&mut self) {
+        let addr = self.node.transport.local_addr();
+        if addr != self.engine.config().addr {
+            self.handle(Input::Moved(addr));
+        }
+    }
+
+    fn obey(&mut self, command: Command) {
+        match command {
+            Command::SetTag { name, value, done } => {
+                let mut tags = Tags::clone(&self.node.status.load().tags);
+                let result = match value {
+                    Some(value) => tags.insert(&name, &value).map(|_| ()),
+                    None => {
+                        tags.remove(&name);
+                        Ok(())
+                    }
+                };
+                if result.is_ok() {
+                    self.engine.set_tags(self.now(), tags);
+                    self.members_changed = true;
+                }
+                self.tags_set.push((done, result));
+            }
+            Command::SetWeights(weights, done) => {
+                self.handle(Input::SetWeights(weights));
+                let _ = done.send(());
+            }
+            Command::SetCordon(node, cordon, done) => {
+                self.handle(Input::SetCordon { node, cordon });
+                let _ = done.send(());
+            }
+            Command::SetLoads(loads) => self.handle(Input::SetLoads(loads)),
+            Command::LookAt(addresses) => self.handle(Input::LookedUp(addresses)),
+            Command::Order { order, looks, done } => {
+                if !looks {
+                    self.handle(Input::Order(order.clone()));
+                }
+                let _ = done.send(self.engine.progress(&order));
+            }
+            Command::Ready(ready) => self.handle(Input::Ready(ready)),
+            Command::StepDown => self.handle(Input::StepDown),
+            Command::Leave(done) => {
+                self.leaving.push(done);
+                self.handle(Input::Leave);
+            }
+            Command::PutDown { until } => {
+                self.leaves_until = Some(until);
+                let now = self.now();
+                let left = until.since(now).mul_f64(CANCEL_AT);
+                self.hooks.hurry(now + left);
+                self.handle(Input::PutDown);
+            }
+            // It is looked at after every command.
+            Command::LastCallEnded => {}
+            Command::Stop(_) => unreachable!("the loop has ended"),
+        }
+    }
+
+    /// Starts the hooks that are due, and tells the engine what they have done: `true`, if there was anything to tell.
+    fn run_hooks(&mut self) -> bool {
+        let mut told = false;
+        while let Some(input) = self.hooks.poll_input() {
+            self.handle(input);
+            told = true;
+        }
+        while let Some(job) = self.hooks.poll_job(&self.node) {
+            let job = async move { Done::Hook(job.await) };
+            self.spawn(job);
+        }
+        told
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "within the node's environment")]
+    fn spawn(&mut self, job: impl Future<Output = Done> + Send + 'static) {
+        self.jobs.spawn(self.node.environment.scope(job.boxed()));
+    }
+
+    /// Drains the engine, and what the hooks make of that, until nothing is left.
+    async fn carry_out(&mut self) {
+        loop {
+            while let Some(output) = self.engine.poll_output() {
+                if let Some(observer) = &self.observer {
+                    observer.output(&self.engine, self.now(), &output);
+                }
+                self.execute(output).await;
+            }
+            if !self.run_hooks() {
+                break;
+            }
+        }
+        self.publish();
+        self.news.drain(..).for_each(|event| self.node.emit(event));
+        for (waiting, result) in self.tags_set.drain(..) {
+            let _ = waiting.send(result);
+        }
+    }
+
+    async fn execute(&mut self, output: Output) {
+        match output {
+            Output::Send { to, message } => {
+                let version = self.engine.version_with(to.node.as_ref());
+                let datagram = encode_datagram(&message, version);
+                self.node.transport.send_datagram(&to, datagram);
+            }
+            Output::PullTags {
+                from,
+                instance,
+                version,
+            } => {
+                let node = self.node.clone();
+                self.spawn(async move {
+                    let tags = pull_tags(&node, &from).await;
+                    let tags = tags.filter(|(found, _)| *found >= version);
+                    let version = tags.as_ref().map_or(version, |(version, _)| *version);
+                    Done::Input(Input::TagsPulled {
+                        from: instance,
+                        version,
+                        tags: tags.map(|(_, tags)| tags),
+                    })
+                });
+            }
+            Output::Initialise { cluster, members } => {
+                if let Some(raft) = &self.raft {
+                    raft.device.initialise(cluster, members);
+                }
+            }
+            Output::Accept(cluster) => {
+                if let Some(raft) = &self.raft {
+                    raft.device.accept(cluster);
+                }
+            }
+            Output::AbandonLog => self.abandons_log = true,
+            Output::Propose { term, message } => {
+                if let Some(raft) = &self.raft {
+                    raft.device.propose(term, message);
+                }
+            }
+            Output::ChangeMembers(change) => {
+                if let Some(raft) = &self.raft {
+                    raft.device.change_members(change);
+                }
+            }
+            Output::TransferLeadership(to) => {
+                if let Some(raft) = &self.raft {
+                    raft.device.transfer_leadership(to);
+                }
+            }
+            Output::Acquire(shards) => self.hooks.acquire(shards),
+            Output::Open(shards) => {
+                let table = self.table();
+                self.hooks.opened(&shards);
+                for (shard, epoch) in shards {
+                    table.open(shard, epoch);
+                }
+                self.node.announce_change();
+            }
+            Output::Close(shards) => {
+                let now = self.now();
+                let drain = self.engine.config().settings.timing.drain_timeout;
+                let left = self.leaves_until.map(|until| until.since(now));
+                let within = left.map_or(drain, |left| left.min(drain));
+                let deadline = now + within.mul_f64(CANCEL_AT);
+                self.hooks.close(&self.node, shards, deadline);
+                // For work that wants to come to an end by itself.
+                self.node.announce_change();
+            }
+            Output::Lease(view) => {
+                self.node.lease.store(view);
+                let before = std::mem::replace(&mut self.shown_lease, view);
+                // Whoever waits for its end must hear that it comes sooner; that it was put off is found out in time.
+                if view.generation != before.generation || view.until < before.until {
+                    self.node.announce_change();
+                }
+            }
+            Output::Pace { pace, round_trip } => {
+                self.node.environment.set_raft_time(pace, round_trip);
+            }
+            Output::Routes(routes) => {
+                self.members_changed = true;
+                self.node.routes.store(Arc::new(routes));
+                self.table();
+                self.node.announce_change();
+            }
+            Output::Event(event) => {
+                log(&self.node, &event);
+                if matches!(event, Event::Superseded { .. }) {
+                    self.is_superseded = true;
+                    self.node.lease.revoke();
+                }
+                if let Event::ClusterReplaced { by } = event {
+                    self.node.failure.get_or_init(|| event.to_string());
+                    self.node.lease.revoke();
+                    if let Some(raft) = &self.raft {
+                        raft.record_successor(by).await;
+                    }
+                }
+                self.news.push(event);
+            }
+            Output::Left => self.has_left = true,
+        }
+    }
+
+    /// The serving table, made anew when the number of shards becomes known.
+    fn table(&mut self) -> Arc<ServingTable> {
+        let table = self.node.table.load_full();
+        let shards = self
+            .node
+            .routes
+            .load()
+            .map
+            .shards()
+            .max(self.engine.committed().shards());
+        if table.shards() == shards || shards == 0 {
+            return table;
+        }
+        let table = Arc::new(ServingTable::new(shards, self.drained_sender.clone()));
+        self.node.table.store(table.clone());
+        table
+    }
+
+    /// Begins with an empty log, unless a leader's entries have just arrived: then the engine is about to hear of them.
+    async fn abandon_log(&mut self, facts: &mut mpsc::UnboundedReceiver<Input>) {
+        let Some(raft) = &mut self.raft else { return };
+        if raft.holds_entries() {
+            return;
+        }
+        match raft.begin_anew(facts).await {
+            Ok(store) => {
+                self.node.raft.store(Some(Arc::new(raft.device.clone())));
+                if let Some(store) = store {
+                    self.handle(Input::StoreReplaced(store));
+                }
+            }
+            Err(error) => {
+                tracing::error!(
+                    node = %self.node.instance, %error,
+                    "the node stops: its log could not be replaced by an empty one"
+                );
+                self.node.failure.get_or_init(|| error.to_string());
+                self.has_left = true;
+            }
+        }
+    }
+
+    /// Whether nothing is left to be done for others: the calls that were handed to this node have been answered. It takes
+    /// no more.
+    fn has_answered(&self) -> bool {
+        let fails = self.is_superseded || self.node.failure.get().is_some();
+        let was_open = !self.node.open_calls.are_closed();
+        let is_last = self.node.open_calls.close();
+        if was_open {
+            // Who waits for an owner has to look for itself from now on whether that is still there.
+            self.node.announce_change();
+        }
+        is_last || fails
+    }
+
+    /// Shows handles what the node is.
+    fn publish(&mut self) {
+        self.node
+            .gate
+            .set_cluster(self.engine.established_cluster());
+        let shown = self.node.status.load();
+        let quorum = self.engine.quorum();
+        let same = shown.state == self.engine.state()
+            && shown.role == self.engine.role()
+            && shown.leader.as_ref() == self.engine.leader()
+            && shown.term == self.engine.term()
+            && shown.cluster == self.engine.cluster()
+            && shown.cluster_version == self.engine.cluster_version()
+            && shown.quorum == quorum
+            && shown.standstill.as_ref() == self.engine.standstill();
+        if same && !self.members_changed {
+            return;
+        }
+        let members = if std::mem::take(&mut self.members_changed) {
+            Arc::new(self.engine.members().clone())
+        } else {
+            shown.members.clone()
+        };
+        let own = members.get(&self.node.instance.node);
+        let tags = own.map_or_else(|| shown.tags.clone(), |own| own.tags.clone());
+        self.node.status.store(Arc::new(Status {
+            state: self.engine.state(),
+            role: self.engine.role(),
+            leader: self.engine.leader().cloned(),
+            term: self.engine.term(),
+            cluster: self.engine.cluster(),
+            members,
+            voters: self.engine.voters(),
+            raft_members: self.engine.raft_members(),
+            tags,
+            held_back: self.engine.held_back(),
+            cluster_version: self.engine.cluster_version(),
+            standstill: self.engine.standstill().cloned(),
+            quorum,
+        }));
+        // For those who wait for what it shows.
+        self.node.announce_change();
+    }
+
+    /// Stops serving, and tells the engine and the subscribers.
+    async fn stop(&mut self) -> Ending {
+        if self.has_left && !self.is_superseded {
+            // The goodbye is on its way; a connection that closes at once would take it along.
+            self.node
+                .environment
+                .sleep(self.engine.config().settings.timing.ping)
+                .await;
+        }
+        let ending = self.ending();
+        self.node.stopped.store(true, Ordering::Release);
+        self.node.lease.revoke();
+        self.handle(Input::Stop);
+        self.carry_out().await;
+        ending
+    }
+
+    /// The last step: wakes everything that waits for the node's end.
+    fn finish(self, ending: Ending) {
+        self.node.raft.store(None);
+        self.node.extensions.clear();
+        let ended = self.node.events.lock().map(|mut events| events.take());
+        drop(ended);
+        self.node.announce_change();
+        for waiting in self.leaving {
+            let _ = waiting.send(ending);
+        }
+        for waiting in self.stopping {
+            let _ = waiting.send(());
+        }
+    }
+
+    /// How it came out, for whoever wanted it to leave.
+    fn ending(&self) -> Ending {
+        if self.is_superseded || self.node.failure.get().is_some() {
+            return Ending::Stopped;
+        }
+        match self.hooks.held() {
+            _ if self.has_left && self.engine.is_dismissed() => Ending::Left,
+            0 => Ending::Released,
+            shards => Ending::CutShort { shards },
+        }
+    }
+}
+
+/// When in the drain timeout the futures that the library runs are dropped: early enough that the drain still ends
+/// before the leader gives up on it.
+const CANCEL_AT: f64 = 0.75;
+
+fn log(node: &Node, event: &Event) {
+    match event {
+        Event::ForeignClusterRefused(other) => tracing::error!(
+            node = %node.instance,
+            cluster = %node.cluster,
+            %other,
+            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or this \
+             one was recovered from the other (`funk recover`). Stop the nodes of one of them, and start them again with empty data directories and the seeds of the other"
+        ),
+        Event::ClusterReplaced { .. } => {
+            tracing::error!(node = %node.instance, "the node stops: {event}");
+        }
+        Event::Superseded { by } => {
+            let by = by.map_or_else(|| "run".to_owned(), |by| format!("run {by}"));
+            tracing::error!(
+                node = %node.instance,
+                "a newer {by} of node `{}` is in the cluster, so this one stops. Give each process a node name of its own. If \
+                 there is no other process, this machine's clock went back: set it right and start again",
+                node.instance.node
+            );
+        }
+        Event::StoreIsOlder {
+            acknowledged,
+            found,
+        } => tracing::warn!(
+            node = %node.instance, %acknowledged, %found,
+            "the data directory is an older copy of itself: it ends before what this node has acknowledged (a restored \
+             backup or volume, or a disk that lied about a write); the other nodes send it what is missing"
+        ),
+        Event::NodeFailed(other) => tracing::warn!(node = %node.instance, %other, "a node failed"),
+        Event::AcquireFailed { shard, epoch } => {
+            node.unacquired.note_behind(*shard);
+            let reason = node.unacquired.reason(*shard).unwrap_or_default();
+            tracing::warn!(node = %node.instance, %shard, %epoch, %reason, "a shard could not be acquired");
+        }
+        Event::StandsStill(standstill) => {
+            tracing::warn!(node = %node.instance, "still waiting to become operational: {standstill}")
+        }
+        Event::TimesTooShort { .. } => tracing::warn!(node = %node.instance, "{event}"),
+        event => tracing::debug!(node = %node.instance, ?event, "{event}"),
+    }
+}

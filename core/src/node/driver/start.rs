@@ -1,0 +1,432 @@
+//! Putting a node together.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
+use tokio::sync::{Semaphore, broadcast, mpsc, watch};
+
+use super::hooks::Hooks;
+use super::{Driver, Sources, dns, ready, streams};
+use crate::api::cluster::Cluster;
+use crate::engine::{Engine, EngineConfig, Input, Routes};
+use crate::node::config::{Checked, StartError};
+use crate::node::extension::Extensions;
+use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
+use crate::node::rpc::proposals::OpenWrites;
+use crate::node::rpc::{load, observe};
+use crate::node::{Node, OpenCalls, SharedCounters, Status, Traffic, Unacquired, WaitingCalls};
+use crate::raft::{
+    Bounds, RaftConfig, RaftDevice, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
+};
+use crate::runtime::{Environment, Supervisor};
+use crate::storage::Storage;
+use crate::telemetry::event_log::EventLog;
+use crate::telemetry::map_history::History;
+use crate::telemetry::metrics::Meters;
+use crate::transport::{BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Transport};
+use crate::types::ids::{
+    ClusterId, ClusterName, Instance, LogIndex, MemberKind, PeerAddr, StoreId,
+};
+use crate::types::limits::{
+    DATAGRAM_QUEUE, EVENT_BUFFER, MAX_FRAME_BYTES, MAX_PROPOSALS_IN_FLIGHT,
+};
+use crate::types::settings::Balance;
+use crate::types::versions::FIRST;
+use crate::wire::{Conversations, Lost, NotSent, Rpc, RpcError, StreamKind};
+
+/// Starts the node in the environment of the running task.
+// Not an async function: those are compiled into the crates that await them, and with this one the driver and all of raft.
+#[inline(never)]
+pub(crate) fn start(checked: Checked) -> BoxFuture<'static, Result<Cluster, StartError>> {
+    Box::pin(start_here(checked))
+}
+
+async fn start_here(checked: Checked) -> Result<Cluster, StartError> {
+    if tokio::runtime::Handle::try_current().is_err() {
+        return Err(StartError::NoRuntime);
+    }
+    let environment = Environment::current();
+    let supervisor = Supervisor::new(&environment);
+    // The transport and raft take the environment in which they are started.
+    let essential = environment.essential(&supervisor);
+    let started = start_within(essential.clone(), supervisor, checked);
+    essential.scope(started).await
+}
+
+async fn start_within(
+    essential: Environment,
+    supervisor: Arc<Supervisor>,
+    checked: Checked,
+) -> Result<Cluster, StartError> {
+    let environment = essential.ordinary();
+    let Checked {
+        cluster,
+        node,
+        transport,
+        tags,
+        settings,
+        parts,
+    } = checked;
+    let state = SharedState::new(parts.state).map_err(|error| {
+        StartError::Raft(format!(
+            "the application cannot take a snapshot of its empty state: {error}"
+        ))
+    })?;
+    let is_member = settings.kind != MemberKind::NonMember;
+    let storage = match is_member {
+        true => parts.storage,
+        false => parts.storage.or_memory(),
+    };
+    let boot = match parts.boot {
+        Some(boot) => boot,
+        None => storage.next_run(&environment).await,
+    };
+    let instance = Instance { node, boot };
+    let local = LocalNode {
+        versions: settings.versions,
+        kind: PeerKind::Node,
+        cluster: cluster.clone(),
+        instance: instance.clone(),
+    };
+    let (gate, refused) = ClusterGate::new();
+    let opened = open_and_listen(&essential, &storage, &*transport, &gate, local);
+    let (store, stores, incoming) = opened.await?;
+    storage.note_run(&environment, boot).await;
+    let config = EngineConfig {
+        cluster: cluster.clone(),
+        instance: instance.clone(),
+        addr: transport.local_addr(),
+        is_new_addr: transport.has_new_address(),
+        store,
+        settings: settings.clone(),
+        tags: tags.clone(),
+        wall_nanos: environment.wall_nanos(),
+    };
+    let engine = Engine::new(config, environment.rng(), environment.now());
+    let rpc = Rpc::new(transport.clone(), environment.clone());
+    let routes: Arc<ArcSwap<Routes>> = Arc::default();
+    let (facts_sender, facts) = mpsc::unbounded_channel();
+    let raft = match is_member {
+        true => {
+            let config = RaftConfig {
+                instance: instance.clone(),
+                store,
+                settings: settings.clone(),
+                bounds: Bounds::default(),
+                looks_for: settings
+                    .timing
+                    .looks_for_others(settings.has_seeds(), transport.has_new_address()),
+            };
+            let member = RaftMember::start(
+                config,
+                (cluster.clone(), storage, stores),
+                state,
+                (&rpc, routes.clone()),
+                facts_sender.clone(),
+                &essential,
+            );
+            Some(member.await?)
+        }
+        false => None,
+    };
+    let (commands_sender, commands) = mpsc::unbounded_channel();
+    let (drained_sender, drained) = mpsc::unbounded_channel();
+    let meters = Meters::new(&instance.node);
+    let node = Arc::new(Node {
+        versions: settings.versions,
+        cluster,
+        instance,
+        transport,
+        gate,
+        calls: Conversations::new(rpc.clone(), environment.clone(), StreamKind::Call),
+        rpc,
+        services: parts.services,
+        extensions: Extensions::default(),
+        routes,
+        table: ArcSwap::from_pointee(ServingTable::new(0, drained_sender.clone())),
+        lease: LeaseCell::default(),
+        status: ArcSwap::from_pointee(Status {
+            tags: Arc::new(tags),
+            ..Status::default()
+        }),
+        changes: watch::Sender::new(0),
+        raft: ArcSwapOption::from(raft.as_ref().map(|raft| Arc::new(raft.device.clone()))),
+        commands: commands_sender,
+        events: Mutex::new(Some(broadcast::Sender::new(EVENT_BUFFER))),
+        waiting_calls: WaitingCalls::default(),
+        caller: CallIds::new(&environment),
+        clocks: Clocks::new(settings.timing.clock_error),
+        executions: Arc::default(),
+        open_writes: OpenWrites::new(&environment),
+        open_calls: OpenCalls::default(),
+        proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
+        counters: SharedCounters::default(),
+        meters,
+        history: History::default(),
+        event_log: EventLog::default(),
+        traffic: Traffic::default(),
+        unacquired: Unacquired::default(),
+        stopped: AtomicBool::new(false),
+        failure: OnceLock::new(),
+        environment,
+        supervisor,
+    });
+    if !settings.seed_names.is_empty() {
+        let names = settings.seed_names.clone();
+        let follow = dns::follow(node.clone(), names, facts_sender.clone());
+        node.spawn_supervised("the lookup of seeds", follow);
+    }
+    let datagrams = spawn_listeners(&node, &essential, incoming, facts_sender, is_member);
+    if is_member && settings.balance == Balance::Measured {
+        node.spawn_supervised("the measurement of load", load::measure(node.clone()));
+    }
+    let hooks = Hooks::new(settings.timing.acquire_timeout);
+    let driver = Driver::new(
+        node.clone(),
+        engine,
+        parts.observer,
+        raft,
+        hooks,
+        drained_sender,
+    );
+    essential.spawn(driver.run(Sources {
+        commands,
+        facts,
+        datagrams,
+        drained,
+        refused,
+    }));
+    Ok(Cluster::new(node))
+}
+
+/// Opens the store and starts the transport.
+///
+/// A store that exists comes first: peers must learn the node's cluster together with its name (rule B4). A new one comes second,
+/// so that a start with the wrong credentials leaves no directory behind.
+async fn open_and_listen(
+    environment: &Environment,
+    storage: &Storage,
+    transport: &dyn Transport,
+    gate: &ClusterGate,
+    local: LocalNode,
+) -> Result<(StoreId, Stores, mpsc::Receiver<Incoming>), StartError> {
+    transport.set_gate(gate.clone());
+    let started = match storage.exists(environment).await {
+        true => None,
+        false => Some(transport.start(local.clone())?),
+    };
+    let opened = storage.open(environment, &local.cluster, &local.instance.node);
+    let (store, stores) = match opened.await {
+        Ok(opened) => opened,
+        Err(error) => {
+            transport.close().await;
+            return Err(error.into());
+        }
+    };
+    gate.set_cluster(stores.established_cluster());
+    match started.map_or_else(|| transport.start(local), Ok) {
+        Ok(incoming) => Ok((store, stores, incoming)),
+        Err(error) => {
+            storage.close(environment).await;
+            Err(error.into())
+        }
+    }
+}
+
+/// The tasks beside the driver: what peers ask, what services are ready for, and what a non-member is told of the cluster.
+fn spawn_listeners(
+    node: &Arc<Node>,
+    essential: &Environment,
+    incoming: mpsc::Receiver<Incoming>,
+    facts: mpsc::UnboundedSender<Input>,
+    is_member: bool,
+) -> mpsc::Receiver<(Peer, Bytes)> {
+    let (datagrams_sender, datagrams) = mpsc::channel(DATAGRAM_QUEUE);
+    essential.spawn(streams::receive(
+        node.clone(),
+        incoming,
+        datagrams_sender,
+        facts.clone(),
+    ));
+    if !is_member {
+        let follow = observe::follow(node.clone(), facts);
+        node.spawn_supervised("the task that follows the cluster", follow);
+    }
+    if !node.services.is_empty() {
+        node.spawn_supervised("the readiness check", ready::watch(node.clone()));
+    }
+    datagrams
+}
+
+/// The raft member of this node, with what it takes to make another one.
+pub(super) struct RaftMember {
+    pub(super) device: RaftDevice,
+    config: RaftConfig,
+    cluster: ClusterName,
+    storage: Storage,
+    state: SharedState,
+    peers: Arc<dyn RaftPeers>,
+    facts: mpsc::UnboundedSender<Input>,
+    environment: Environment,
+}
+
+impl RaftMember {
+    async fn start(
+        config: RaftConfig,
+        (cluster, storage, stores): (ClusterName, Storage, Stores),
+        state: SharedState,
+        (rpc, routes): (&Rpc, Arc<ArcSwap<Routes>>),
+        facts: mpsc::UnboundedSender<Input>,
+        environment: &Environment,
+    ) -> Result<Self, StartError> {
+        let conversations = Conversations::new(rpc.clone(), environment.clone(), StreamKind::Raft);
+        let peers: Arc<dyn RaftPeers> = Arc::new(PeersOverStreams {
+            conversations,
+            routes,
+        });
+        let started = RaftDevice::start(
+            config.clone(),
+            stores,
+            state.clone(),
+            peers.clone(),
+            facts.clone(),
+        );
+        let device = match started.await {
+            Ok(device) => device,
+            Err(error) => {
+                storage.close(environment).await;
+                return Err(StartError::Raft(error.to_string()));
+            }
+        };
+        Ok(Self {
+            device,
+            config,
+            cluster,
+            storage,
+            state,
+            peers,
+            facts,
+            environment: environment.clone(),
+        })
+    }
+
+    /// Whether the log holds more than this node's own initialisation.
+    pub(super) fn holds_entries(&self) -> bool {
+        let found = self.device.found();
+        matches!(
+            found,
+            Some(Input::Initialised {
+                only_own: false,
+                ..
+            })
+        )
+    }
+
+    pub(super) async fn record_successor(&self, successor: ClusterId) {
+        let storage = &self.storage;
+        storage.record_successor(&self.environment, successor).await;
+    }
+
+    pub(super) async fn stop(&self) {
+        self.device.shutdown().await;
+    }
+
+    /// Unlocks the store, after [`stop`](Self::stop).
+    pub(super) async fn close_store(&self) {
+        self.storage.close(&self.environment).await;
+    }
+
+    /// Stops the raft member, throws its log and state away and starts another one with an empty store, whose id is
+    /// returned. What the old one had to say is forgotten. If a leader's entries arrived at the last moment, the log
+    /// is kept, and `None` returned.
+    pub(super) async fn begin_anew(
+        &mut self,
+        facts: &mut mpsc::UnboundedReceiver<Input>,
+    ) -> Result<Option<StoreId>, RaftStartError> {
+        self.device.shutdown().await;
+        let keep = self.holds_entries();
+        let state = self.state.clone();
+        self.environment.blocking(move || state.reset()).await;
+        // Nobody waits for what the old one has not applied.
+        let _ = self.facts.send(Input::CaughtUp(LogIndex(u64::MAX)));
+        let (environment, node) = (&self.environment, &self.config.instance.node);
+        let opened = if keep {
+            self.storage.open(environment, &self.cluster, node).await
+        } else {
+            while facts.try_recv().is_ok() {}
+            let anew = self.storage.begin_anew(environment, &self.cluster, node);
+            anew.await
+        };
+        let (store, stores) = opened.map_err(|error| RaftStartError::Store(error.to_string()))?;
+        self.config.store = store;
+        self.device = RaftDevice::start(
+            self.config.clone(),
+            stores,
+            self.state.clone(),
+            self.peers.clone(),
+            self.facts.clone(),
+        )
+        .await?;
+        Ok((!keep).then_some(store))
+    }
+}
+
+/// Raft's messages over the node's transport.
+struct PeersOverStreams {
+    conversations: Conversations,
+    routes: Arc<ArcSwap<Routes>>,
+}
+
+impl PeersOverStreams {
+    /// Where the member is by its own word, which gossip brings. Its address in the log is as old as the last configuration:
+    /// when all nodes come back at other addresses, nobody could elect a leader who puts the new ones there.
+    fn locate(&self, to: PeerAddr) -> PeerAddr {
+        let routes = self.routes.load();
+        let heard = to.node.as_ref().and_then(|node| routes.addrs.get(node));
+        heard.cloned().unwrap_or(to)
+    }
+}
+
+impl RaftPeers for PeersOverStreams {
+    fn call(
+        &self,
+        to: PeerAddr,
+        request: Bytes,
+        since: u8,
+        ttl: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, RpcFailure>> {
+        let failure = |error| match error {
+            RpcError::NotSent(NotSent::Deadline) | RpcError::Lost(Lost::Deadline) => {
+                RpcFailure::TimedOut
+            }
+            error => RpcFailure::Unreachable(error.to_string()),
+        };
+        let to = self.locate(to);
+        Box::pin(async move {
+            if since > FIRST
+                && self
+                    .conversations
+                    .version(&to, ttl)
+                    .await
+                    .map_err(failure)?
+                    < since
+            {
+                return Err(RpcFailure::TooOld);
+            }
+            let exchange = self.conversations.call(&to, &request, MAX_FRAME_BYTES, ttl);
+            exchange.await.map_err(failure)
+        })
+    }
+
+    fn found(&self) -> Vec<PeerAddr> {
+        let routes = self.routes.load();
+        let there = routes
+            .addrs
+            .iter()
+            .filter(|(node, _)| !routes.unreachable.contains(*node));
+        there.map(|(_, addr)| addr.clone()).collect()
+    }
+}

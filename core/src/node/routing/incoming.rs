@@ -1,0 +1,313 @@
+//! The owner's side of a call: wait for the shard if it is about to be served, run the service, answer.
+
+use std::future::{Future, poll_fn};
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tracing::Instrument;
+
+use super::clocks::latest_after;
+use super::dedup::Arrival;
+use super::messages::{CallRequest, CallResponse, CallTicket, EXACT_CALLS, TimedResponse};
+use crate::api::cluster::Cluster;
+use crate::api::guard::ShardGuard;
+use crate::api::service::{ErasedService, ServiceError, ServiceRequest};
+use crate::node::Node;
+use crate::node::rpc::proposals;
+use crate::telemetry::spans;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::transport::Peer;
+use crate::types::context::{Caller, Context, Metadata};
+use crate::types::ids::{Epoch, NodeId, ShardId};
+use crate::types::limits::MAX_REQUEST_BYTES;
+use crate::types::time::Time;
+use crate::wire::{decode, decode_shared, encode};
+
+/// How long a call waits on a node that should serve its shard and does not yet. Short, because a caller whose
+/// peer dies meanwhile cannot know that nothing was executed.
+const WAIT_FOR_SHARD: Duration = Duration::from_millis(100);
+
+/// Answers one call of a peer; `None`: the bytes are no call.
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
+    let sender = &from.instance.node;
+    if from.version < EXACT_CALLS {
+        let request: CallRequest = decode(request)?;
+        let left = Duration::from_micros(request.time_left_us);
+        let until = node.environment.now() + left;
+        let context = Context {
+            caller: Caller::node(sender),
+            metadata: Metadata::default(),
+        };
+        let response = answer(node, sender, request, context, until, None).await;
+        return Some(encode(&response.for_version_1()));
+    }
+    let (request, ticket, context): (CallRequest, CallTicket, Context) = decode_shared(request)?;
+    let response = answer(node, sender, request, context, ticket.until, Some(&ticket)).await;
+    let response: TimedResponse = (node.clock_reading(), response);
+    Some(encode(&response))
+}
+
+async fn answer(
+    node: &Arc<Node>,
+    from: &NodeId,
+    request: CallRequest,
+    context: Context,
+    until: Time,
+    ticket: Option<&CallTicket>,
+) -> CallResponse {
+    let now = node.environment.now();
+    if now >= until && !mutated(Mutant::CallsWithoutEnd) {
+        return CallResponse::Ended;
+    }
+    let last_end = latest_after(now, Duration::from_micros(request.time_left_us));
+    let guard = match enter(node, &request, ticket, until).await {
+        Ok(guard) => guard,
+        Err(refusal) => return refusal,
+    };
+    let call = ServiceCall {
+        service: node.service(&request.service),
+        key: request.key,
+        body: request.body,
+        from: from.clone(),
+        context,
+        until,
+    };
+    match ticket {
+        Some(ticket) => execute_once(node, guard, call, ticket, last_end).await,
+        None => execute(node, guard, call).await,
+    }
+}
+
+/// Takes the shard, waiting for it if this node is about to serve it.
+async fn enter(
+    node: &Arc<Node>,
+    request: &CallRequest,
+    ticket: Option<&CallTicket>,
+    until: Time,
+) -> Result<ShardGuard, CallResponse> {
+    // Rule C3. Under a later epoch than ours the shard comes back to us soon: we are behind.
+    let take = || {
+        let guard = ShardGuard::take(node, request.shard)?;
+        let epoch = ticket.map_or(guard.epoch(), |ticket| ticket.epoch);
+        (guard.epoch() == epoch || mutated(Mutant::CallsForAnyEpoch)).then_some(guard)
+    };
+    if let Some(guard) = take() {
+        return Ok(guard);
+    }
+    let Some(_place) = node.waiting_calls.enter() else {
+        return Err(CallResponse::Overloaded);
+    };
+    let wait = async {
+        let mut changes = node.changes.subscribe();
+        loop {
+            if let Some(guard) = take() {
+                return Ok(guard);
+            }
+            let routes = node.routes.load_full();
+            let (owner, epoch) = (
+                routes.map.owner(request.shard),
+                routes.map.epoch(request.shard),
+            );
+            let is_mine = owner == Some(&node.instance);
+            let is_other_epoch = ticket.is_some_and(|ticket| ticket.epoch < epoch);
+            if routes.map.index() >= request.map && !is_mine || is_other_epoch {
+                return Err(CallResponse::NotOwner {
+                    owner: owner.cloned(),
+                    epoch,
+                    map: routes.map.index(),
+                });
+            }
+            if is_mine && routes.pending.is_some() && !node.table.load().is_open(request.shard) {
+                // On its way out, most likely: the caller waits for the next map on its own node.
+                return Err(CallResponse::NotServing);
+            }
+            if changes.changed().await.is_err() {
+                return Err(CallResponse::NotServing);
+            }
+        }
+    };
+    let patience = WAIT_FOR_SHARD.min(until.since(node.environment.now()));
+    let waited = node.environment.timeout(patience, wait).await;
+    waited.unwrap_or_else(|| {
+        let reason = why_not_acquired(node, request.shard);
+        Err(reason.map_or(CallResponse::NotServing, CallResponse::NotYetServing))
+    })
+}
+
+/// What a call waits for whose shard this node should serve, but cannot acquire.
+pub(super) fn why_not_acquired(node: &Node, shard: ShardId) -> Option<String> {
+    let reason = node.unacquired.reason(shard)?;
+    Some(format!(
+        "shard {shard} to be acquired, which fails: {reason}"
+    ))
+}
+
+/// One request for a service, wherever it came from.
+pub(super) struct ServiceCall {
+    /// `None`: this node has no service of that name.
+    pub(super) service: Option<Arc<dyn ErasedService>>,
+    pub(super) key: Bytes,
+    pub(super) body: Bytes,
+    pub(super) from: NodeId,
+    pub(super) context: Context,
+    /// When it ends, done or not, on this node's clock.
+    pub(super) until: Time,
+}
+
+/// Runs the service for the first copy of a call; later ones are answered like that one (rule C2). None of them names an end
+/// after `last_end`.
+pub(super) async fn execute_once(
+    node: &Arc<Node>,
+    guard: ShardGuard,
+    call: ServiceCall,
+    ticket: &CallTicket,
+    last_end: Time,
+) -> CallResponse {
+    let now = node.environment.now();
+    match node.executions.begin(ticket, now, last_end) {
+        Arrival::Answered(response) => response,
+        Arrival::Later(waiting) => {
+            // The copy that is executed holds the shard.
+            drop(guard);
+            let left = call.until.since(node.environment.now());
+            let response = node.environment.timeout(left, waiting.response()).await;
+            response.unwrap_or(CallResponse::Ended)
+        }
+        Arrival::First(execution) => {
+            let response = tokio::select! {
+                biased;
+                response = execute(node, guard, call) => response,
+                () = execution.overtaken() => CallResponse::Ended,
+            };
+            execution.end(response.clone());
+            response
+        }
+    }
+}
+
+/// Runs the service under the guard, no longer than the guard allows and the caller waits.
+pub(super) async fn execute(
+    node: &Arc<Node>,
+    guard: ShardGuard,
+    call: ServiceCall,
+) -> CallResponse {
+    let Some(service) = call.service else {
+        return CallResponse::NoSuchService;
+    };
+    let (shard, epoch, until) = (guard.shard(), guard.epoch(), call.until);
+    let span = spans::serve(&node.instance.node, shard, epoch, &call.context);
+    let answer = |guard| {
+        service.call(ServiceRequest {
+            guard,
+            key: call.key,
+            body: call.body,
+            from: call.from,
+            time_left: until.since(node.environment.now()),
+            cluster: Cluster::for_call(node, call.context),
+        })
+    };
+    match work(node, guard, until, answer).instrument(span).await {
+        Worked::Done(Ok(body)) if body.len() > MAX_REQUEST_BYTES => too_large(&body, "answer"),
+        Worked::Done(Ok(body)) => CallResponse::Answer { epoch, body },
+        Worked::Done(Err(ServiceError(error))) if error.len() > MAX_REQUEST_BYTES => {
+            too_large(&error, "error")
+        }
+        Worked::Done(Err(ServiceError(error))) => CallResponse::ServiceError(error),
+        Worked::Panicked => panicked(node, shard, epoch),
+        Worked::NotBegun => {
+            let reason = "an earlier write on the shard, whose outcome is not known yet";
+            CallResponse::NotYetServing(reason.to_owned())
+        }
+        Worked::TimeUp => {
+            CallResponse::Failed("the deadline passed while the owner worked on it".to_owned())
+        }
+        Worked::ShardLost => CallResponse::Interrupted(
+            "the owner lost the shard while it worked on the request".to_owned(),
+        ),
+    }
+}
+
+/// How work under a guard ended.
+#[derive(Debug)]
+pub enum Worked<T> {
+    /// It was done.
+    Done(T),
+    /// It panicked.
+    Panicked,
+    /// Nothing was begun: the shard's earlier writes were not settled in time.
+    NotBegun,
+    /// It was broken off at its deadline.
+    TimeUp,
+    /// It was broken off because the guard lapsed, or a hand-over had waited for long.
+    ShardLost,
+}
+
+/// Works under the guard, no longer than the guard allows, and not after `until`.
+pub(crate) async fn work<F: Future>(
+    node: &Arc<Node>,
+    guard: ShardGuard,
+    until: Time,
+    begin: impl FnOnce(ShardGuard) -> F,
+) -> Worked<F::Output> {
+    let (shard, watch, environment) = (guard.shard(), guard.watch(), &node.environment);
+    let settled = tokio::select! {
+        biased;
+        settled = proposals::settle(node, shard, until) => settled,
+        () = watch.ended() => false,
+    };
+    if !settled {
+        return Worked::NotBegun;
+    }
+    let begun = node.meters.begin(environment);
+    // A panic before the first await counts like one after it.
+    let work = AssertUnwindSafe(async move { begin(guard).await }).catch_unwind();
+    let mut work = pin!(work);
+    // Looked at whenever the service goes on, since a process that stood still may wake up long after its time: timers
+    // come too late then.
+    let is_over = |now| now >= until && !mutated(Mutant::CallsWithoutEnd);
+    let mut busy = Duration::ZERO;
+    let work = poll_fn(|cx| {
+        let now = environment.now();
+        if is_over(now) || !watch.is_valid() {
+            return Poll::Ready(None);
+        }
+        let polled = work.as_mut().poll(cx).map(Some);
+        busy += environment.now().since(now);
+        polled
+    });
+    let ended = tokio::select! {
+        biased;
+        done = work => done,
+        () = watch.ended() => None,
+        () = environment.sleep_until(until), if !mutated(Mutant::CallsWithoutEnd) => None,
+    };
+    let worked = match ended {
+        Some(Ok(done)) => Worked::Done(done),
+        Some(Err(_)) => Worked::Panicked,
+        None if is_over(environment.now()) => Worked::TimeUp,
+        None => Worked::ShardLost,
+    };
+    watch.worked(busy);
+    node.traffic.served();
+    node.supervisor.note_progress();
+    node.meters.worked(environment, begun, &worked);
+    worked
+}
+
+fn too_large(body: &Bytes, what: &str) -> CallResponse {
+    CallResponse::Failed(format!(
+        "it was executed, but the service's {what} has {} bytes, and at most {MAX_REQUEST_BYTES} can be sent",
+        body.len()
+    ))
+}
+
+fn panicked(node: &Node, shard: ShardId, epoch: Epoch) -> CallResponse {
+    node.counters.add("service panics");
+    tracing::error!(node = %node.instance, %shard, %epoch, "the service panicked");
+    CallResponse::Failed("the service panicked".to_owned())
+}

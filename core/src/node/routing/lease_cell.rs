@@ -1,0 +1,117 @@
+//! The lease as requests see it: two words, written by the driver alone.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::atomic::Word;
+use super::serving_table::{Entry, ServingTable};
+use crate::engine::LeaseView;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::ShardId;
+use crate::types::time::Time;
+
+/// The lease of this node. A reader that races with a writer sees a lease that is void, never one that is too long.
+#[derive(Default)]
+pub(crate) struct LeaseCell<W = AtomicU64> {
+    generation: W,
+    until: W,
+}
+
+impl<W: Word> LeaseCell<W> {
+    pub(crate) fn store(&self, view: LeaseView) {
+        if view.generation != self.generation.load(Ordering::Relaxed) {
+            self.until.store(0, Ordering::SeqCst);
+            self.generation.store(view.generation, Ordering::SeqCst);
+        }
+        self.until.store(view.until.0, Ordering::SeqCst);
+    }
+
+    /// Void it for good: the node has stopped.
+    pub(crate) fn revoke(&self) {
+        self.until.store(0, Ordering::SeqCst);
+        self.generation.store(u64::MAX, Ordering::SeqCst);
+    }
+
+    /// Until when this node may serve; in the past, if it may not.
+    pub(crate) fn end(&self) -> Time {
+        Time(self.until.load(Ordering::Acquire))
+    }
+
+    /// Until when guards of this generation hold; `None`: a lapse lay between, they are void for good (rule S6).
+    #[inline]
+    pub(crate) fn until(&self, generation: u64) -> Option<Time> {
+        let until = Time(self.until.load(Ordering::Acquire));
+        // Generation second: an end that a later lease brought is never taken for this one's.
+        (self.generation.load(Ordering::Acquire) == generation).then_some(until)
+    }
+
+    /// Rule S4: takes the shard for one request, if it is in the serving set and the lease is valid. Also says to which
+    /// generation of the lease the guard belongs.
+    #[inline]
+    pub(crate) fn enter(
+        &self,
+        table: &Arc<ServingTable<W>>,
+        shard: ShardId,
+        now: impl FnOnce() -> Time,
+    ) -> Option<(Entry<W>, u64)> {
+        // Generation first. This thread may stand still after it has entered, for so long that the lease lapses, another
+        // node gets the shard, and this node a new lease: that one must not count for the entry.
+        let generation = self.generation.load(Ordering::Acquire);
+        let entry = table.enter(shard)?;
+        let until = self.until(generation)?;
+        (now() < until || mutated(Mutant::LeaseUnchecked)).then_some((entry, generation))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::types::ids::Epoch;
+
+    const SHARD: ShardId = ShardId(0);
+
+    fn view(generation: u64, until: u64) -> LeaseView {
+        let until = Time(until);
+        LeaseView { generation, until }
+    }
+
+    fn serving() -> Arc<ServingTable> {
+        let table = Arc::new(ServingTable::new(1, mpsc::unbounded_channel().0));
+        table.open(SHARD, Epoch(1));
+        table
+    }
+
+    #[test]
+    fn s4_a_guard_needs_an_open_shard_and_a_valid_lease() {
+        let (cell, table) = (LeaseCell::default(), serving());
+        let generation = |now| Some(cell.enter(&table, SHARD, || Time(now))?.1);
+        assert_eq!(generation(0), None, "there was never a lease");
+        cell.store(view(1, 100));
+        assert_eq!(generation(99), Some(1));
+        assert_eq!(generation(100), None, "valid before its end");
+        table.close(SHARD);
+        assert_eq!(generation(0), None);
+        assert!(table.is_drained(SHARD), "nobody who was refused is left");
+    }
+
+    #[test]
+    fn s6_a_guard_of_an_earlier_generation_is_void_for_good() {
+        let cell = LeaseCell::<AtomicU64>::default();
+        cell.store(view(1, 100));
+        cell.store(view(1, 150));
+        assert_eq!(cell.until(1), Some(Time(150)), "it follows renewals");
+        cell.store(view(2, 300));
+        assert_eq!(cell.until(1), None);
+    }
+
+    #[test]
+    fn s5_a_stopped_node_has_no_lease() {
+        let (cell, table) = (LeaseCell::default(), serving());
+        cell.store(view(1, 100));
+        cell.revoke();
+        assert!(cell.enter(&table, SHARD, Time::default).is_none());
+        assert_eq!(cell.until(1), None);
+    }
+}

@@ -1,0 +1,41 @@
+//! From a key to the node that answers for it, and to the service there.
+//!
+//! `serving_table` and `lease_cell` are what the driver publishes and every request reads; `outgoing` sends a call
+//! to the owner of its shard, `incoming` answers on the owner, `messages` is what they say to each other. `clients` does
+//! for a client, which is no member, what `outgoing` does for the node itself. `word` is what the first two are made of, and
+//! `model` tries them in every order in which threads can meet.
+//!
+//! Calls are exact: one that has returned is not executed any more. For that they have identities (`call_ids`), which the
+//! owner remembers (`executions`), and end by the owner's own clock (`clocks`).
+//!
+//! When two nodes cannot reach each other, `links` notices and picks a third node, and `relay` carries calls and
+//! `extension_streams` through it.
+
+mod atomic;
+mod call_ids;
+pub(crate) mod clients;
+mod clocks;
+mod dedup;
+mod extension_streams;
+pub(crate) mod fuzzing;
+mod incoming;
+mod lease_cell;
+mod links;
+#[cfg(test)]
+mod loom_tests;
+mod messages;
+mod outgoing;
+pub(crate) mod relay;
+mod serving_table;
+
+pub(crate) use call_ids::{CallId, CallIds, CallerId};
+pub(crate) use clients::serve as serve_client;
+pub(crate) use clocks::{ClockReading, Clocks, ask_clock};
+pub(crate) use dedup::Executions;
+pub(crate) use extension_streams::open as open_extension_stream;
+pub use incoming::Worked;
+pub(crate) use incoming::{serve, work};
+pub(crate) use lease_cell::LeaseCell;
+pub(crate) use messages::EXACT_CALLS;
+pub(crate) use outgoing::{LAST_WORD_WITHIN, SERVICE_WITHIN, call};
+pub(crate) use serving_table::{Entry, ServingTable};

@@ -1,0 +1,119 @@
+//! One copy of a call on its way to the owner and back, directly or through a relay.
+
+use std::sync::Arc;
+
+use super::abandon::is_outdated;
+use super::{CLOCK_WITHIN, Delivery, Owner};
+use crate::node::Node;
+use crate::node::routing::ask_clock;
+use crate::node::routing::call_ids::CallId;
+use crate::node::routing::messages::{
+    CallRequest, CallResponse, CallTicket, EXACT_CALLS, TimedResponse,
+};
+use crate::node::routing::relay::{self, Purpose};
+use crate::types::ids::PeerAddr;
+use crate::types::limits::MAX_FRAME_BYTES;
+use crate::wire::{Line, RpcError, decode, decode_shared, encode};
+
+pub(super) struct Exchange<'a> {
+    /// The relay, if the owner cannot be reached directly.
+    pub(super) via: Option<&'a PeerAddr>,
+    /// Whether the owner can tell copies from new calls; one of version 1 cannot.
+    pub(super) is_exact: bool,
+    pub(super) is_sent: &'a mut bool,
+}
+
+impl Exchange<'_> {
+    async fn line(&self, node: &Node, to: &PeerAddr) -> Result<Line, String> {
+        let Some(via) = self.via else {
+            return node.calls.line(to).await.map_err(|error| error.to_string());
+        };
+        if let Some(line) = node.calls.kept(to, Some(via)) {
+            return Ok(line);
+        }
+        // Boxed to keep the future of every call small.
+        let (peer, stream) = Box::pin(relay::connect(node, to, via, Purpose::Call)).await?;
+        Ok(node.calls.new_line(peer, stream, Some(via.clone())))
+    }
+
+    pub(super) async fn run(
+        &mut self,
+        node: &Arc<Node>,
+        delivery: &Delivery<'_>,
+        to: &PeerAddr,
+        owner: &Owner,
+        id: CallId,
+        mut message: CallRequest,
+    ) -> Result<CallResponse, String> {
+        let in_words = |error: RpcError| match error {
+            RpcError::NotSent(reason) => reason.to_string(),
+            RpcError::Lost(reason) => reason.to_string(),
+        };
+        let garbage = || {
+            node.counters.add("malformed call responses");
+            format!("the answer of {} cannot be read", owner.instance.node)
+        };
+        let _place = node.rpc.enter(to, Some(&*delivery.request.service)).await;
+        loop {
+            let mut line = self.line(node, to).await?;
+            // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
+            if is_outdated(node, message.shard, owner) {
+                return Err("it has gone, or given the shard up".to_owned());
+            }
+            let (peer, is_used) = (line.peer.clone(), line.is_used());
+            let now = node.environment.now();
+            let left = match &delivery.client {
+                Some(aim) if peer.version >= EXACT_CALLS => aim.left,
+                _ => delivery.until.since(now),
+            };
+            message.time_left_us = left.as_micros() as u64;
+            if peer.version < EXACT_CALLS {
+                self.is_exact = false;
+                let request = encode(&message);
+                let asked = line.ask(&request, MAX_FRAME_BYTES, self.is_sent);
+                let response = asked.await.map_err(in_words)?;
+                return decode(&response).ok_or_else(garbage);
+            }
+            let Some(until) = node.clocks.translate(&peer.instance, now, delivery.until) else {
+                match self.via {
+                    // A new relayed stream brings a fresh reading.
+                    Some(_) if is_used => continue,
+                    Some(_) => return Err("its clock reading is too old".to_owned()),
+                    None => {}
+                }
+                let asked = async {
+                    let (peer, stream) = node.rpc.connect(to).await?;
+                    Ok((ask_clock(stream, &peer).await?, peer.instance))
+                };
+                let asked = node.environment.timeout(CLOCK_WITHIN, asked).await;
+                let asked = asked.ok_or("it did not report its clock in time")?;
+                let (reading, instance) = asked.map_err(in_words)?;
+                let heard = node.environment.now();
+                node.clocks.note(&instance, reading, heard);
+                // Otherwise it leads to a run that has gone.
+                if peer.instance == instance {
+                    node.calls.keep(to, line);
+                }
+                continue;
+            };
+            let ticket = CallTicket {
+                id,
+                epoch: owner.epoch,
+                until,
+                idempotent: delivery.request.idempotent,
+            };
+            let request = encode(&(&message, ticket, delivery.context()));
+            let response = match line.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
+                // It had ended before.
+                Err(RpcError::NotSent(_)) if is_used => continue,
+                response => response.map_err(in_words)?,
+            };
+            let (reading, response): TimedResponse =
+                decode_shared(&response).ok_or_else(garbage)?;
+            let heard = node.environment.now();
+            node.clocks.note(&peer.instance, reading, heard);
+            node.calls.keep(to, line);
+            return Ok(response);
+        }
+    }
+}

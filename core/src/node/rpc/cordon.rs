@@ -1,0 +1,197 @@
+//! Cordoning, draining and uncordoning nodes, from any node or client (rule M9).
+//!
+//! A request says what is to hold for a node, so repeating it does no harm: it goes to the leader again and again,
+//! whoever that is by then, until it is in force here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::send::{Unanswered, ask as ask_node, tell_leader};
+use crate::node::{Command, Node};
+use crate::transport::PeerKind;
+use crate::types::cordons::Cordon;
+use crate::types::ids::{MemberKind, NodeId, PeerAddr};
+use crate::wire::{Rpc, StreamKind, decode, encode};
+
+/// How long to wait until a cordon is set or lifted: 30 s, longer than an election takes.
+pub const CORDON_DEADLINE: Duration = Duration::from_secs(30);
+/// How long to wait until a drained node has no shards left: 60 s, enough for shards whose guards are held for too
+/// long.
+pub const DRAIN_DEADLINE: Duration = Duration::from_secs(60);
+/// After how long the leader is asked again: it may have been deposed before it put it into the log.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a client waits for a node: both deadlines, and a generous round trip.
+const ANSWER_WITHIN: Duration = Duration::from_secs(95);
+
+/// Why a node could not be cordoned, drained or uncordoned.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum CordonError {
+    /// No node of this name is known, or it is a non-member and never owns shards.
+    #[error("no node {0} that can own shards is known: check the name")]
+    Unknown(NodeId),
+    /// The change was not in force in time: there is no leader, or somebody asked for a different one at the same
+    /// moment. It may still come into force.
+    #[error("the change is not in force after {0:?}, but may still come: is there a leader?")]
+    NotInForce(Duration),
+    /// The drain is in force, but the node still has shards: no other node may have them, or guards are held on them.
+    /// The drain goes on.
+    #[error("{node} still has {shards} shards after {after:?}; the drain goes on")]
+    StillOwns {
+        /// The node that is being drained.
+        node: NodeId,
+        /// Number of shards that it still has.
+        shards: usize,
+        /// How long the caller has waited.
+        after: Duration,
+    },
+    /// The node that was asked has stopped.
+    #[error("the node has stopped")]
+    Stopped,
+    /// The node that a client asked did not answer. The change may have been made.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+#[derive(Serialize, Deserialize)]
+struct CordonRequest {
+    node: NodeId,
+    cordon: Option<Cordon>,
+}
+
+/// Asks for it, and waits until it holds; a drain, until the node has no shards by the map in force here.
+pub(crate) async fn set(
+    node: &Arc<Node>,
+    target: &NodeId,
+    cordon: Option<Cordon>,
+) -> Result<(), CordonError> {
+    let asked = put_up(node, target, cordon);
+    let result = node.environment.timeout(CORDON_DEADLINE, asked).await;
+    result.unwrap_or(Err(CordonError::NotInForce(CORDON_DEADLINE)))?;
+    if cordon != Some(Cordon::Drained) {
+        return Ok(());
+    }
+    let empty = until_empty(node, target);
+    let result = node.environment.timeout(DRAIN_DEADLINE, empty).await;
+    result.unwrap_or_else(|| {
+        Err(CordonError::StillOwns {
+            node: target.clone(),
+            shards: owned(node, target),
+            after: DRAIN_DEADLINE,
+        })
+    })
+}
+
+async fn put_up(
+    node: &Arc<Node>,
+    target: &NodeId,
+    cordon: Option<Cordon>,
+) -> Result<(), CordonError> {
+    let mut changes = node.changes.subscribe();
+    let holds = || node.routes.load().cordons.get(target).copied() == cordon;
+    loop {
+        if node.is_stopped() {
+            return Err(CordonError::Stopped);
+        }
+        changes.mark_unchanged();
+        if !is_known(node, target) {
+            return Err(CordonError::Unknown(target.clone()));
+        }
+        if holds() {
+            return Ok(());
+        }
+        ask(node, target, cordon).await;
+        let changed =
+            async { while !node.is_stopped() && !holds() && changes.changed().await.is_ok() {} };
+        node.environment.timeout(ASK_AGAIN, changed).await;
+    }
+}
+
+async fn until_empty(node: &Node, target: &NodeId) -> Result<(), CordonError> {
+    let mut changes = node.changes.subscribe();
+    loop {
+        if node.is_stopped() {
+            return Err(CordonError::Stopped);
+        }
+        changes.mark_unchanged();
+        if owned(node, target) == 0 {
+            return Ok(());
+        }
+        if changes.changed().await.is_err() {
+            return Err(CordonError::Stopped);
+        }
+    }
+}
+
+/// How many shards a node has by the map in force here, whichever run of it.
+fn owned(node: &Node, target: &NodeId) -> usize {
+    let routes = node.routes.load();
+    let members = routes.map.members().iter().zip(routes.map.counts());
+    let mut counts = members.filter(|(member, _)| member.instance.node == *target);
+    counts.next().map_or(0, |(_, count)| count)
+}
+
+fn is_known(node: &Node, target: &NodeId) -> bool {
+    let status = node.status.load();
+    let member = status.members.get(target);
+    member.is_some_and(|member| member.kind != MemberKind::NonMember)
+        || node.routes.load().cordons.contains_key(target)
+}
+
+/// Asks the leader, if one is known. Whether it heard is seen from what holds.
+async fn ask(node: &Node, target: &NodeId, cordon: Option<Cordon>) {
+    let request = CordonRequest {
+        node: target.clone(),
+        cordon,
+    };
+    if !tell_leader(node, StreamKind::Cordon, &request, ASK_AGAIN).await {
+        hand_in(node, request.node, cordon).await;
+    }
+}
+
+async fn hand_in(node: &Node, target: NodeId, cordon: Option<Cordon>) {
+    let (done, heard) = oneshot::channel();
+    let _ = node.commands.send(Command::SetCordon(target, cordon, done));
+    let _ = heard.await;
+}
+
+/// The side that is asked; `None`: the bytes are no request. A node is taken for one that asks the leader: it sees
+/// itself what comes of it. A client is told what came of it.
+pub(crate) async fn serve(node: &Arc<Node>, from: PeerKind, request: &[u8]) -> Option<Bytes> {
+    let CordonRequest {
+        node: target,
+        cordon,
+    } = decode(request)?;
+    let result = match from {
+        PeerKind::Node => {
+            hand_in(node, target, cordon).await;
+            Ok(())
+        }
+        PeerKind::Client => set(node, &target, cordon).await,
+    };
+    Some(encode(&result))
+}
+
+/// The client's side.
+pub(crate) async fn request(
+    rpc: &Rpc,
+    to: &PeerAddr,
+    target: &NodeId,
+    cordon: Option<Cordon>,
+) -> Result<(), CordonError> {
+    let request = CordonRequest {
+        node: target.clone(),
+        cordon,
+    };
+    let asked = ask_node(rpc, to, StreamKind::Cordon, &request, ANSWER_WITHIN);
+    asked.await.unwrap_or_else(|error| {
+        let reason = match error {
+            Unanswered::NotSent(reason) => reason,
+            Unanswered::Lost(reason) => format!("{reason}; the change may have been made"),
+        };
+        Err(CordonError::Unreachable(reason))
+    })
+}

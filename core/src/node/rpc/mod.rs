@@ -1,0 +1,197 @@
+//! What peers and clients may ask of a node: one request and one response, most of them on a stream of their own. Each kind has a
+//! file with both sides; calls are in [`routing`].
+
+pub mod cordon;
+mod events;
+pub(crate) mod load;
+pub(crate) mod observe;
+pub mod orders;
+pub(crate) mod proposals;
+pub(crate) mod send;
+mod tags;
+pub mod weights;
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::AsyncWriteExt;
+
+use super::routing::{self, EXACT_CALLS, relay};
+use super::{Node, OpenCalls};
+use crate::telemetry::status;
+use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
+use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
+use crate::wire::{self, FrameError, StreamKind, decode, encode};
+pub(crate) use send::ask_for;
+pub(crate) use tags::pull_tags;
+
+/// How often it is seen whether anybody still waits for a response.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// What clients have no business with. Logged ever more rarely, so that a client cannot fill the log.
+pub(crate) fn refuse_client(node: &Node, from: &Peer, what: &str, counter: &'static str) {
+    let count = node.counters.add(counter);
+    if count.is_power_of_two() {
+        tracing::warn!(
+            node = %node.instance,
+            client = %from.instance.node,
+            addr = %from.addr,
+            count,
+            "refused {what} from a client: only nodes may send that; give the program a node's certificate if it is to be one"
+        );
+    }
+}
+
+/// Answers whatever is asked on a stream.
+pub(crate) async fn serve(node: Arc<Node>, from: Peer, stream: Stream) {
+    if let Err(error) = try_serve(&node, &from, stream).await {
+        node.counters.add("streams that broke");
+        tracing::debug!(node = %node.instance, from = %from.instance, %error, "a request on a stream failed");
+    }
+}
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), Error> {
+    let environment = &node.environment;
+    let (kind, mut stream) =
+        wire::accept(environment, stream, node.versions, STREAM_DEADLINE).await?;
+    if from.kind == PeerKind::Client && !kind.is_for_clients() {
+        let what = format!("a {kind:?} stream");
+        refuse_client(node, from, &what, "streams of clients refused");
+        return Ok(());
+    }
+    if kind == StreamKind::Raft {
+        let answer = |request: Bytes| async move {
+            let raft = node.raft.load_full()?;
+            Some(raft.handle_rpc(from, request).await)
+        };
+        let serve = wire::serve_all(
+            environment,
+            stream,
+            MAX_FRAME_BYTES,
+            STREAM_DEADLINE,
+            answer,
+        );
+        // Large, and made once for many requests.
+        return Ok(Box::pin(serve).await?);
+    }
+    let request = wire::read_request(environment, &mut stream, MAX_FRAME_BYTES, STREAM_DEADLINE);
+    let request = request.await?;
+    // Boxed: they are rare, and would enlarge the task of every stream.
+    match kind {
+        StreamKind::Relay => Ok(Box::pin(relay::forward(node, from, &request, stream)).await?),
+        StreamKind::Relayed => Box::pin(serve_relayed(node, from, &request, stream)).await,
+        _ => serve_requests(node, from, kind, request, stream).await,
+    }
+}
+
+/// Serves a relayed stream as if its origin had opened it.
+async fn serve_relayed(
+    node: &Arc<Node>,
+    via: &Peer,
+    request: &[u8],
+    stream: Stream,
+) -> Result<(), Error> {
+    let Some((origin, kind, mut stream)) = relay::accept(node, via, request, stream).await? else {
+        return Ok(());
+    };
+    let environment = &node.environment;
+    let request = wire::read_request(environment, &mut stream, MAX_FRAME_BYTES, STREAM_DEADLINE);
+    let request = request.await?;
+    serve_requests(node, &origin, kind, request, stream).await
+}
+
+/// Serves the first request of a stream, and those that follow.
+async fn serve_requests(
+    node: &Arc<Node>,
+    from: &Peer,
+    kind: StreamKind,
+    mut request: Bytes,
+    mut stream: Stream,
+) -> Result<(), Error> {
+    let environment = &node.environment;
+    if kind == StreamKind::Extension {
+        let (name, head): (String, Bytes) = decode(&request).ok_or("no extension is named")?;
+        let extension = node.extensions.get(&name);
+        let extension = extension.ok_or_else(|| format!("there is no extension {name:?} here"))?;
+        extension.stream(head, stream).await;
+        return Ok(());
+    }
+    while let Some(mut again) = answer(node, from, kind, &request, stream).await? {
+        let next = wire::read_request(environment, &mut again, MAX_FRAME_BYTES, STREAM_DEADLINE);
+        match next.await {
+            Ok(next) => (request, stream) = (next, again),
+            Err(error @ FrameError::TooLarge { .. }) => return Err(error.into()),
+            // It ended while nothing was under way.
+            Err(_) => {
+                let _ = again.send.shutdown().await;
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Answers one request. Returns the stream if another one may follow on it.
+async fn answer(
+    node: &Arc<Node>,
+    from: &Peer,
+    kind: StreamKind,
+    request: &Bytes,
+    mut stream: Stream,
+) -> Result<Option<Stream>, Error> {
+    let environment = &node.environment;
+    let is_call = matches!(kind, StreamKind::Call | StreamKind::ClientCall);
+    // A node that goes waits until this is answered.
+    let is_waited_for = is_call || kind == StreamKind::Order;
+    let _open = is_waited_for.then(|| OpenCalls::enter(node));
+    // Each with memory of its own: as part of this future the largest would be moved about with every request.
+    let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
+        // Served above, on streams that go on.
+        StreamKind::Raft | StreamKind::Extension | StreamKind::Relay | StreamKind::Relayed => {
+            Box::pin(ready(None))
+        }
+        StreamKind::Call => Box::pin(routing::serve(node, from, request)),
+        StreamKind::Propose => Box::pin(proposals::serve(node, from.version, request)),
+        StreamKind::Tags => Box::pin(ready(Some(tags::serve(node)))),
+        StreamKind::Observe => Box::pin(observe::serve(node, request)),
+        StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
+        StreamKind::Weights => Box::pin(weights::serve(node, request)),
+        StreamKind::Cordon => Box::pin(cordon::serve(node, from.kind, request)),
+        StreamKind::Status => Box::pin(ready(Some(status::serve(node, from.version)))),
+        StreamKind::Clock => Box::pin(ready(Some(encode(&node.clock_reading())))),
+        StreamKind::Map => Box::pin(ready(observe::serve_map(node, request))),
+        StreamKind::History => Box::pin(ready(Some(encode(&node.history.all())))),
+        StreamKind::Order => Box::pin(orders::serve(node, from, request)),
+        StreamKind::Leave => Box::pin(ready(Some(orders::leave(node)))),
+        StreamKind::Events => Box::pin(events::serve(node, request)),
+        StreamKind::Load => Box::pin(ready(Some(load::serve(node)))),
+    };
+    let response = loop {
+        if let Some(response) = environment.timeout(LOOK_EVERY, &mut served).await {
+            break response;
+        }
+        if wire::is_given_up(&mut stream) {
+            if kind == StreamKind::Order {
+                // Whoever gave it would be surprised if it were carried out later.
+                return Ok(None);
+            }
+            // The stream is free for others. What was asked for goes on, as another copy of it may ask for the outcome.
+            drop(stream);
+            served.await;
+            return Ok(None);
+        }
+    };
+    let garbage = || format!("{kind:?}: the request cannot be read or is not for this node");
+    let response = response.ok_or_else(garbage)?;
+    let is_last = wire::is_last(kind, request) || wire::is_last(kind, &response);
+    if is_call && from.version >= EXACT_CALLS && !is_last {
+        wire::respond_on(environment, &mut stream, &response, STREAM_DEADLINE).await?;
+        return Ok(Some(stream));
+    }
+    wire::respond(environment, stream, &response, STREAM_DEADLINE).await?;
+    Ok(None)
+}

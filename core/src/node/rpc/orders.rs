@@ -1,0 +1,175 @@
+//! Operators' orders, from any node or client (rules M14, M15).
+//!
+//! An order says what is to be, so repeating it does no harm: it goes to the leader again and again, whoever that is by then, until it
+//! is in the log. From then on its progress is only looked at: a later order of somebody else stands.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::send::{Unanswered, ask};
+use crate::engine::membership::Member;
+use crate::node::{Command, Node};
+use crate::transport::{Peer, PeerKind};
+use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::orders::{Order, OrderError, Progress};
+use crate::wire::{Rpc, StreamKind, decode, encode};
+
+/// How long to wait until an order is carried out: 60 s, enough for the drain of a node whose guards are held for too long.
+pub const ORDER_DEADLINE: Duration = Duration::from_secs(60);
+/// How long a client waits for the node that it asks: that, and a generous round trip.
+const ANSWER_WITHIN: Duration = Duration::from_secs(65);
+/// After how long the leader is asked again how far it is.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// How long it may take to answer.
+const TELL_WITHIN: Duration = Duration::from_secs(1);
+
+/// From this version of the protocol on, leaders take orders.
+const TAKES_ORDERS: u8 = 2;
+
+/// Has an order carried out, and waits until it is.
+pub(crate) async fn give(node: &Arc<Node>, order: Order) -> Result<(), OrderError> {
+    let given = until_done(node, &order);
+    let result = node.environment.timeout(ORDER_DEADLINE, given).await;
+    result.unwrap_or(Err(OrderError::NotDone(ORDER_DEADLINE)))
+}
+
+/// What a node asks the leader: to carry an order out, or only how far it is.
+#[derive(Serialize, Deserialize)]
+struct Question {
+    order: Order,
+    looks: bool,
+}
+
+async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
+    let mut changes = node.changes.subscribe();
+    let mut led = None;
+    let mut question = Question {
+        order: order.clone(),
+        looks: false,
+    };
+    loop {
+        if node.is_stopped() {
+            return Err(OrderError::Stopped);
+        }
+        changes.mark_unchanged();
+        let routes = node.routes.load_full();
+        let progress = match &routes.leader {
+            None => match &node.status.load().standstill {
+                Some(why) => return Err(OrderError::NoLeader(why.to_string())),
+                None => Progress::Unknown,
+            },
+            Some(leader) => {
+                let led = led.get_or_insert_with(|| leader.clone());
+                if has_stepped_down(order, led, leader) {
+                    return Ok(());
+                }
+                let members = &node.status.load().members;
+                let version = members.get(leader).map(|member| member.versions.newest);
+                if version.is_some_and(|version| version < TAKES_ORDERS) {
+                    return Err(OrderError::OlderNodes);
+                }
+                match routes.addrs.get(leader) {
+                    _ if *leader == node.instance.node => carry_out(node, &question).await,
+                    Some(peer) => {
+                        let kind = StreamKind::Order;
+                        let told = ask(&node.rpc, peer, kind, &question, TELL_WITHIN).await;
+                        told.unwrap_or(Progress::Unknown)
+                    }
+                    None => Progress::Unknown,
+                }
+            }
+        };
+        match progress {
+            Progress::Done => return Ok(()),
+            Progress::Refused(error) => return Err(error),
+            // Given again, it would take the place of what somebody else has ordered since.
+            Progress::Stands => question.looks = true,
+            Progress::Going if question.looks => return Err(OrderError::Overruled),
+            Progress::Going | Progress::Unknown => {}
+        }
+        node.environment.timeout(ASK_AGAIN, changes.changed()).await;
+    }
+}
+
+/// Whether somebody else leads than at first, or the one who is to.
+fn has_stepped_down(order: &Order, led: &NodeId, leads: &NodeId) -> bool {
+    match order {
+        Order::StepDown { to: Some(to) } => leads == to,
+        Order::StepDown { to: None } => leads != led,
+        _ => false,
+    }
+}
+
+/// The leader's side: begins to carry the order out, and sees how far it is.
+async fn carry_out(node: &Arc<Node>, question: &Question) -> Progress {
+    let (done, heard) = oneshot::channel();
+    let Question { order, looks } = question;
+    let command = Command::Order {
+        order: order.clone(),
+        looks: *looks,
+        done,
+    };
+    let _ = node.commands.send(command);
+    let progress = heard.await.unwrap_or(Progress::Unknown);
+    if let (Order::Remove { node: target }, Progress::Going) = (order, &progress) {
+        send_away(node, target).await;
+    }
+    progress
+}
+
+/// Has a node that runs hand its shards over and leave by itself. A leader hands leadership over first: the next one goes on.
+async fn send_away(node: &Arc<Node>, target: &NodeId) {
+    if *target == node.instance.node {
+        let _ = node.commands.send(Command::StepDown);
+        return;
+    }
+    let member = node.status.load().members.get(target).cloned();
+    let Some(member) = member.filter(Member::is_present) else {
+        return;
+    };
+    let to = PeerAddr {
+        node: Some(target.clone()),
+        addr: member.addr,
+    };
+    let told = ask::<()>(&node.rpc, &to, StreamKind::Leave, &(), TELL_WITHIN);
+    if let Err(error) = told.await {
+        tracing::debug!(node = %node.instance, %target, %error, "a node that is to leave was not reached");
+    }
+}
+
+/// The side that is asked; `None`: the bytes are no order. A node hands on what somebody else has ordered, to the leader.
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
+    if from.kind == PeerKind::Node {
+        return Some(encode(&carry_out(node, &decode(request)?).await));
+    }
+    let order: Order = decode(request)?;
+    if !node.transport.may_operate(from) {
+        node.counters.add("orders of others than operators refused");
+        return Some(encode(&Err::<(), _>(OrderError::NotAllowed)));
+    }
+    tracing::info!(node = %node.instance, operator = %from.instance.node, ?order, "an operator's order");
+    Some(encode(&give(node, order).await))
+}
+
+/// The leader says that an operator wants this node to leave.
+pub(crate) fn leave(node: &Node) -> Bytes {
+    let (done, _) = oneshot::channel();
+    let _ = node.commands.send(Command::Leave(done));
+    encode(&())
+}
+
+/// The client's side.
+pub(crate) async fn request(rpc: &Rpc, to: &PeerAddr, order: &Order) -> Result<(), OrderError> {
+    let asked = ask(rpc, to, StreamKind::Order, order, ANSWER_WITHIN);
+    asked.await.unwrap_or_else(|error| {
+        let reason = match error {
+            Unanswered::NotSent(reason) => reason,
+            Unanswered::Lost(reason) => format!("{reason}; the order may have been carried out"),
+        };
+        Err(OrderError::Unreachable(reason))
+    })
+}

@@ -1,0 +1,278 @@
+//! Application entries on their way into the log, from any node.
+//!
+//! They go to the leader, over the network if need be, and are never forwarded further (rule P1). The result is
+//! known here only once the entry was applied here, so that a node reads its own writes.
+//!
+//! A proposal of a guard that is given up, or whose answer is lost, is an *open write*: it may be applied yet. Before the
+//! next request on its shard is served, its fate is [settled](fences) (rule C5).
+
+mod fences;
+mod open_writes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Routes;
+use crate::node::Node;
+use crate::node::routing::{EXACT_CALLS, LAST_WORD_WITHIN};
+use crate::raft::AppendError;
+use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
+use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
+use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
+use crate::types::shard_map::StaleEpoch;
+use crate::wire::{self, RpcError, StreamKind, decode, encode};
+pub(crate) use fences::settle;
+pub(crate) use open_writes::OpenWrites;
+use open_writes::{Write, WriteId};
+
+/// Pause before a leader is looked for again when nothing changed meanwhile.
+const PAUSE: Duration = Duration::from_millis(5);
+
+#[derive(Serialize, Deserialize)]
+struct ProposeRequest {
+    guard: Option<(ShardId, Epoch)>,
+    bytes: Bytes,
+}
+
+/// A request of version 2: with the identity of a guard's write.
+type IdentifiedRequest = (ProposeRequest, Option<WriteId>);
+
+#[derive(Serialize, Deserialize)]
+enum ProposeResponse {
+    Applied(LogIndex, Bytes),
+    Stale(StaleEpoch),
+    /// Certainly not appended.
+    NotLeader,
+    /// Certainly not appended.
+    Overloaded,
+    /// Perhaps appended.
+    Unknown(String),
+    /// Nothing that the proposer sent before can be appended any more; what was appended comes before this entry. (Since
+    /// version 2.)
+    Settled(LogIndex),
+}
+
+/// One try.
+enum Attempt {
+    Done(Result<Proposed, ProposeError>),
+    /// Certainly not appended.
+    Again,
+}
+
+/// Appends an entry and waits until it is applied here.
+pub(crate) async fn propose(
+    node: &Arc<Node>,
+    guard: Option<(ShardId, Epoch)>,
+    bytes: Bytes,
+) -> Result<Proposed, ProposeError> {
+    if bytes.len() > MAX_APP_ENTRY_BYTES {
+        return Err(ProposeError::TooLarge {
+            found: bytes.len(),
+            max: MAX_APP_ENTRY_BYTES,
+        });
+    }
+    let Ok(_permit) = node.proposals.try_acquire() else {
+        return Err(ProposeError::Overloaded);
+    };
+    let mut write = node.open_writes.begin(guard.map(|(shard, _)| shard));
+    let attempts = keep_trying(node, guard, &bytes, &mut write);
+    let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
+    result.unwrap_or_else(|| {
+        Err(if write.is_open {
+            ProposeError::Ambiguous(format!(
+                "no outcome was reported within {PROPOSE_DEADLINE:?}"
+            ))
+        } else {
+            ProposeError::NoLeader(PROPOSE_DEADLINE)
+        })
+    })
+}
+
+async fn keep_trying(
+    node: &Arc<Node>,
+    guard: Option<(ShardId, Epoch)>,
+    bytes: &Bytes,
+    write: &mut Write<'_>,
+) -> Result<Proposed, ProposeError> {
+    let mut changes = node.changes.subscribe();
+    loop {
+        if node.is_stopped() {
+            return Err(ProposeError::Stopped);
+        }
+        changes.mark_unchanged();
+        let routes = node.routes.load_full();
+        write.is_open = true;
+        let attempt = match &routes.leader {
+            Some(leader) => {
+                let id = guard.map(|_| write.next_id(routes.leader_term));
+                let request = ProposeRequest {
+                    guard,
+                    bytes: bytes.clone(),
+                };
+                let response = ask(node, &routes, leader, request, id).await;
+                conclude(node, response, leader.as_str()).await
+            }
+            None => Attempt::Again,
+        };
+        write.is_open = matches!(
+            attempt,
+            Attempt::Done(Err(ProposeError::Ambiguous(_) | ProposeError::Stopped))
+        );
+        match attempt {
+            Attempt::Done(result) => return result,
+            Attempt::Again => pause(node, &mut changes).await,
+        }
+    }
+}
+
+async fn pause(node: &Node, changes: &mut tokio::sync::watch::Receiver<u64>) {
+    let _ = node.environment.timeout(PAUSE, changes.changed()).await;
+}
+
+/// Has the leader append something: this node itself, or another one.
+async fn ask(
+    node: &Arc<Node>,
+    routes: &Routes,
+    leader: &NodeId,
+    request: ProposeRequest,
+    id: Option<WriteId>,
+) -> ProposeResponse {
+    if *leader == node.instance.node {
+        return append(node, request, id).await;
+    }
+    let Some(to) = routes.addrs.get(leader) else {
+        return ProposeResponse::NotLeader;
+    };
+    let mut is_sent = false;
+    let exchange = async {
+        let _place = node.rpc.enter(to, None).await;
+        let (peer, stream) = node.rpc.connect_as_call(to).await?;
+        let (kind, version) = (StreamKind::Propose, peer.version);
+        let request = match version < EXACT_CALLS {
+            true if request.guard.is_none() && id.is_some() => return Ok(None),
+            true => encode(&request),
+            false => encode::<IdentifiedRequest>(&(request, id)),
+        };
+        let asked = wire::ask(
+            stream,
+            kind,
+            version,
+            &request,
+            MAX_FRAME_BYTES,
+            &mut is_sent,
+        );
+        asked.await.map(Some)
+    };
+    let result: Result<Option<Bytes>, RpcError> = tokio::select! {
+        biased;
+        result = exchange => result,
+        reason = given_up(node, leader, to) => {
+            return match is_sent {
+                true => ProposeResponse::Unknown(reason.to_owned()),
+                false => ProposeResponse::NotLeader,
+            };
+        }
+    };
+    match result {
+        Ok(Some(response)) => decode(&response)
+            .unwrap_or_else(|| ProposeResponse::Unknown("its answer cannot be read".into())),
+        // It cannot be asked to settle anything.
+        Ok(None) => ProposeResponse::Settled(LogIndex(0)),
+        Err(RpcError::NotSent(_)) => ProposeResponse::NotLeader,
+        Err(RpcError::Lost(reason)) => ProposeResponse::Unknown(reason.to_string()),
+    }
+}
+
+/// Resolves when the leader is suspect, or has got another address and had time for a last word: it may have appended the
+/// entry, but nobody will say so.
+async fn given_up(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
+    let mut changes = node.changes.subscribe();
+    loop {
+        let routes = node.routes.load_full();
+        if routes.unreachable.contains(leader) {
+            return "it fell silent";
+        }
+        if routes.has_moved(at) {
+            node.environment.sleep(LAST_WORD_WITHIN).await;
+            return "it got another address meanwhile";
+        }
+        if changes.changed().await.is_err() {
+            return "this node was stopped";
+        }
+    }
+}
+
+/// What the leader's word means here.
+async fn conclude(node: &Node, response: ProposeResponse, leader: &str) -> Attempt {
+    Attempt::Done(match response {
+        ProposeResponse::Applied(index, response) => {
+            let raft = node.raft.load_full();
+            let applied = match raft {
+                Some(raft) => raft.wait_applied(index).await,
+                // A non-member has no replica to wait for.
+                None => Ok(()),
+            };
+            match applied {
+                Ok(()) => Ok(Proposed { index, response }),
+                Err(_) => Err(ProposeError::Stopped),
+            }
+        }
+        ProposeResponse::Stale(stale) => Err(ProposeError::Stale(stale)),
+        ProposeResponse::NotLeader => return Attempt::Again,
+        ProposeResponse::Overloaded => Err(ProposeError::Overloaded),
+        ProposeResponse::Unknown(reason) => {
+            Err(ProposeError::Ambiguous(format!("{leader}: {reason}")))
+        }
+        ProposeResponse::Settled(_) => Err(ProposeError::Ambiguous(format!(
+            "{leader} sent an unexpected answer"
+        ))),
+    })
+}
+
+/// Appends on this node, if it leads.
+async fn append(node: &Arc<Node>, request: ProposeRequest, id: Option<WriteId>) -> ProposeResponse {
+    match id {
+        Some(id) => fences::append(node, request, id).await,
+        None => append_in(node, None, request).await,
+    }
+}
+
+/// Appends on this node, if it leads: in `term`, if one is given.
+async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> ProposeResponse {
+    let Some(raft) = node.raft.load_full() else {
+        return ProposeResponse::NotLeader;
+    };
+    let (shard, epoch) = request
+        .guard
+        .map_or((None, Epoch(0)), |(shard, epoch)| (Some(shard), epoch));
+    match raft.append_in(term, shard, epoch, request.bytes).await {
+        Ok((index, response)) => ProposeResponse::Applied(index, response),
+        Err(AppendError::Refused(stale)) => ProposeResponse::Stale(stale),
+        Err(AppendError::NotLeader(_) | AppendError::Stopped) => ProposeResponse::NotLeader,
+        Err(AppendError::Full) => ProposeResponse::Overloaded,
+        Err(error @ AppendError::Unknown) => ProposeResponse::Unknown(error.to_string()),
+        // Checked before it came here, on the proposer's node or in `serve`.
+        Err(AppendError::TooLarge(_)) => ProposeResponse::NotLeader,
+    }
+}
+
+/// The leader's side: one proposal of a peer; `None`: the bytes are no proposal.
+pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Option<Bytes> {
+    let (request, id): IdentifiedRequest = match version < EXACT_CALLS {
+        true => (decode(request)?, None),
+        false => decode(request)?,
+    };
+    if request.bytes.len() > MAX_APP_ENTRY_BYTES {
+        return None;
+    }
+    let Ok(_permit) = node.proposals.try_acquire() else {
+        return Some(encode(&ProposeResponse::Overloaded));
+    };
+    let append = append(node, request, id);
+    let appended = node.environment.timeout(PROPOSE_DEADLINE, append).await;
+    let no_quorum = || ProposeResponse::Unknown("it had no quorum in time".to_owned());
+    Some(encode(&appended.unwrap_or_else(no_quorum)))
+}

@@ -1,0 +1,39 @@
+//! A node's tags, which are too large for gossip: that carries their version, and whoever has an older one pulls them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::node::Node;
+use crate::types::ids::PeerAddr;
+use crate::types::tags::Tags;
+use crate::wire::{StreamKind, decode, encode};
+
+/// How long fetching a node's tags may take.
+const PULL_WITHIN: Duration = Duration::from_secs(2);
+/// Largest answer: [`MAX_TAGS_BYTES`](crate::limits::MAX_TAGS_BYTES) and their framing.
+const MAX_ANSWER_BYTES: usize = 16 << 10;
+
+/// Fetches a node's tags and their version.
+pub(crate) async fn pull_tags(node: &Node, from: &PeerAddr) -> Option<(u64, Tags)> {
+    let kind = StreamKind::Tags;
+    let asked = node
+        .rpc
+        .call(from, kind, Bytes::new(), MAX_ANSWER_BYTES, PULL_WITHIN);
+    let (_, answer) = asked.await.ok()?;
+    let tags = decode(&answer);
+    if tags.is_none() {
+        node.counters.add("malformed tags");
+    }
+    tags
+}
+
+/// This node's own.
+pub(super) fn serve(node: &Node) -> Bytes {
+    let status = node.status.load();
+    let version = status
+        .members
+        .get(&node.instance.node)
+        .map_or(0, |own| own.tag_version);
+    encode(&(version, status.tags.as_ref()))
+}

@@ -1,0 +1,166 @@
+//! Setting the weights of the shards, from any node.
+//!
+//! A request has the weights of all shards, so repeating it does no harm: it goes to the leader again and again,
+//! whoever that is by then, until a map with these weights is in force here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::send::tell_leader;
+use crate::node::{Command, Node};
+use crate::types::ids::ShardId;
+use crate::types::limits::MAX_WEIGHT;
+use crate::types::shard_map::ShardMap;
+use crate::wire::{StreamKind, decode};
+
+/// How long to wait until new weights are in force: 30 s, longer than a hand-over that waits for drains.
+pub const WEIGHTS_DEADLINE: Duration = Duration::from_secs(30);
+/// After how long the leader is asked again: it may have been deposed before it proposed them.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Why the weights of the shards could not be set.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum WeightsError {
+    /// The number of weights is not the number of shards.
+    #[error(
+        "{found} weights were given, but the cluster has {expected} shards, and each needs one"
+    )]
+    Count {
+        /// Number of weights that were given.
+        found: usize,
+        /// Number of shards of the cluster.
+        expected: u32,
+    },
+    /// A weight is not between 1 and [`MAX_WEIGHT`].
+    #[error("the weight of shard {shard} is {weight}, but must be 1 to {max}", max = MAX_WEIGHT)]
+    Range {
+        /// The first shard with such a weight.
+        shard: ShardId,
+        /// Its weight.
+        weight: u32,
+    },
+    /// The weights were not in force in time, or others replaced them at once. They may still come into force: try
+    /// again, or look at [`ShardMap::weights`].
+    #[error("the weights are not in force after {0:?}, but may still come: is there a leader?")]
+    NotInForce(Duration),
+    /// The node has stopped.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
+#[derive(Serialize, Deserialize)]
+struct WeightsRequest(Option<Vec<u32>>);
+
+/// Weights that are all equal are the same as none.
+fn normal(weights: &[u32]) -> Option<&[u32]> {
+    let alike = weights.windows(2).all(|pair| pair[0] == pair[1]);
+    (!alike).then_some(weights)
+}
+
+fn check(weights: &[u32], map: &ShardMap) -> Result<(), WeightsError> {
+    let out_of_range = |weight: &u32| !(1..=MAX_WEIGHT).contains(weight);
+    if let Some(at) = weights.iter().position(out_of_range) {
+        return Err(WeightsError::Range {
+            shard: ShardId(at as u32),
+            weight: weights[at],
+        });
+    }
+    if map.shards() != 0 && weights.len() != map.shards() as usize {
+        return Err(WeightsError::Count {
+            found: weights.len(),
+            expected: map.shards(),
+        });
+    }
+    Ok(())
+}
+
+/// Asks for the weights and waits until a map with them is in force here.
+pub(crate) async fn set(node: &Arc<Node>, weights: &[u32]) -> Result<(), WeightsError> {
+    let asked = async {
+        let mut changes = node.changes.subscribe();
+        loop {
+            if node.is_stopped() {
+                return Err(WeightsError::Stopped);
+            }
+            changes.mark_unchanged();
+            let map = node.routes.load().map.clone();
+            check(weights, &map)?;
+            if map.shards() != 0 {
+                if is_in_force(weights, &map) {
+                    return Ok(());
+                }
+                ask(node, normal(weights)).await;
+            }
+            let in_force = async {
+                while changes.changed().await.is_ok() {
+                    let map = node.routes.load().map.clone();
+                    if node.is_stopped() || is_in_force(weights, &map) {
+                        return;
+                    }
+                }
+            };
+            node.environment.timeout(ASK_AGAIN, in_force).await;
+        }
+    };
+    let result = node.environment.timeout(WEIGHTS_DEADLINE, asked).await;
+    result.unwrap_or(Err(WeightsError::NotInForce(WEIGHTS_DEADLINE)))
+}
+
+fn is_in_force(weights: &[u32], map: &ShardMap) -> bool {
+    map.shards() != 0 && map.weights().map(|weights| &weights[..]) == normal(weights)
+}
+
+/// Asks the leader, if one is known. Whether it heard is seen from the map.
+async fn ask(node: &Node, weights: Option<&[u32]>) {
+    let request = WeightsRequest(weights.map(<[u32]>::to_vec));
+    if !tell_leader(node, StreamKind::Weights, &request, ASK_AGAIN).await {
+        hand_in(node, weights.map(Into::into)).await;
+    }
+}
+
+async fn hand_in(node: &Node, weights: Option<Arc<[u32]>>) {
+    let (done, heard) = oneshot::channel();
+    let _ = node.commands.send(Command::SetWeights(weights, done));
+    let _ = heard.await;
+}
+
+/// The leader's side; `None`: the bytes are no weights. A node that does not lead (any more) answers, too, and does
+/// nothing.
+pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
+    let WeightsRequest(weights) = decode(request)?;
+    let map = node.routes.load().map.clone();
+    if let Some(weights) = &weights {
+        check(weights, &map).ok()?;
+    }
+    let weights = weights.as_deref().and_then(normal).map(Into::into);
+    hand_in(node, weights).await;
+    Some(Bytes::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_wrong_with_weights_is_said() {
+        let none = ShardMap::empty();
+        assert_eq!(check(&[1, MAX_WEIGHT], &none), Ok(()));
+        let (shard, weight) = (ShardId(1), 0);
+        let range = Err(WeightsError::Range { shard, weight });
+        assert_eq!(check(&[1, 0, 3], &none), range);
+        let weight = MAX_WEIGHT + 1;
+        let range = Err(WeightsError::Range { shard, weight });
+        assert_eq!(check(&[1, MAX_WEIGHT + 1], &none), range);
+    }
+
+    #[test]
+    fn equal_weights_are_none() {
+        assert_eq!(normal(&[7, 7, 7]), None);
+        assert_eq!(normal(&[7, 7, 8]), Some(&[7, 7, 8][..]));
+        assert_eq!(normal(&[]), None);
+    }
+}

@@ -1,0 +1,42 @@
+//! Writes what a running member holds into a data directory, for when a majority is lost and nobody has one.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::RaftDevice;
+use super::durable::{self, Owner};
+use crate::types::ids::ClusterName;
+use crate::wal::disk::{Disk, LOCK_FILE};
+use crate::wal::files::Files;
+use crate::wal::{self, StorageError};
+
+impl RaftDevice {
+    /// Writes a copy of the store, as if it had always been in this directory. It may be older than the store by the time that
+    /// somebody uses it, as any backup.
+    pub(crate) async fn save(&self, cluster: &ClusterName, dir: &Path) -> Result<(), StorageError> {
+        let owner = Owner {
+            cluster: cluster.clone(),
+            node: self.0.me.node.clone(),
+        };
+        let (store, stores, path) = (self.0.me.store, self.0.stores.clone(), dir.to_owned());
+        let job = move || {
+            let files: Arc<dyn Files> = Arc::new(Disk::create(&path)?);
+            let others = files.list()?;
+            if others.iter().any(|name| name != LOCK_FILE) {
+                return Err(io::Error::new(
+                    io::ErrorKind::AlreadyExists,
+                    "the directory is not empty: name another one",
+                ));
+            }
+            let _lock = wal::lock(&*files).map_err(io::Error::other)?;
+            if stores.last().is_none() {
+                return Err(io::Error::other("this node has no log yet"));
+            }
+            durable::write(&files, &owner.identity(store), stores.whole()?).map(|_| ())
+        };
+        let saved = self.0.environment.blocking(job).await;
+        let saved = saved.unwrap_or_else(|| Err(io::Error::other("its writer panicked")));
+        saved.map_err(StorageError::io("save", dir))
+    }
+}

@@ -1,0 +1,43 @@
+//! Reads what a data directory holds, for people and for tools. The node must not be running.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::StorageError;
+use crate::types::ids::NodeId;
+use crate::wal;
+use crate::wal::disk::Disk;
+use crate::wal::files::Files;
+
+pub use crate::wal::inspection::{
+    Inspection, LogInspection, MembershipInspection, SnapshotInspection,
+};
+
+/// Reads and checks every byte of a data directory, without changing it. Blocks the thread meanwhile.
+pub fn inspect(dir: &Path) -> Result<Inspection, StorageError> {
+    let disk = Disk::open(dir).map_err(StorageError::io("open the data directory", dir))?;
+    let files: Arc<dyn Files> = Arc::new(disk);
+    let _lock = match wal::lock(&*files) {
+        // A copy that can only be read cannot be in use.
+        Err(StorageError::Io { source, .. }) if is_read_only(&source) => None,
+        locked => Some(locked?),
+    };
+    crate::raft::durable::inspect(&*files, dir)
+}
+
+/// The name of the node that a data directory belongs to; `None`: it belongs to nobody yet. The node may be running.
+pub fn node_name(dir: &Path) -> Result<Option<NodeId>, StorageError> {
+    if !dir.exists() {
+        return Ok(None);
+    }
+    let disk = Disk::open(dir).map_err(StorageError::io("open the data directory", dir))?;
+    crate::raft::durable::owner(&disk)
+}
+
+fn is_read_only(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind;
+    matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+    )
+}

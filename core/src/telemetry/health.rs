@@ -1,0 +1,104 @@
+//! Whether a node is well, as orchestrators, load balancers and rolling restarts ask it.
+
+use super::status::{MemberStatus, NodeStatus};
+use crate::api::cluster::Cluster;
+use crate::types::cordons::Cordon;
+use crate::types::events::{MemberState, NodeState, Role};
+use crate::types::ids::MemberKind;
+
+/// The answer to a question about a node's health: the reason if it is no.
+pub type Verdict = Result<(), String>;
+
+/// The health of a node at one moment: see [`Cluster::health`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Health {
+    /// Whether the node runs, or was told to stop. If not, it has stopped because of an error: restart the process.
+    pub live: Verdict,
+    /// Whether requests should be sent to it: see [`NodeStatus::ready`].
+    pub ready: Verdict,
+    /// Whether a rolling restart may stop the next node: see [`NodeStatus::settled`].
+    pub settled: Verdict,
+}
+
+impl Cluster {
+    /// The node's health at this moment.
+    pub fn health(&self) -> Health {
+        let status = self.status();
+        Health {
+            live: self.failure().map_or(Ok(()), |why| Err(why.to_owned())),
+            ready: status.ready(),
+            settled: status.settled(),
+        }
+    }
+}
+
+impl NodeStatus {
+    /// Whether calls that arrive at the node are served, by it or by others. While shards move, those that stay are.
+    ///
+    /// # Errors
+    ///
+    /// The reason why not.
+    pub fn ready(&self) -> Verdict {
+        let is_up = matches!(self.state, NodeState::Operational | NodeState::Resharding);
+        if is_up && (self.lease_left_ms > 0 || self.role == Role::NonMember) {
+            return Ok(());
+        }
+        let Some(waits_for) = &self.waits_for else {
+            return Err(format!("the node is {}", self.state));
+        };
+        // The transport may know the cause, such as a refused certificate or a small MTU.
+        let reasons = std::iter::once(waits_for).chain(&self.warnings);
+        Err(reasons.map(String::as_str).collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Whether it is safe to stop the next node, as far as this one knows. A rolling restart waits for that.
+    ///
+    /// No shard has to move: each node that may own shards has its share, and no other has any. And the cluster
+    /// [tolerates](Self::fault_tolerance) the loss of a voter, or has only one or two, which are all there.
+    ///
+    /// # Errors
+    ///
+    /// The reason why not.
+    pub fn settled(&self) -> Verdict {
+        if self.leader.is_none() {
+            return Err("no leader is known".to_owned());
+        }
+        if let Some(pending) = self.pending {
+            return Err(format!("shards move until map {pending} is in force"));
+        }
+        for member in &self.members {
+            if let Some(why) = unsettled(member) {
+                return Err(format!("{} {why}", member.node));
+            }
+        }
+        if let Some(risk) = &self.quorum_risk {
+            return Err(risk.clone());
+        }
+        let owned: usize = self.members.iter().map(|member| member.shards).sum();
+        let shards = self.shards as usize;
+        match owned == shards && shards > 0 {
+            true => Ok(()),
+            false => Err(format!("{owned} of {shards} shards have an owner")),
+        }
+    }
+}
+
+/// Why shards have to move to or from this member.
+fn unsettled(member: &MemberStatus) -> Option<String> {
+    let is_owner = member.worker.is_some();
+    match member.state {
+        MemberState::Alive => {}
+        MemberState::Left | MemberState::Failed if !is_owner => return None,
+        state => return Some(format!("is {state}")),
+    }
+    if !member.ready {
+        return Some("is not ready".to_owned());
+    }
+    match member.cordon {
+        Some(Cordon::Drained) if member.shards > 0 => Some("is being drained".to_owned()),
+        Some(_) => None,
+        None if is_owner || member.kind == MemberKind::NonMember => None,
+        None => Some("has no shards yet".to_owned()),
+    }
+}

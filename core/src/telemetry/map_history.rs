@@ -1,0 +1,332 @@
+//! What has changed the shard map, and why: for people who ask why a shard moved.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::engine::log::state::Change;
+use crate::types::ids::{LogIndex, NodeId, ShardId, WorkerId};
+use crate::types::shard_map::{MapMember, ShardMap};
+
+/// Changes that a node remembers.
+const MAX_CHANGES: usize = 1_000;
+/// Shards that are listed in all of them together. Older changes say only how many moved.
+const MAX_LISTED: usize = 1 << 15;
+
+/// A change of the shard map. See [`Cluster::history`](crate::Cluster::history).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MapChange {
+    /// Log index of the new map.
+    pub map: LogIndex,
+    /// Why the leader proposed it.
+    pub reason: String,
+    /// When this node heard of it, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// How long it took until the map was in force, in milliseconds: until then the former owners put down what they lose.
+    /// `None` if it is not in force, or never was.
+    pub took_ms: Option<u64>,
+    /// How long the hand-over of shards took on this node.
+    pub phases: PhaseTimes,
+    /// The later map that was proposed before this one was in force, and took its place.
+    pub superseded_by: Option<LogIndex>,
+    /// Number of shards that change their owner.
+    pub moved: usize,
+    /// Which ones. Empty if that is long ago, or if there are more than 32,768.
+    pub moves: Vec<ShardMove>,
+}
+
+/// How long a node took for its part of a change, in microseconds: for the slowest of its shards in each phase, 0 if it had none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PhaseTimes {
+    /// Until the last requests on the shards that it loses had ended.
+    pub drain_us: u64,
+    /// Until its services had put them down.
+    pub release_us: u64,
+    /// Until its services had taken up the shards that it gains.
+    pub acquire_us: u64,
+}
+
+/// What is done to a shard on its way from one node to another.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Phase {
+    /// The last requests come to an end.
+    Drain,
+    /// The service puts it down.
+    Release,
+    /// The service takes it up.
+    Acquire,
+}
+
+impl PhaseTimes {
+    /// The longer of both times for each phase.
+    pub fn longest(self, other: Self) -> Self {
+        Self {
+            drain_us: self.drain_us.max(other.drain_us),
+            release_us: self.release_us.max(other.release_us),
+            acquire_us: self.acquire_us.max(other.acquire_us),
+        }
+    }
+}
+
+/// Shards that go from one node to another.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ShardMove {
+    /// Who has them; `None`: nobody.
+    pub from: Option<NodeId>,
+    /// Who gets them; `None`: nobody.
+    pub to: Option<NodeId>,
+    /// The shards, in order.
+    pub shards: Vec<ShardId>,
+}
+
+/// The shards that have another owner in the second map, by both owners. A node that was restarted is the same one.
+pub(crate) fn moves(before: &ShardMap, after: &ShardMap) -> Vec<ShardMove> {
+    // Worker ids go by name: whoever stays keeps his. That of a node that goes may pass to one that comes.
+    let node = |map: &ShardMap, shard| map.owner(shard).map(|owner| owner.node.clone());
+    let is_new = |member: &&MapMember| before.member(&member.instance.node).is_none();
+    let new = after.members().iter().filter(is_new);
+    let new: Vec<WorkerId> = new.map(|member| member.worker).collect();
+    let mut moves: BTreeMap<(WorkerId, WorkerId), Vec<ShardId>> = BTreeMap::new();
+    for shard in (0..after.shards()).map(ShardId) {
+        let owners = (before.worker(shard), after.worker(shard));
+        if owners.0 != owners.1 || new.contains(&owners.1) {
+            moves.entry(owners).or_default().push(shard);
+        }
+    }
+    let moves = moves.into_values().map(|shards| ShardMove {
+        from: node(before, shards[0]),
+        to: node(after, shards[0]),
+        shards,
+    });
+    moves.collect()
+}
+
+/// The last changes, the oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct History(Mutex<VecDeque<MapChange>>);
+
+impl History {
+    /// An entry of the log was applied while `before` was in force.
+    pub(crate) fn note(&self, before: &ShardMap, change: &Change, now_ms: u64) {
+        match change {
+            Change::Proposed {
+                pending,
+                superseded,
+                reason,
+            } => {
+                let map = &pending.map;
+                let moves = moves(before, map);
+                let mut changes = self.changes();
+                if let Some(superseded) = superseded.and_then(|index| find(&mut changes, index)) {
+                    superseded.superseded_by = Some(map.index());
+                }
+                changes.push_back(MapChange {
+                    map: map.index(),
+                    reason: reason.clone(),
+                    at_ms: now_ms,
+                    took_ms: None,
+                    phases: PhaseTimes::default(),
+                    superseded_by: None,
+                    moved: moves.iter().map(|moved| moved.shards.len()).sum(),
+                    moves,
+                });
+                shorten(&mut changes);
+            }
+            Change::Committed { map } => {
+                if let Some(change) = find(&mut self.changes(), map.index()) {
+                    change.took_ms = Some(now_ms.saturating_sub(change.at_ms));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// This node has been through a phase of the latest change with some of its shards.
+    pub(crate) fn handed_over(&self, phase: Phase, took: Duration) {
+        let mut changes = self.changes();
+        let is_meant =
+            |change: &&mut MapChange| phase != Phase::Acquire || change.took_ms.is_some();
+        let Some(change) = changes.iter_mut().rev().find(is_meant) else {
+            return;
+        };
+        let place = match phase {
+            Phase::Drain => &mut change.phases.drain_us,
+            Phase::Release => &mut change.phases.release_us,
+            Phase::Acquire => &mut change.phases.acquire_us,
+        };
+        *place = (*place).max(took.as_micros() as u64);
+    }
+
+    /// All that are remembered, the oldest first.
+    pub(crate) fn all(&self) -> Vec<MapChange> {
+        self.changes().iter().cloned().collect()
+    }
+
+    fn changes(&self) -> MutexGuard<'_, VecDeque<MapChange>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn find(changes: &mut VecDeque<MapChange>, map: LogIndex) -> Option<&mut MapChange> {
+    changes.iter_mut().rev().find(|change| change.map == map)
+}
+
+fn shorten(changes: &mut VecDeque<MapChange>) {
+    if changes.len() > MAX_CHANGES {
+        changes.pop_front();
+    }
+    let mut listed = 0;
+    for change in changes.iter_mut().rev() {
+        listed += change.moved;
+        if listed > MAX_LISTED {
+            change.moves = Vec::new();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::engine::log::state::Pending;
+    use crate::types::ids::Term;
+    use crate::types::shard_map::Assignment;
+    use crate::types::shard_map::tests::member;
+
+    fn map(before: &ShardMap, index: u64, members: &[(&str, u16)], owners: &[u16]) -> ShardMap {
+        let members = members
+            .iter()
+            .map(|(node, worker)| member(node, index, *worker));
+        let assignment = Assignment {
+            members: members.collect(),
+            owners: owners.iter().map(|worker| WorkerId(*worker)).collect(),
+            weights: None,
+        };
+        before
+            .apply_assignment(LogIndex(index), &assignment)
+            .unwrap()
+    }
+
+    fn proposed(map: &ShardMap, superseded: Option<u64>, reason: &str) -> Change {
+        let pending = Pending {
+            map: Arc::new(map.clone()),
+            term: Term(1),
+            ack_set: Arc::default(),
+        };
+        Change::Proposed {
+            pending,
+            superseded: superseded.map(LogIndex),
+            reason: reason.to_owned(),
+        }
+    }
+
+    fn said(moves: &[ShardMove]) -> Vec<String> {
+        let name = |node: &Option<NodeId>| node.as_ref().map_or("-".to_owned(), NodeId::to_string);
+        let said = moves.iter().map(|moved| {
+            let shards: Vec<u32> = moved.shards.iter().map(|shard| shard.0).collect();
+            format!("{} {} {shards:?}", name(&moved.from), name(&moved.to))
+        });
+        said.collect()
+    }
+
+    #[test]
+    fn only_another_node_is_another_owner() {
+        let first = map(&ShardMap::empty(), 1, &[("a", 1), ("b", 2)], &[1, 1, 2, 2]);
+        assert_eq!(
+            said(&moves(&ShardMap::empty(), &first)),
+            ["- a [0, 1]", "- b [2, 3]"]
+        );
+        let restarted = map(&first, 2, &[("a", 1), ("b", 2)], &[1, 1, 2, 2]);
+        assert_eq!(moves(&first, &restarted), []);
+        // The new node has the number of the one that went.
+        let replaced = map(&first, 3, &[("a", 1), ("c", 2)], &[1, 2, 2, 2]);
+        assert_eq!(said(&moves(&first, &replaced)), ["a c [1]", "b c [2, 3]"]);
+    }
+
+    #[test]
+    fn each_change_says_why_and_what_became_of_it() {
+        let history = History::default();
+        let first = map(&ShardMap::empty(), 1, &[("a", 1), ("b", 2)], &[1, 2]);
+        history.note(
+            &ShardMap::empty(),
+            &proposed(&first, None, "a and b joined"),
+            1_000,
+        );
+        history.note(
+            &ShardMap::empty(),
+            &Change::Committed {
+                map: first.clone().into(),
+            },
+            1_020,
+        );
+        let second = map(&first, 5, &[("a", 1), ("b", 2)], &[2, 2]);
+        let third = map(&first, 6, &[("a", 1)], &[1, 1]);
+        history.note(&first, &proposed(&second, None, "balance"), 2_000);
+        history.note(
+            &first,
+            &proposed(&third, Some(5), "b does not answer"),
+            2_010,
+        );
+        let ms = Duration::from_millis;
+        for (phase, took) in [(Phase::Acquire, 3), (Phase::Drain, 5), (Phase::Drain, 4)] {
+            history.handed_over(phase, ms(took));
+        }
+        let all = history.all();
+        let phases: Vec<_> = all
+            .iter()
+            .map(|c| (c.phases.drain_us, c.phases.release_us, c.phases.acquire_us))
+            .collect();
+        assert_eq!(phases, [(0, 0, 3_000), (0, 0, 0), (5_000, 0, 0)]);
+        let said: Vec<_> = all
+            .iter()
+            .map(|c| (c.map.0, &*c.reason, c.took_ms, c.superseded_by, c.moved))
+            .collect();
+        assert_eq!(
+            said,
+            [
+                (1, "a and b joined", Some(20), None, 2),
+                (5, "balance", None, Some(LogIndex(6)), 1),
+                (6, "b does not answer", None, None, 1),
+            ]
+        );
+    }
+
+    #[test]
+    fn old_changes_lose_their_lists_and_then_go() {
+        let history = History::default();
+        let shards = MAX_LISTED / 2;
+        let mut before = map(
+            &ShardMap::empty(),
+            1,
+            &[("a", 1), ("b", 2)],
+            &vec![1; shards],
+        );
+        for index in 2..MAX_CHANGES as u64 + 4 {
+            let owners = vec![(index % 2 + 1) as u16; shards];
+            let after = if index < 6 {
+                map(&before, index, &[("a", 1), ("b", 2)], &owners)
+            } else {
+                map(&before, index, &[("a", 1), ("b", 2)], &[1; 2])
+            };
+            history.note(&before, &proposed(&after, None, ""), index);
+            before = after;
+            if index == 5 {
+                let lists: Vec<_> = history
+                    .all()
+                    .iter()
+                    .map(|c| (c.moved, c.moves.len()))
+                    .collect();
+                assert_eq!(lists, [(0, 0), (shards, 0), (shards, 1), (shards, 1)]);
+                before = ShardMap::empty();
+            }
+        }
+        let all = history.all();
+        assert_eq!((all.len(), all[0].map), (MAX_CHANGES, LogIndex(4)));
+    }
+}

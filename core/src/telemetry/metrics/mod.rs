@@ -1,0 +1,24 @@
+//! What a node records through the `metrics` facade. Without the feature of that name, nothing.
+
+#[cfg(not(feature = "metrics"))]
+mod disabled;
+#[cfg(feature = "metrics")]
+mod enabled;
+
+#[cfg(not(feature = "metrics"))]
+pub(crate) use disabled::Meters;
+#[cfg(feature = "metrics")]
+pub(crate) use enabled::Meters;
+
+use crate::engine::Engine;
+
+/// What only the engine knows.
+#[cfg_attr(
+    not(feature = "metrics"),
+    allow(dead_code, reason = "nobody records it")
+)]
+pub(crate) struct Sample<'a> {
+    pub(crate) engine: &'a Engine,
+    /// Shards that are held, or on their way in or out.
+    pub(crate) held: usize,
+}

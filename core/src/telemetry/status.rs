@@ -1,0 +1,389 @@
+//! [`NodeStatus`], a node's view of itself and of the cluster, for people and for monitoring.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use crate::node::rpc::send::ask_for;
+use crate::node::{Node, Status, TrafficCounts};
+use crate::types::cordons::Cordon;
+use crate::types::events::{MemberState, NodeState, Role};
+use crate::types::ids::{
+    BootId, ClusterId, ClusterName, Instance, LogIndex, MemberKind, NodeId, PeerAddr, Term,
+    WorkerId,
+};
+use crate::types::orders::Orders;
+use crate::types::versions::VersionRange;
+use crate::wire::{StreamKind, decode, encode};
+
+/// How long a node may take to tell another one its status.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+/// A node's status at one moment, with its view of the other nodes. Those may see things differently.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Name of the node's cluster.
+    pub cluster: ClusterName,
+    /// The cluster's random id, or `None` until the node has joined one.
+    #[serde(with = "cluster_id")]
+    pub cluster_id: Option<ClusterId>,
+    /// Name of the node.
+    pub node: NodeId,
+    /// Number of its current run.
+    #[serde(with = "boot_id")]
+    pub boot: BootId,
+    /// The address where peers reach it.
+    pub addr: SocketAddr,
+    /// Its current state.
+    pub state: NodeState,
+    /// Its current role.
+    pub role: Role,
+    /// The protocol versions that it speaks.
+    pub versions: VersionRange,
+    /// The protocol version that the cluster has reached: nothing newer is in its log. The leader raises it once all
+    /// nodes speak the next one.
+    pub cluster_version: u8,
+    /// The current leader, if known.
+    pub leader: Option<NodeId>,
+    /// The newest raft term that the node has seen.
+    pub term: Term,
+    /// Number of shards of the cluster; 0 until the node knows a shard map.
+    pub shards: u32,
+    /// Log index of the shard map in force; 0 until the node knows one.
+    pub map_index: LogIndex,
+    /// Log index of the pending shard map, if there is one: shards are then being handed over.
+    pub pending: Option<LogIndex>,
+    /// How long the node's lease still lasts, in milliseconds. At 0 it must not serve.
+    pub lease_left_ms: u64,
+    /// All nodes that gossip knows, this one included, sorted by name.
+    pub members: Vec<MemberStatus>,
+    /// Counters of rare events since the node started, by name.
+    pub counters: BTreeMap<String, u64>,
+    /// What the node waits for, and what helps, if it has not become operational for a while.
+    #[serde(default)]
+    pub waits_for: Option<String>,
+    /// What an operator should see to before it stops the node, for example a certificate that ends soon.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Endpoints that the nodes offer: by the endpoint's name, where each node offers it. See
+    /// [`Cluster::set_endpoint`](crate::Cluster::set_endpoint).
+    #[serde(default)]
+    pub endpoints: BTreeMap<String, BTreeMap<NodeId, String>>,
+    /// The operator's standing orders.
+    #[serde(default)]
+    pub orders: Orders,
+    /// Numbers of calls and requests since the node started.
+    #[serde(default)]
+    pub traffic: TrafficCounts,
+    /// How many more voters can fail before the cluster stops (rule M17). `None` if the node does not know the voters: it is a
+    /// non-member, has not joined yet, or speaks protocol version 3 or older.
+    #[serde(default)]
+    pub fault_tolerance: Option<u32>,
+    /// Why no voter should be stopped now, and what helps. See [`settled`](Self::settled).
+    #[serde(default)]
+    pub quorum_risk: Option<String>,
+}
+
+/// A member of the cluster, as the node that answers sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MemberStatus {
+    /// The member's name.
+    pub node: NodeId,
+    /// Number of its latest run.
+    #[serde(with = "boot_id")]
+    pub boot: BootId,
+    /// The address where peers reach it.
+    pub addr: SocketAddr,
+    /// Whether it was started as a voter, a non-voter or a non-member.
+    pub kind: MemberKind,
+    /// Its role, according to the raft configuration that the answering node has.
+    pub role: Role,
+    /// The protocol versions that it speaks.
+    pub versions: VersionRange,
+    /// Whether it is alive, according to gossip.
+    pub state: MemberState,
+    /// Its worker id, if it is in the shard map in force.
+    pub worker: Option<WorkerId>,
+    /// Its share of the load relative to the other nodes.
+    pub capacity: u32,
+    /// Number of shards that its latest run owns in the map in force.
+    pub shards: usize,
+    /// The operator's cordon on this node, if any.
+    pub cordon: Option<Cordon>,
+    /// Whether its services are ready for shards.
+    pub ready: bool,
+    /// How long it still gets no shards because it flaps, in milliseconds; 0 if it does not (rule M11).
+    pub waits_ms: u64,
+}
+
+/// As text, as people see it elsewhere: numbers of 64 bits lose digits in JSON.
+mod boot_id {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::types::ids::BootId;
+
+    pub(crate) fn serialize<S: Serializer>(id: &BootId, serializer: S) -> Result<S::Ok, S::Error> {
+        id.to_string().serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<BootId, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        match u64::from_str_radix(&text, 16) {
+            Ok(id) => Ok(BootId(id)),
+            Err(error) => Err(D::Error::custom(format!("boot id {text:?}: {error}"))),
+        }
+    }
+}
+
+/// As text, as people see it elsewhere: formats for people have no room for numbers of 128 bits.
+mod cluster_id {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::types::ids::ClusterId;
+
+    pub(crate) fn serialize<S: Serializer>(
+        id: &Option<ClusterId>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.map(|id| id.to_string()).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<ClusterId>, D::Error> {
+        let Some(text) = Option::<String>::deserialize(deserializer)? else {
+            return Ok(None);
+        };
+        match u128::from_str_radix(&text, 16) {
+            Ok(id) => Ok(Some(ClusterId(id))),
+            Err(error) => Err(D::Error::custom(format!("cluster id {text:?}: {error}"))),
+        }
+    }
+}
+
+/// The node at this moment.
+pub(crate) fn of(node: &Node) -> NodeStatus {
+    let status = node.status.load();
+    let routes = node.routes.load();
+    let counts = routes.map.counts();
+    let owned = |instance: &Instance| {
+        let members = routes.map.members().iter();
+        let mut counted = members.zip(&counts);
+        let found = counted.find(|(member, _)| member.instance == *instance);
+        found.map_or(0, |(_, count)| *count)
+    };
+    let now = node.environment.now();
+    let waits = |name: &NodeId| {
+        let until = status.held_back.get(name);
+        let until = until.filter(|_| routes.map.member(name).is_none());
+        until.map_or(0, |until| until.since(now).as_millis() as u64)
+    };
+    let members = status.members.values().map(|member| {
+        let name = &member.instance.node;
+        let role = if *name == node.instance.node {
+            status.role
+        } else if status.leader.as_ref() == Some(name) {
+            Role::Leader
+        } else if member.kind == MemberKind::NonMember {
+            Role::NonMember
+        } else if status.voters.contains(name) {
+            Role::Follower
+        } else if status.raft_members.contains(name) {
+            Role::NonVoter
+        } else {
+            Role::Unknown
+        };
+        MemberStatus {
+            node: name.clone(),
+            boot: member.instance.boot,
+            addr: member.addr,
+            kind: member.kind,
+            role,
+            versions: member.versions,
+            state: member.state,
+            worker: routes.map.member(name).map(|member| member.worker),
+            capacity: member.capacity,
+            shards: owned(&member.instance),
+            cordon: routes.cordons.get(name).copied(),
+            ready: member.ready,
+            waits_ms: waits(name),
+        }
+    });
+    let lease_left = node.lease.end().since(now);
+    NodeStatus {
+        cluster: node.cluster.clone(),
+        cluster_id: status.cluster,
+        node: node.instance.node.clone(),
+        boot: node.instance.boot,
+        addr: node.transport.local_addr(),
+        state: status.state,
+        role: status.role,
+        versions: node.versions,
+        cluster_version: status.cluster_version,
+        leader: status.leader.clone(),
+        term: status.term,
+        shards: routes.map.shards(),
+        map_index: routes.map.index(),
+        pending: routes.pending,
+        lease_left_ms: u64::try_from(lease_left.as_millis()).unwrap_or(u64::MAX),
+        members: members.collect(),
+        counters: counters(node)
+            .into_iter()
+            .map(|(name, count)| (name.to_owned(), count))
+            .collect(),
+        waits_for: status.standstill.as_ref().map(ToString::to_string),
+        warnings: [node.transport.warnings(), node.calls.detours().warnings()].concat(),
+        endpoints: endpoints(&status),
+        orders: Orders::clone(&routes.orders),
+        traffic: node.traffic.counts(),
+        fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
+        quorum_risk: status
+            .quorum
+            .as_ref()
+            .and_then(|quorum| quorum.risk.clone()),
+    }
+}
+
+/// The node's own counters and those of its transport.
+pub(crate) fn counters(node: &Node) -> BTreeMap<&'static str, u64> {
+    let mut all = node.counters.all();
+    let transport = node.transport.counters();
+    all.insert("connections refused", transport.refused);
+    all.insert("datagrams dropped", transport.datagrams_dropped);
+    all.insert("malformed packets", transport.malformed);
+    all
+}
+
+fn endpoints(status: &Status) -> BTreeMap<String, BTreeMap<NodeId, String>> {
+    let mut endpoints: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
+    for member in status.members.values().filter(|member| member.is_present()) {
+        for (name, endpoint) in member.tags.endpoints() {
+            let offers = endpoints.entry(name.to_owned()).or_default();
+            offers.insert(member.instance.node.clone(), endpoint.to_owned());
+        }
+    }
+    endpoints
+}
+
+/// What all nodes say of themselves that answer.
+pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
+    let members = node.status.load().members.clone();
+    let others = members.values().filter(|member| {
+        // Who is suspected may still answer, and who was lost does not.
+        member.is_present() && member.instance != node.instance
+    });
+    let asked = others.map(|member| async {
+        let to = PeerAddr {
+            node: Some(member.instance.node.clone()),
+            addr: member.addr,
+        };
+        let asked = ask_for(&node.rpc, &to, StreamKind::Status, &(), ANSWER_WITHIN, read);
+        Some((member.instance.node.clone(), asked.await.ok()?))
+    });
+    let mut all: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+    all.insert(node.instance.node.clone(), of(node));
+    all
+}
+
+/// The answer to whoever asks.
+pub(crate) fn serve(node: &Node, version: u8) -> Bytes {
+    encode_for(of(node), version)
+}
+
+/// Later versions append fields, each of which is a zero byte when it is empty. A peer gets those that it knows.
+fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
+    let unknown = clear_fields_after(version, &mut status);
+    let bytes = encode(&status);
+    bytes.slice(..bytes.len() - unknown)
+}
+
+/// Empties the fields that `version` does not know, and returns how many bytes they take then.
+fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
+    if version >= 4 {
+        return 0;
+    }
+    status.fault_tolerance = None;
+    status.quorum_risk = None;
+    if version >= 2 {
+        return BYTES_SINCE_VERSION_4;
+    }
+    status.waits_for = None;
+    status.warnings.clear();
+    status.endpoints.clear();
+    status.orders = Orders::default();
+    status.traffic = TrafficCounts::default();
+    BYTES_SINCE_VERSION_2
+}
+
+/// The answer of a node of any version.
+pub(crate) fn read(answer: &[u8]) -> Option<NodeStatus> {
+    let padded = |missing| decode(&[answer, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
+    decode(answer)
+        .or_else(|| padded(BYTES_SINCE_VERSION_4))
+        .or_else(|| padded(BYTES_SINCE_VERSION_2))
+}
+
+/// Size of the empty fields from [`NodeStatus::waits_for`] on, and from [`NodeStatus::fault_tolerance`] on.
+const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
+const BYTES_SINCE_VERSION_4: usize = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_of_any_version_is_read_and_one_that_is_cut_off_is_not() {
+        let mut status = NodeStatus {
+            cluster: ClusterName::new("funk").unwrap(),
+            cluster_id: Some(ClusterId(7)),
+            node: NodeId::new("n1").unwrap(),
+            boot: BootId(8),
+            addr: ([127, 0, 0, 1], 7_401).into(),
+            state: NodeState::Voting,
+            role: Role::Follower,
+            versions: VersionRange::SPOKEN,
+            cluster_version: 1,
+            leader: None,
+            term: Term(3),
+            shards: 64,
+            map_index: LogIndex(5),
+            pending: None,
+            lease_left_ms: 0,
+            members: Vec::new(),
+            counters: BTreeMap::from([("clock jumps".to_owned(), 1)]),
+            waits_for: Some("a leader".to_owned()),
+            warnings: vec!["a certificate ends".to_owned()],
+            endpoints: [("http".to_owned(), BTreeMap::default())].into(),
+            orders: Orders::default(),
+            traffic: TrafficCounts::default(),
+            fault_tolerance: Some(0),
+            quorum_risk: Some("n2 is missing".to_owned()),
+        };
+        status.orders.frozen = true;
+        status.traffic.local = 7;
+        let newest = encode_for(status.clone(), 4);
+        assert_eq!(read(&newest).as_ref(), Some(&status));
+        let newer = encode_for(status.clone(), 3);
+        (status.fault_tolerance, status.quorum_risk) = (None, None);
+        assert_eq!(read(&newer).as_ref(), Some(&status));
+        let older = encode_for(status.clone(), 1);
+        clear_fields_after(1, &mut status);
+        assert_eq!(read(&older), Some(status));
+        assert!(
+            newest.starts_with(&newer) && newer.starts_with(&older),
+            "older nodes read what they always read"
+        );
+        for length in 0..older.len() {
+            assert_eq!(read(&older[..length]), None, "{length} bytes");
+        }
+    }
+}

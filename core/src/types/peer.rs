@@ -1,0 +1,43 @@
+//! The authenticated sender of a message.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::ids::Instance;
+
+/// Whether a peer is a node or a client.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub enum PeerKind {
+    /// A node of the cluster.
+    #[default]
+    Node,
+    /// A client, which calls nodes and is never called. Nodes do not connect to clients. Names of clients have nothing
+    /// to do with those of nodes, and any number of clients may share one.
+    Client,
+}
+
+impl fmt::Display for PeerKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Node => "node",
+            Self::Client => "client",
+        })
+    }
+}
+
+/// The sender of a message, authenticated by the transport.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Peer {
+    /// Its authenticated name, and the run that it announced.
+    pub instance: Instance,
+    /// Whether it is a node or a client. Authenticated, too.
+    pub kind: PeerKind,
+    /// The protocol version spoken with it: the highest that both sides know.
+    pub version: u8,
+    /// The address that the message came from. Answers go there.
+    pub addr: SocketAddr,
+}

@@ -1,0 +1,83 @@
+//! A node's options as plain values. A new option needs a field here, a default, and a method of the builder.
+
+use std::net::SocketAddr;
+
+use super::ids::MemberKind;
+use super::timing::Timing;
+use super::versions::VersionRange;
+
+/// Default number of shards of a new cluster.
+pub const DEFAULT_SHARDS: u32 = 1_024;
+/// Default number of voters that the leader maintains.
+pub const DEFAULT_VOTERS: usize = 5;
+/// Default number of log entries after which a snapshot is taken.
+pub const SNAPSHOT_EVERY: u64 = 10_000;
+/// What a balanced cluster is: see [`Builder::balance`](crate::Builder::balance).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Balance {
+    /// Each node has its share of the shards, by the weights that were set, if any.
+    #[default]
+    Weights,
+    /// Each node has its share of the work that the shards make, as the nodes measure it. Weights that are set by hand
+    /// take precedence.
+    Measured,
+}
+
+/// The options of one node, each with a default.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Settings {
+    /// What part the node takes.
+    pub kind: MemberKind,
+    /// Addresses to join by.
+    pub seeds: Vec<SocketAddr>,
+    /// Names of hosts to join by, each with a port.
+    pub seed_names: Vec<String>,
+    /// How many candidates form a new cluster together; 0: never form one, only join.
+    pub bootstrap_expect: u16,
+    /// Number of shards of a new cluster, 1 to [`MAX_SHARDS`](crate::limits::MAX_SHARDS); an existing one keeps its own.
+    pub shards: u32,
+    /// How many voters the leader keeps (rule M3).
+    pub voters: usize,
+    /// What share of the load this node takes, compared to others: 1 to [`MAX_CAPACITY`](crate::limits::MAX_CAPACITY).
+    pub capacity: u32,
+    /// How many shards may change their owner at a time although they need not, at least 1; `None`: all (rule M8).
+    pub max_moves: Option<u32>,
+    /// What the leader balances by.
+    pub balance: Balance,
+    /// Whether whoever comes with a certificate may join, without an operator's word.
+    pub admits_all: bool,
+    /// All times.
+    pub timing: Timing,
+    /// After how many entries of the log a snapshot is taken, at least 1.
+    pub snapshot_every: u64,
+    /// The versions of the protocol that it speaks.
+    pub versions: VersionRange,
+}
+
+impl Settings {
+    /// Whether the node was told where others may be.
+    pub(crate) fn has_seeds(&self) -> bool {
+        !self.seeds.is_empty() || !self.seed_names.is_empty()
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            kind: MemberKind::Voter,
+            seeds: Vec::new(),
+            seed_names: Vec::new(),
+            bootstrap_expect: 1,
+            shards: DEFAULT_SHARDS,
+            voters: DEFAULT_VOTERS,
+            capacity: 1,
+            max_moves: None,
+            balance: Balance::default(),
+            admits_all: true,
+            timing: Timing::default(),
+            snapshot_every: SNAPSHOT_EVERY,
+            versions: VersionRange::SPOKEN,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! [`Standstill`]: why a node cannot start serving.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use super::ids::NodeId;
+
+/// Why a node cannot become operational, and what helps.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Standstill {
+    /// No other node answers.
+    NobodyAnswers {
+        /// The addresses that were tried.
+        addresses: Vec<SocketAddr>,
+    },
+    /// No address is known for any of the hosts that it was to join by.
+    UnknownHosts {
+        /// Their names.
+        names: Vec<String>,
+    },
+    /// Too few nodes have come to form a cluster.
+    FoundersMissing {
+        /// Those that are there.
+        here: Vec<NodeId>,
+        /// How many are expected.
+        expected: u16,
+    },
+    /// Other nodes answer, but there is no cluster, and none of them may form one.
+    NoClusterToJoin {
+        /// Those that answer.
+        nodes: Vec<NodeId>,
+    },
+    /// Other nodes belong to a cluster that has not taken this one in.
+    NotTakenIn {
+        /// Those that answer.
+        nodes: Vec<NodeId>,
+    },
+    /// Too few voters are there to elect a leader.
+    NoMajority {
+        /// How many voters the cluster has.
+        voters: usize,
+        /// Those that do not answer.
+        gone: Vec<NodeId>,
+        /// Those that came back without the data that they had.
+        emptied: Vec<NodeId>,
+    },
+    /// A majority of the voters answers, and yet there is no leader.
+    NoLeader {
+        /// How many voters the cluster has.
+        voters: usize,
+    },
+    /// Some nodes are alive, as others report, but do not answer this one. The leader may be among them.
+    Unreachable {
+        /// Those nodes.
+        nodes: Vec<NodeId>,
+    },
+    /// A majority of the voters that this node knows of answers, but elects no leader. The voters may have changed since this
+    /// node stopped, so that one of the missing ones is needed.
+    VotersMissing {
+        /// Those that do not answer.
+        gone: Vec<NodeId>,
+    },
+}
+
+impl fmt::Display for Standstill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NobodyAnswers { addresses } => write!(
+                f,
+                "no node answers at {}; check that nodes of this cluster run there, that UDP packets reach them, and \
+                 whether the log tells of refused connections",
+                list(addresses)
+            ),
+            Self::UnknownHosts { names } => write!(
+                f,
+                "no address is known for {}; check the names, and that this machine can look them up",
+                list(names)
+            ),
+            Self::FoundersMissing { here, expected } => write!(
+                f,
+                "{} of the {expected} nodes that are to form the cluster are here: {}; start the others",
+                here.len(),
+                list(here)
+            ),
+            Self::NoClusterToJoin { nodes } => write!(
+                f,
+                "there is no cluster to join: {} answer, and none of them may form one; start the first nodes with \
+                 `bootstrap_expect`",
+                list(nodes)
+            ),
+            Self::NotTakenIn { nodes } => write!(
+                f,
+                "the cluster has not taken this node in: perhaps it has no leader, or an operator has to admit the node with `funk ctl \
+                 admit NAME`; look at the status of {}",
+                list(nodes)
+            ),
+            Self::NoMajority {
+                voters,
+                gone,
+                emptied,
+            } => {
+                write!(f, "no leader can be elected: of {voters} voters ")?;
+                if !gone.is_empty() {
+                    write!(f, "{} are gone", list(gone))?;
+                }
+                if !emptied.is_empty() {
+                    let and = if gone.is_empty() { "" } else { ", and " };
+                    write!(f, "{and}{} came back without their data", list(emptied))?;
+                }
+                f.write_str(
+                    "; start them with the data that they had. If that is lost for good, make a new cluster from what \
+                     another node still has: see `funk recover --help`",
+                )
+            }
+            Self::Unreachable { nodes } => write!(
+                f,
+                "this node cannot reach {} directly, though other nodes can, and so hears no leader; check routes and \
+                 firewalls for UDP between them, in both directions",
+                list(nodes)
+            ),
+            Self::VotersMissing { gone } => write!(
+                f,
+                "no leader is elected without {}; start them with the data that they had. After nodes were stopped one at a \
+                 time, the cluster needs the one that was stopped last",
+                list(gone)
+            ),
+            Self::NoLeader { voters } => write!(
+                f,
+                "no leader stays elected, though most of the {voters} voters answer: the network or the disks may be too \
+                 slow for this timing; try a slower `Timing` on all nodes"
+            ),
+        }
+    }
+}
+
+/// At most a few, so that the line stays one.
+pub(crate) fn list<T: fmt::Display>(all: &[T]) -> String {
+    const SHOWN: usize = 5;
+    let mut shown: Vec<String> = all.iter().take(SHOWN).map(T::to_string).collect();
+    if all.len() > SHOWN {
+        shown.push(format!("{} more", all.len() - SHOWN));
+    }
+    shown.join(", ")
+}

@@ -1,0 +1,44 @@
+//! The number of the latest run that used the directory. It rises even if the machine's clock goes back: others refuse a run
+//! with a lower number than they have seen.
+//!
+//! Layout: the number (8 bytes), CRC-32C of them. A file that is missing or damaged says nothing: the clock decides then.
+
+use std::io;
+
+use super::files::Files;
+use super::small_file;
+
+const RUN_FILE: &str = "run";
+
+/// The number for a run that begins: `clock`, or one more than the latest, whichever is larger. Changes nothing.
+pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
+    clock.max(read(files).map_or(0, |latest| latest.saturating_add(1)))
+}
+
+/// Notes the number of the run that uses the directory now; durable on return.
+pub(crate) fn note(files: &dyn Files, run: u64) -> io::Result<()> {
+    small_file::write(files, RUN_FILE, &run.to_le_bytes())
+}
+
+fn read(files: &dyn Files) -> Option<u64> {
+    small_file::read(files, RUN_FILE).map(u64::from_le_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::sim_disk::SimDisk;
+
+    #[test]
+    fn runs_are_numbered_upwards_though_the_clock_goes_back() {
+        let disk = SimDisk::new();
+        let mut begin = |clock| {
+            let run = next(&disk, clock);
+            note(&disk, run).unwrap();
+            run
+        };
+        assert_eq!([500, 200, 900].map(&mut begin), [500, 501, 900]);
+        disk.create(RUN_FILE).unwrap().append(&[7; 12]).unwrap();
+        assert_eq!(next(&disk, 300), 300, "damaged: the clock decides");
+    }
+}

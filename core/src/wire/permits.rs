@@ -1,0 +1,153 @@
+//! Room for calls on the way to each peer: those that hang leave some for other services, and for what keeps the cluster
+//! together.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use tokio::io::AsyncWrite;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::transport::Stream;
+use crate::types::limits::{MAX_CALLS_TO_PEER, MAX_CALLS_TO_SERVICE};
+
+/// Cheap to clone; clones share the room.
+#[derive(Clone, Default)]
+pub(super) struct Room(Arc<Mutex<BTreeMap<SocketAddr, Peer>>>);
+
+struct Peer {
+    all: Arc<Semaphore>,
+    proposals: Arc<Semaphore>,
+    services: BTreeMap<String, Arc<Semaphore>>,
+}
+
+impl Default for Peer {
+    fn default() -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(MAX_CALLS_TO_PEER)),
+            proposals: new_share(),
+            services: BTreeMap::new(),
+        }
+    }
+}
+
+fn new_share() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(MAX_CALLS_TO_SERVICE))
+}
+
+/// One call's place.
+pub(crate) struct Place {
+    _of_service: OwnedSemaphorePermit,
+    _of_peer: OwnedSemaphorePermit,
+}
+
+impl Place {
+    /// Keeps the place until the stream's sending half is dropped.
+    pub(crate) fn held_by(self, stream: Stream) -> Stream {
+        Stream {
+            send: Box::new(Held {
+                inner: stream.send,
+                _place: self,
+            }),
+            recv: stream.recv,
+        }
+    }
+}
+
+/// A stream's sending half with its place among those to the peer.
+struct Held {
+    inner: Box<dyn AsyncWrite + Send + Unpin>,
+    _place: Place,
+}
+
+impl AsyncWrite for Held {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+impl Room {
+    /// Waits for a place among the calls to this service of the peer.
+    pub(super) async fn enter(&self, to: SocketAddr, service: Option<&str>) -> Place {
+        let (of_service, of_peer) = self.places(to, service);
+        // First that of the service: who waits for it takes nobody else's place.
+        let closed = "nobody closes it";
+        Place {
+            _of_service: of_service.acquire_owned().await.expect(closed),
+            _of_peer: of_peer.acquire_owned().await.expect(closed),
+        }
+    }
+
+    fn places(&self, to: SocketAddr, service: Option<&str>) -> (Arc<Semaphore>, Arc<Semaphore>) {
+        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Permits and whoever waits for one hold their semaphore.
+        let in_use = |places: &Arc<Semaphore>| Arc::strong_count(places) > 1;
+        if !peers.contains_key(&to) {
+            peers.retain(|_, peer| in_use(&peer.all));
+        }
+        let peer = peers.entry(to).or_default();
+        let Some(service) = service else {
+            return (peer.proposals.clone(), peer.all.clone());
+        };
+        if let Some(of_service) = peer.services.get(service) {
+            return (of_service.clone(), peer.all.clone());
+        }
+        peer.services.retain(|_, places| in_use(places));
+        let of_service = new_share();
+        peer.services.insert(service.to_owned(), of_service.clone());
+        (of_service, peer.all.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_service_that_hangs_leaves_room_for_others_and_for_proposals() {
+        let room = Room::default();
+        let (peer, other) = (([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
+        let enter = |to, service| room.enter(to, service).now_or_never();
+        let mut hanging: Vec<_> = (0..MAX_CALLS_TO_SERVICE)
+            .map(|_| enter(peer, Some("hangs")).expect("a place"))
+            .collect();
+        assert!(enter(peer, Some("hangs")).is_none(), "it has its share");
+        let free = MAX_CALLS_TO_PEER - MAX_CALLS_TO_SERVICE;
+        let healthy: Vec<_> = (0..free)
+            .map(|n| enter(peer, (n % 2 == 0).then_some("healthy")).expect("a place"))
+            .collect();
+        assert!(enter(peer, None).is_none(), "all places are taken");
+        assert!(
+            enter(other, Some("hangs")).is_some(),
+            "each peer has its own"
+        );
+        hanging.pop();
+        assert!(enter(peer, None).is_some());
+        drop((hanging, healthy));
+        drop(enter(other, None));
+        assert_eq!(room.0.lock().unwrap().len(), 2);
+        drop(enter(([127, 0, 0, 1], 3).into(), None));
+        assert_eq!(
+            room.0.lock().unwrap().len(),
+            1,
+            "what is not used is forgotten"
+        );
+    }
+}

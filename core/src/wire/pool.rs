@@ -1,0 +1,472 @@
+//! Many requests and responses on one stream, one after the other: for peers that are asked again and again.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::AsyncWriteExt;
+
+use super::detours::Detours;
+use super::frame::{FrameError, read_frame, write_frame_after};
+use super::rpc::{Lost, NotSent, Rpc, RpcError, respond_on};
+use super::stream::{self, StreamKind};
+use crate::runtime::Environment;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::transport::{Peer, Stream};
+use crate::types::ids::PeerAddr;
+use crate::types::limits::MAX_FRAME_BYTES;
+use crate::types::time::Time;
+
+/// How long a stream is used. Bounded so that streams move to a better connection when there is one, and so that
+/// those to peers that are asked no more go away.
+pub const STREAM_LIFE: Duration = Duration::from_secs(5);
+/// How long the answering side waits for another request: longer than [`STREAM_LIFE`], so that the asking side is the
+/// one that ends a stream.
+pub const NEXT_REQUEST_WITHIN: Duration = Duration::from_secs(10);
+/// Streams to one peer that are kept for the next request.
+const MAX_IDLE: usize = 64;
+/// A call with a message of this size is the last one on its stream, for both sides: transports limit how many large messages
+/// of calls are on their way, and count one until its stream has ended.
+const LARGE: usize = 64 << 10;
+
+/// Asks peers over streams of one kind, which are used again after each complete exchange. Cheap to clone; clones
+/// share the streams.
+#[derive(Clone)]
+pub struct Conversations {
+    rpc: Rpc,
+    environment: Environment,
+    kind: StreamKind,
+    idle: Arc<Mutex<Idle>>,
+    detours: Arc<Detours>,
+}
+
+/// Streams on which nothing is under way.
+#[derive(Default)]
+struct Idle {
+    lines: BTreeMap<PeerAddr, Vec<Line>>,
+    /// Whether somebody ends those that grow old.
+    is_swept: bool,
+}
+
+/// A stream for one exchange after another.
+pub(crate) struct Line {
+    pub(crate) peer: Peer,
+    kind: StreamKind,
+    stream: Stream,
+    opened: Time,
+    /// The relay through which it leads. It was then told its kind when it was set up.
+    via: Option<PeerAddr>,
+    /// Nothing was said on it yet, not even what it is for.
+    is_new: bool,
+    /// No further exchange follows.
+    is_last: bool,
+}
+
+impl fmt::Debug for Conversations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Conversations({:?})", self.kind)
+    }
+}
+
+impl Conversations {
+    /// No streams yet.
+    pub fn new(rpc: Rpc, environment: Environment, kind: StreamKind) -> Self {
+        Self {
+            rpc,
+            environment,
+            kind,
+            idle: Arc::default(),
+            detours: Arc::default(),
+        }
+    }
+
+    /// The peers that are reached through a relay.
+    pub(crate) fn detours(&self) -> &Detours {
+        &self.detours
+    }
+
+    /// Sends a request that may be executed twice, and waits for the response, at most `max_response` bytes and at most
+    /// `deadline`.
+    ///
+    /// Dropping the future abandons the call: the stream is reset, the request may have been executed.
+    pub async fn call(
+        &self,
+        to: &PeerAddr,
+        request: &[u8],
+        max_response: usize,
+        deadline: Duration,
+    ) -> Result<Bytes, RpcError> {
+        let mut is_sent = false;
+        let exchange = async {
+            loop {
+                let mut line = self.line(to).await?;
+                let is_new = line.is_new;
+                match line.ask(request, max_response, &mut is_sent).await {
+                    // It broke while nothing was under way.
+                    Err(_) if !is_new => {}
+                    Err(error) => return Err(error),
+                    Ok(response) => {
+                        self.keep(to, line);
+                        return Ok(response);
+                    }
+                }
+            }
+        };
+        match self.environment.timeout(deadline, exchange).await {
+            Some(result) => result,
+            None if is_sent => Err(Lost::Deadline.into()),
+            None => Err(NotSent::Deadline.into()),
+        }
+    }
+
+    /// The version in which the peer and this node speak.
+    pub async fn version(&self, to: &PeerAddr, deadline: Duration) -> Result<u8, RpcError> {
+        let line = self.environment.timeout(deadline, self.line(to)).await;
+        let line = line.unwrap_or(Err(NotSent::Deadline))?;
+        let version = line.peer.version;
+        self.keep(to, line);
+        Ok(version)
+    }
+
+    /// A stream to the peer, to be [kept](Self::keep) after a complete exchange. Waits as long as the transport does.
+    pub(crate) async fn line(&self, to: &PeerAddr) -> Result<Line, NotSent> {
+        if let Some(line) = self.kept(to, None) {
+            return Ok(line);
+        }
+        let (peer, stream) = match self.kind {
+            StreamKind::Raft => self.rpc.connect(to).await?,
+            _ => self.rpc.connect_as_call(to).await?,
+        };
+        Ok(self.new_line(peer, stream, None))
+    }
+
+    /// An idle stream to the peer by this route. Those by other routes are dropped.
+    pub(crate) fn kept(&self, to: &PeerAddr, via: Option<&PeerAddr>) -> Option<Line> {
+        let now = self.environment.now();
+        loop {
+            let line = self.idle().lines.get_mut(to)?.pop()?;
+            if line.is_young(now) && line.via.as_ref() == via {
+                return Some(line);
+            }
+        }
+    }
+
+    /// Takes a stream that was just opened, directly or through a relay.
+    pub(crate) fn new_line(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> Line {
+        Line {
+            peer,
+            kind: self.kind,
+            stream,
+            opened: self.environment.now(),
+            via,
+            is_new: true,
+            // Raft's requests may be repeated. What is known of a call depends on whether the peer was there for its stream.
+            is_last: self.kind != StreamKind::Raft && !self.rpc.opens_unheard(),
+        }
+    }
+
+    /// Keeps a stream for the next request.
+    pub(crate) fn keep(&self, to: &PeerAddr, line: Line) {
+        let is_over = line.is_last && line.is_used();
+        if is_over || !line.is_young(self.environment.now()) {
+            return;
+        }
+        let mut idle = self.idle();
+        match idle.lines.get_mut(to) {
+            Some(lines) if lines.len() < MAX_IDLE => lines.push(line),
+            Some(_) => {}
+            None => {
+                idle.lines.insert(to.clone(), vec![line]);
+            }
+        }
+        if !std::mem::replace(&mut idle.is_swept, true) {
+            drop(idle);
+            self.sweep();
+        }
+    }
+
+    /// Ends streams that have grown old, until none is left.
+    fn sweep(&self) {
+        let (idle, environment) = (Arc::downgrade(&self.idle), self.environment.clone());
+        self.environment.spawn(async move {
+            loop {
+                environment.sleep(STREAM_LIFE).await;
+                let Some(idle) = idle.upgrade() else { return };
+                let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
+                let now = environment.now();
+                idle.lines.retain(|_, lines| {
+                    lines.retain(|line| line.is_young(now));
+                    !lines.is_empty()
+                });
+                if idle.lines.is_empty() {
+                    idle.is_swept = false;
+                    return;
+                }
+            }
+        });
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Idle> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Line {
+    fn is_young(&self, now: Time) -> bool {
+        now < self.opened + STREAM_LIFE
+    }
+
+    /// Whether the peer may have ended it, or lost it, without a word. It is of no use after an error, and then says nothing of
+    /// the peer.
+    pub(crate) fn is_used(&self) -> bool {
+        !self.is_new
+    }
+
+    /// One request and its response, without a deadline. `is_sent` is set once the request may be executed: look at it
+    /// when the future is dropped, and drop the stream, too.
+    pub(crate) async fn ask(
+        &mut self,
+        request: &[u8],
+        max_response: usize,
+        is_sent: &mut bool,
+    ) -> Result<Bytes, RpcError> {
+        if request.len() > MAX_FRAME_BYTES {
+            return Err(NotSent::TooLarge(request.len()).into());
+        }
+        let head = stream::header(self.kind, self.peer.version);
+        let ahead = if self.is_new && self.via.is_none() {
+            &head[..]
+        } else {
+            &[]
+        };
+        write_frame_after(&mut *self.stream.send, ahead, request)
+            .await
+            .map_err(NotSent::Broken)?;
+        self.is_new = false;
+        *is_sent = !mutated(Mutant::LostTakenForNotSent);
+        self.is_last |= is_last(self.kind, request);
+        if self.is_last {
+            // A peer that has answered already may refuse our end of the stream; its answer counts all the same.
+            let _ = self.stream.send.shutdown().await;
+        }
+        let response = read_frame(&mut *self.stream.recv, max_response).await;
+        let response = response.map_err(Lost::Broken)?;
+        self.is_last |= is_last(self.kind, &response);
+        Ok(response)
+    }
+}
+
+/// Whether no further exchange follows on the stream after one with this request or response.
+pub(crate) fn is_last(kind: StreamKind, message: &[u8]) -> bool {
+    kind != StreamKind::Raft && message.len() >= LARGE
+}
+
+/// Serves the requests of one stream until the peer ends it, or is silent for [`NEXT_REQUEST_WITHIN`]; `deadline` is for
+/// each transfer. The handler's `None` ends the stream without a response.
+pub async fn serve_all<H, F>(
+    environment: &Environment,
+    mut stream: Stream,
+    max_request: usize,
+    deadline: Duration,
+    mut handler: H,
+) -> Result<(), FrameError>
+where
+    H: FnMut(Bytes) -> F,
+    F: Future<Output = Option<Bytes>>,
+{
+    loop {
+        let request = read_frame(&mut *stream.recv, max_request);
+        let request = match environment.timeout(NEXT_REQUEST_WITHIN, request).await {
+            None | Some(Err(FrameError::Ended)) => return Ok(()),
+            Some(request) => request?,
+        };
+        let Some(response) = handler(request).await else {
+            return Ok(());
+        };
+        respond_on(environment, &mut stream, &response, deadline).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::transport::{
+        BoxFuture, Incoming, LocalNode, Peer, PeerKind, Transport, TransportCounters,
+        TransportError,
+    };
+    use crate::types::ids::{BootId, Instance, NodeId};
+    use crate::wire::stream::accept;
+    use crate::wire::stream::tests::pair;
+
+    const PATIENCE: Duration = Duration::from_secs(10);
+
+    /// Every stream is answered; each ends after so many answers.
+    struct Echo {
+        opens_unheard: bool,
+        answers: usize,
+        opened: Arc<AtomicUsize>,
+    }
+
+    impl Transport for Echo {
+        fn start(&self, _: LocalNode) -> Result<mpsc::Receiver<Incoming>, TransportError> {
+            Err(TransportError::Closed)
+        }
+        fn local_addr(&self) -> std::net::SocketAddr {
+            ([127, 0, 0, 1], 1).into()
+        }
+        fn send_datagram(&self, _: &PeerAddr, _: Bytes) {}
+        fn open_stream<'a>(
+            &'a self,
+            to: &'a PeerAddr,
+        ) -> BoxFuture<'a, Result<(Peer, Stream), TransportError>> {
+            self.opened.fetch_add(1, Ordering::SeqCst);
+            let (ours, theirs) = pair(1_000);
+            let mut left = self.answers;
+            let environment = Environment::current();
+            environment.clone().spawn(async move {
+                let (_, stream) = accept(
+                    &environment,
+                    theirs,
+                    crate::types::versions::VersionRange::SPOKEN,
+                    PATIENCE,
+                )
+                .await
+                .unwrap();
+                let echo = |request: Bytes| {
+                    let goes_on = left > 0;
+                    left = left.saturating_sub(1);
+                    async move { goes_on.then_some(request) }
+                };
+                serve_all(&environment, stream, 2 * LARGE, PATIENCE, echo).await
+            });
+            let peer = Peer {
+                version: crate::types::versions::NEWEST,
+                instance: Instance {
+                    node: NodeId::new("echo").unwrap(),
+                    boot: BootId(1),
+                },
+                kind: PeerKind::Node,
+                addr: to.addr,
+            };
+            Box::pin(async { Ok((peer, ours)) })
+        }
+        fn close(&self) -> BoxFuture<'_, ()> {
+            Box::pin(async {})
+        }
+        fn abort(&self) {}
+        fn counters(&self) -> TransportCounters {
+            TransportCounters::default()
+        }
+        fn opens_unheard(&self) -> bool {
+            self.opens_unheard
+        }
+    }
+
+    fn echo(answers: usize) -> (Conversations, Arc<AtomicUsize>, PeerAddr) {
+        echo_of(StreamKind::Raft, false, answers)
+    }
+
+    fn echo_of(
+        kind: StreamKind,
+        opens_unheard: bool,
+        answers: usize,
+    ) -> (Conversations, Arc<AtomicUsize>, PeerAddr) {
+        let opened = Arc::new(AtomicUsize::new(0));
+        let transport = Arc::new(Echo {
+            opens_unheard,
+            answers,
+            opened: opened.clone(),
+        });
+        let environment = Environment::current();
+        let rpc = Rpc::new(transport, environment.clone());
+        let to = PeerAddr {
+            node: None,
+            addr: ([127, 0, 0, 1], 2).into(),
+        };
+        let conversations = Conversations::new(rpc, environment, kind);
+        (conversations, opened, to)
+    }
+
+    #[tokio::test]
+    async fn one_stream_carries_one_exchange_after_the_other() {
+        let (conversations, opened, to) = echo(usize::MAX);
+        for text in ["a", "bb", ""] {
+            let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+            assert_eq!(answer.await.unwrap(), text);
+        }
+        assert_eq!(opened.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test]
+    async fn calls_have_streams_of_their_own_where_these_show_that_the_peer_is_there() {
+        for (opens_unheard, streams) in [(true, 1), (false, 3)] {
+            let (conversations, opened, to) = echo_of(StreamKind::Call, opens_unheard, usize::MAX);
+            for text in ["a", "b", "c"] {
+                let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+                assert_eq!(answer.await.unwrap(), text);
+            }
+            assert_eq!(opened.load(Ordering::SeqCst), streams);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_message_of_a_call_is_the_last_one_on_its_stream() {
+        let (conversations, opened, to) = echo_of(StreamKind::Call, true, usize::MAX);
+        for (bytes, streams) in [(LARGE - 1, 1), (LARGE, 1), (1, 2)] {
+            let request = vec![7; bytes];
+            let answer = conversations.call(&to, &request, LARGE, PATIENCE);
+            assert_eq!(answer.await.unwrap(), request);
+            assert_eq!(opened.load(Ordering::SeqCst), streams);
+        }
+    }
+
+    #[tokio::test]
+    async fn two_at_once_need_two_streams() {
+        let (conversations, opened, to) = echo(usize::MAX);
+        let calls = tokio::join!(
+            conversations.call(&to, b"a", 100, PATIENCE),
+            conversations.call(&to, b"b", 100, PATIENCE)
+        );
+        assert_eq!(
+            (calls.0.unwrap(), calls.1.unwrap()),
+            ("a".into(), "b".into())
+        );
+        assert_eq!(opened.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test]
+    async fn a_stream_that_ended_while_it_was_idle_is_replaced() {
+        let (conversations, opened, to) = echo(1);
+        for text in ["a", "b", "c"] {
+            let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+            assert_eq!(answer.await.unwrap(), text);
+        }
+        assert_eq!(opened.load(Ordering::SeqCst), 3);
+        let (conversations, _, to) = echo(0);
+        let never = conversations.call(&to, b"a", 100, PATIENCE).await;
+        assert!(matches!(never, Err(RpcError::Lost(Lost::Broken(_)))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_grows_old() {
+        // A stepped clock for the node's own.
+        let environment = Environment::simulated(1, 1.0, Duration::ZERO);
+        environment
+            .scope(async {
+                let (conversations, opened, to) = echo(usize::MAX);
+                let environment = Environment::current();
+                for _ in 0..4 {
+                    conversations.call(&to, b"a", 100, PATIENCE).await.unwrap();
+                    environment.sleep(STREAM_LIFE / 2).await;
+                }
+                assert_eq!(opened.load(Ordering::SeqCst), 2);
+            })
+            .await;
+    }
+}

@@ -1,0 +1,157 @@
+//! A page that shows the cluster: nodes, shards on their way, and why they moved. It only reads.
+//!
+//! The page hears of the cluster by server-sent events, from the node that serves it. That asks all others.
+
+mod view;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use bytes::Bytes;
+use funk::time::Time;
+use funk::{Cluster, NodeId};
+use futures_util::stream::unfold;
+use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use http::{HeaderName, StatusCode};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+
+/// How often pages are told the news.
+const NEWS_EVERY: Duration = Duration::from_millis(500);
+/// Pages that may be open at once.
+const MAX_PAGES: usize = 64;
+/// Nothing comes from elsewhere, and nothing that the cluster says can run. Other nodes are looked for when this one is gone.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                      connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// Sites other than the page itself cannot send it.
+const ACT_HEADER: HeaderName = HeaderName::from_static("x-funk-console");
+
+/// What a page shows, and what can be done there.
+pub trait Stage: Send + Sync + 'static {
+    /// A node that can tell of the cluster; `None`: there is none at the moment.
+    fn cluster(&self) -> Option<Cluster>;
+
+    /// The names of buttons, for each node.
+    fn acts(&self) -> BTreeMap<NodeId, Vec<&'static str>> {
+        BTreeMap::new()
+    }
+
+    /// Somebody has pressed one of them.
+    fn act(&self, _node: &str, _act: &str) {}
+}
+
+impl Stage for Cluster {
+    fn cluster(&self) -> Option<Cluster> {
+        Some(self.clone())
+    }
+}
+
+struct Console {
+    stage: Arc<dyn Stage>,
+    pages: Arc<Semaphore>,
+    /// What all pages were told last, and when.
+    latest: Mutex<(Time, Bytes)>,
+}
+
+/// The page at `/console`, and all that belongs to it.
+pub fn pages(stage: Arc<dyn Stage>) -> Router {
+    let file = |kind: &'static str, text: &'static str| {
+        let headers = [
+            (CONTENT_TYPE, kind),
+            (CACHE_CONTROL, "no-cache"),
+            (CONTENT_SECURITY_POLICY, POLICY),
+        ];
+        get(move || async move { (headers, text) })
+    };
+    let page = file("text/html; charset=utf-8", include_str!("page.html"));
+    let style = file("text/css; charset=utf-8", include_str!("page.css"));
+    let script = file("text/javascript; charset=utf-8", include_str!("page.js"));
+    Router::new()
+        .route("/console", page)
+        .route("/console/page.css", style)
+        .route("/console/page.js", script)
+        .route("/console/live", get(live))
+        .route("/console/act/{node}/{act}", post(act))
+        .with_state(Arc::new(Console {
+            stage,
+            pages: Arc::new(Semaphore::new(MAX_PAGES)),
+            latest: Mutex::default(),
+        }))
+}
+
+async fn live(State(console): State<Arc<Console>>) -> Response {
+    let Ok(page) = console.pages.clone().try_acquire_owned() else {
+        let why = format!(
+            "{MAX_PAGES} pages are open here: close one, or open the console of another node\n"
+        );
+        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+    };
+    let headers = [
+        (CONTENT_TYPE, "text/event-stream"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    (headers, Body::from_stream(news(console, page))).into_response()
+}
+
+/// The news for one page, for as long as it is open.
+fn news(
+    console: Arc<Console>,
+    page: OwnedSemaphorePermit,
+) -> impl futures_util::Stream<Item = Result<Bytes, Infallible>> {
+    unfold(
+        (console, page, false),
+        |(console, page, is_told)| async move {
+            loop {
+                let cluster = console.stage.cluster();
+                let environment = match &cluster {
+                    Some(cluster) => cluster.environment().clone(),
+                    None => funk::runtime::Environment::current(),
+                };
+                if is_told || cluster.is_none() {
+                    environment.sleep(NEWS_EVERY).await;
+                }
+                if let Some(cluster) = console.stage.cluster() {
+                    let news = console.latest(&cluster).await;
+                    return Some((Ok(news), (console, page, true)));
+                }
+            }
+        },
+    )
+}
+
+impl Console {
+    /// The same for all pages: the nodes are asked once.
+    async fn latest(&self, cluster: &Cluster) -> Bytes {
+        let now = || cluster.environment().now();
+        let mut latest = self.latest.lock().await;
+        let (at, news) = &*latest;
+        if news.is_empty() || now() >= *at + NEWS_EVERY / 2 || now() < *at {
+            let view = view::of(cluster, self.stage.acts()).await;
+            let json = serde_json::to_string(&view).expect("text and numbers always encode");
+            *latest = (now(), format!("data: {json}\n\n").into());
+        }
+        latest.1.clone()
+    }
+}
+
+async fn act(
+    State(console): State<Arc<Console>>,
+    Path((node, act)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> StatusCode {
+    let acts = console.stage.acts();
+    let known = acts.iter().find(|(known, _)| known.as_str() == node);
+    let is_possible = known.is_some_and(|(_, acts)| acts.contains(&act.as_str()));
+    if !headers.contains_key(ACT_HEADER) || !is_possible {
+        return StatusCode::FORBIDDEN;
+    }
+    console.stage.act(&node, &act);
+    StatusCode::NO_CONTENT
+}
