@@ -34,7 +34,7 @@ pub use {
     engine::log::entry as log_message,
     node::extension,
     testing::{fuzzing, mutants, observer},
-    types::{settings, timeout_scale as pace},
+    types::{settings, timeout_scale},
     wal as store,
 };
 

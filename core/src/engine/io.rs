@@ -18,7 +18,7 @@ use crate::types::orders::{Order, Orders};
 use crate::types::peer::Peer;
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 
 /// Everything that the engine learns.
 #[derive(Clone, Debug)]
@@ -323,7 +323,7 @@ pub enum Output {
     /// All times of raft are to run at this pace, and the slowest voter takes this long to answer.
     Pace {
         /// The pace.
-        pace: Pace,
+        pace: TimeoutScale,
         /// How long an answer takes.
         round_trip: Duration,
     },

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{Engine, Event, Output};
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::Timing;
 
 /// How often the pace is looked at.
@@ -34,9 +34,9 @@ const SAY_AGAIN: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 pub(super) struct Pacing {
     given: Timing,
-    pace: Pace,
+    pace: TimeoutScale,
     /// By the pings of the leader.
-    leaders: Option<Pace>,
+    leaders: Option<TimeoutScale>,
     /// Since when there has been no leader at this pace, though there could be one.
     leaderless_since: Option<Time>,
     /// How long this node's disk takes.
@@ -45,7 +45,7 @@ pub(super) struct Pacing {
     round_trip: Duration,
     look_at: Time,
     /// Since when a faster pace would have been enough, and which.
-    calm: Option<(Time, Pace)>,
+    calm: Option<(Time, TimeoutScale)>,
     /// When it last took a faster pace.
     sped_up_at: Option<Time>,
     /// Since when the given times would have been enough.
@@ -53,7 +53,7 @@ pub(super) struct Pacing {
     /// Until when [`QUIET`] is not enough.
     wary_until: Time,
     /// The pace and the round trip that the shell was told.
-    shown: (Pace, Duration),
+    shown: (TimeoutScale, Duration),
     /// The given times are too short: when that is to be said.
     too_short: Option<Time>,
 }
@@ -62,7 +62,7 @@ impl Pacing {
     pub(super) fn new(given: &Timing, now: Time) -> Self {
         Self {
             given: given.clone(),
-            pace: Pace::GIVEN,
+            pace: TimeoutScale::GIVEN,
             leaders: None,
             leaderless_since: None,
             disk: Duration::ZERO,
@@ -72,18 +72,18 @@ impl Pacing {
             sped_up_at: None,
             quiet_since: None,
             wary_until: now,
-            shown: (Pace::GIVEN, Duration::ZERO),
+            shown: (TimeoutScale::GIVEN, Duration::ZERO),
             too_short: None,
         }
     }
 
     /// The pace to take now, if `wanted` is enough: a slower one at once, a faster one once it has been enough for long. For a node that
     /// `follows`, its leader has done the waiting.
-    fn next(&mut self, now: Time, wanted: Pace, follows: bool) -> Pace {
+    fn next(&mut self, now: Time, wanted: TimeoutScale, follows: bool) -> TimeoutScale {
         self.quiet_since = self
             .quiet_since
             .or(Some(now))
-            .filter(|_| wanted <= Pace::GIVEN);
+            .filter(|_| wanted <= TimeoutScale::GIVEN);
         if wanted >= self.pace {
             self.calm = None;
             return wanted;
@@ -96,9 +96,9 @@ impl Pacing {
         let target = if now >= since + CALM_FOR_FASTEST {
             slowest
         } else if follows || is_quiet && now >= self.wary_until {
-            wanted.max(Pace::GIVEN)
+            wanted.max(TimeoutScale::GIVEN)
         } else if now >= since + CALM {
-            slowest.max(Pace::GIVEN)
+            slowest.max(TimeoutScale::GIVEN)
         } else {
             return self.pace;
         };
@@ -110,7 +110,7 @@ impl Pacing {
         }
     }
 
-    fn take(&mut self, now: Time, pace: Pace) {
+    fn take(&mut self, now: Time, pace: TimeoutScale) {
         if pace < self.pace {
             self.sped_up_at = Some(now);
         } else if self.sped_up_at.is_some_and(|at| now < at + RELAPSE_COUNTS) {
@@ -122,7 +122,7 @@ impl Pacing {
 
 impl Engine {
     /// The pace at which the protocol runs at present.
-    pub fn pace(&self) -> Pace {
+    pub fn pace(&self) -> TimeoutScale {
         self.pacing.pace
     }
 
@@ -144,7 +144,7 @@ impl Engine {
     /// The leader's heartbeats come at this interval, if it said so.
     pub(super) fn follow_heartbeat(&mut self, heartbeat: Option<Duration>) {
         let given = self.pacing.given.heartbeat;
-        let leaders = heartbeat.map(|heartbeat| Pace::of(heartbeat, given));
+        let leaders = heartbeat.map(|heartbeat| TimeoutScale::of(heartbeat, given));
         if self.pacing.leaders != leaders {
             self.pacing.leaders = leaders;
             self.pacing.look_at = self.now;
@@ -173,11 +173,11 @@ impl Engine {
             self.judge_given_times(slowness);
             return self.show_pace();
         }
-        let own = Pace::holding(slowness, heartbeat);
+        let own = TimeoutScale::holding(slowness, heartbeat);
         let others = match &self.leading {
             Some(leading) => {
                 let dead_after = self.config.settings.timing.dead_after;
-                Pace::holding(leading.slowest(self.now, dead_after), heartbeat)
+                TimeoutScale::holding(leading.slowest(self.now, dead_after), heartbeat)
             }
             None if self.leader.is_some() => self.pacing.leaders.unwrap_or(self.pacing.pace),
             None => self.pace_without_leader(),
@@ -191,7 +191,7 @@ impl Engine {
         self.show_pace();
     }
 
-    fn pace_without_leader(&mut self) -> Pace {
+    fn pace_without_leader(&mut self) -> TimeoutScale {
         // One that votes alone waits for nobody's disk (rule P6a says for whom).
         let votes_alone = self.raft.voters.iter().all(|voters| voters.len() == 1);
         if votes_alone || !self.sees_majority() {
@@ -207,7 +207,7 @@ impl Engine {
     }
 
     /// A leader that promises more must have said so in the log first.
-    fn take_pace(&mut self, pace: Pace) {
+    fn take_pace(&mut self, pace: TimeoutScale) {
         if pace == self.pacing.pace {
             return;
         }

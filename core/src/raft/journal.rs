@@ -14,7 +14,7 @@ use super::log_record::{Head, LogRecord};
 use super::types::LogId;
 use crate::runtime::{Environment, Worker};
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::timeout_scale::Latest;
+use crate::types::timeout_scale::RecentDurations;
 use crate::wal::files::Files;
 use crate::wal::segments::Log;
 
@@ -30,7 +30,7 @@ pub(super) struct Journal {
     /// Held while a snapshot is written or read.
     pub(super) snapshots: Mutex<()>,
     /// How long it takes to make a batch durable.
-    takes: Mutex<Latest>,
+    takes: Mutex<RecentDurations>,
 }
 
 /// What is not yet on the disk.
@@ -282,7 +282,7 @@ impl Journal {
         }
     }
 
-    fn spans(&self) -> MutexGuard<'_, Latest> {
+    fn spans(&self) -> MutexGuard<'_, RecentDurations> {
         self.takes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

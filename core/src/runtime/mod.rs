@@ -27,7 +27,7 @@ use rand_chacha::rand_core::SeedableRng;
 
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 
 pub(crate) mod dns;
 mod essential;
@@ -127,7 +127,7 @@ impl Environment {
             gate: None,
             pace: OnceLock::new(),
             names: OnceLock::new(),
-            raft_pace: AtomicU32::new(Pace::GIVEN.hundredths()),
+            raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
         })
     }
@@ -154,7 +154,7 @@ impl Environment {
             gate: Some(Gate::default()),
             pace: OnceLock::new(),
             names: OnceLock::new(),
-            raft_pace: AtomicU32::new(Pace::GIVEN.hundredths()),
+            raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
         })
     }
@@ -370,7 +370,7 @@ impl Environment {
 
     /// Makes openraft, whose times are fixed when it starts, run at another pace: see [`raft`]. Whoever it asks may take
     /// `patience` longer than it allows, because an answer needs a round trip.
-    pub(crate) fn set_raft_time(&self, pace: Pace, patience: Duration) {
+    pub(crate) fn set_raft_time(&self, pace: TimeoutScale, patience: Duration) {
         let World {
             raft_pace,
             raft_patience_nanos,
@@ -380,8 +380,8 @@ impl Environment {
         raft_patience_nanos.store(patience.as_nanos() as u64, Ordering::Relaxed);
     }
 
-    fn raft_pace(&self) -> Pace {
-        Pace::from_hundredths(self.0.raft_pace.load(Ordering::Relaxed))
+    fn raft_pace(&self) -> TimeoutScale {
+        TimeoutScale::from_hundredths(self.0.raft_pace.load(Ordering::Relaxed))
     }
 
     /// How long a time of openraft's configuration takes now.

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{Environment, Timer, on_local_reactor};
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 
 /// What openraft runs on: the node's environment, with every random number drawn from the task's seed.
 pub(crate) type Runtime = DeterministicRng<Seam>;
@@ -106,7 +106,7 @@ impl PacedSleep {
 /// How long to sleep next, and the rest of the given span after that.
 fn next_step(span: Duration) -> (Duration, Duration) {
     let pace = Environment::with_current(Environment::raft_pace);
-    let step = match pace > Pace::GIVEN {
+    let step = match pace > TimeoutScale::GIVEN {
         true => span.min(pace.shrink(STEP)),
         false => span,
     };
@@ -273,9 +273,9 @@ mod tests {
     async fn a_sleep_that_has_begun_follows_the_pace() {
         let node = Environment::simulated(1, 1.0, Duration::ZERO);
         let ms = Duration::from_millis;
-        let slower = Pace::from_hundredths(800);
+        let slower = TimeoutScale::from_hundredths(800);
         for (before, after, wakes_after) in [
-            (slower, Pace::GIVEN, 100..=115),
+            (slower, TimeoutScale::GIVEN, 100..=115),
             (slower, slower, 160..=162),
         ] {
             node.set_raft_time(before, Duration::ZERO);

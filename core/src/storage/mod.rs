@@ -32,17 +32,17 @@ pub struct Storage {
 #[derive(Clone)]
 enum Medium {
     Memory,
-    Files(Place),
+    Files(Location),
 }
 
 /// Where files are.
 #[derive(Clone)]
-enum Place {
+enum Location {
     Dir(PathBuf),
     Simulated(SimDisk),
 }
 
-impl Place {
+impl Location {
     fn open(&self) -> Result<Arc<dyn Files>, StorageError> {
         Ok(match self {
             Self::Simulated(disk) => Arc::new(disk.clone()),
@@ -66,8 +66,8 @@ impl fmt::Debug for Storage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.medium {
             Medium::Memory => f.write_str("Storage::memory()"),
-            Medium::Files(Place::Dir(dir)) => write!(f, "Storage::dir({dir:?})"),
-            Medium::Files(Place::Simulated(_)) => f.write_str("Storage::simulated(..)"),
+            Medium::Files(Location::Dir(dir)) => write!(f, "Storage::dir({dir:?})"),
+            Medium::Files(Location::Simulated(_)) => f.write_str("Storage::simulated(..)"),
         }
     }
 }
@@ -96,7 +96,7 @@ impl Storage {
     /// node's, the start fails with [`StartError::Storage`](crate::StartError::Storage). It usually takes about
     /// 100 MiB plus twice the size of the application's snapshot, and more while a member lags; see `docs/store.md`.
     pub fn dir(path: impl AsRef<Path>) -> Self {
-        Self::on(Medium::Files(Place::Dir(path.as_ref().to_owned())))
+        Self::on(Medium::Files(Location::Dir(path.as_ref().to_owned())))
     }
 
     /// What a node without a log uses.
@@ -109,7 +109,7 @@ impl Storage {
 
     /// Keeps the log on a simulated disk, for tests with crashes and disk faults.
     pub fn simulated(disk: SimDisk) -> Self {
-        Self::on(Medium::Files(Place::Simulated(disk)))
+        Self::on(Medium::Files(Location::Simulated(disk)))
     }
 
     /// The entries that were appended since the last call of this, by index and term. For simulators, which compare the
@@ -171,15 +171,15 @@ impl Storage {
 
     /// The number for a run that begins: what the clock shows, or more, if the directory knows of a later run (rule M6). Makes
     /// no directory: the run may still be refused.
-    pub(crate) async fn next_run(&self, environment: &Environment) -> BootId {
+    pub(crate) async fn next_incarnation(&self, environment: &Environment) -> BootId {
         let clock = environment.wall_nanos();
-        let place = match &self.medium {
+        let location = match &self.medium {
             Medium::Memory => return BootId(clock),
-            Medium::Files(place) => place.clone(),
+            Medium::Files(location) => location.clone(),
         };
-        let job = move || match place {
-            Place::Simulated(disk) => wal::incarnation::next(&disk, clock),
-            Place::Dir(dir) => {
+        let job = move || match location {
+            Location::Simulated(disk) => wal::incarnation::next(&disk, clock),
+            Location::Dir(dir) => {
                 Disk::open(&dir).map_or(clock, |disk| wal::incarnation::next(&disk, clock))
             }
         };
@@ -187,13 +187,13 @@ impl Storage {
     }
 
     /// Notes the number of the run that has opened the store.
-    pub(crate) async fn note_run(&self, environment: &Environment, run: BootId) {
-        let Medium::Files(place) = &self.medium else {
+    pub(crate) async fn record_incarnation(&self, environment: &Environment, run: BootId) {
+        let Medium::Files(location) = &self.medium else {
             return;
         };
-        let place = place.clone();
+        let location = location.clone();
         let job = move || {
-            let files = place.open()?;
+            let files = location.open()?;
             let noted = wal::incarnation::note(&*files, run.0);
             noted.map_err(StorageError::io("write", &files.path("")))
         };
@@ -205,24 +205,24 @@ impl Storage {
 
     /// Whether opening it creates nothing: it is in memory, or a node has used the directory.
     pub(crate) async fn exists(&self, environment: &Environment) -> bool {
-        let Medium::Files(place) = self.medium.clone() else {
+        let Medium::Files(location) = self.medium.clone() else {
             return true;
         };
         let has_identity = |files: &dyn Files| files.open(wal::identity::IDENTITY_FILE).is_ok();
-        let job = move || match place {
-            Place::Simulated(disk) => has_identity(&disk),
-            Place::Dir(dir) => Disk::open(&dir).is_ok_and(|disk| has_identity(&disk)),
+        let job = move || match location {
+            Location::Simulated(disk) => has_identity(&disk),
+            Location::Dir(dir) => Disk::open(&dir).is_ok_and(|disk| has_identity(&disk)),
         };
         environment.blocking(job).await.unwrap_or(false)
     }
 
     /// Records that a recovered cluster has replaced the one in this store (rule B4a).
     pub(crate) async fn record_successor(&self, environment: &Environment, successor: ClusterId) {
-        let Medium::Files(place) = self.medium.clone() else {
+        let Medium::Files(location) = self.medium.clone() else {
             return;
         };
         let job = move || {
-            let files = place.open()?;
+            let files = location.open()?;
             let written = wal::small_file::write_successor(&*files, successor);
             written.map_err(StorageError::io("write", &files.path("")))
         };
@@ -256,15 +256,15 @@ impl Storage {
             true => StoreId(1),
             false => StoreId(environment.next_seed()),
         };
-        let Medium::Files(place) = &self.medium else {
+        let Medium::Files(location) = &self.medium else {
             return Ok(self.in_memory(fresh));
         };
-        let (storage, place, fresh) = (self.clone(), place.clone(), fresh());
+        let (storage, location, fresh) = (self.clone(), location.clone(), fresh());
         let owner = Owner {
             cluster: cluster.clone(),
             node: node.clone(),
         };
-        let job = move || storage.open_files(&place, |files| open(files, &owner, fresh));
+        let job = move || storage.open_files(&location, |files| open(files, &owner, fresh));
         let opened = environment.blocking(job).await;
         opened.unwrap_or_else(|| {
             Err(StorageError::Io {
@@ -286,9 +286,13 @@ impl Storage {
         (open.id, open.stores.clone())
     }
 
-    fn open_files(&self, place: &Place, open: impl FnOnce(&Arc<dyn Files>) -> Opened) -> Opened {
+    fn open_files(
+        &self,
+        location: &Location,
+        open: impl FnOnce(&Arc<dyn Files>) -> Opened,
+    ) -> Opened {
         let mut slot = self.slot();
-        let files = place.open()?;
+        let files = location.open()?;
         // A run that did not close its store must not write to it any more.
         let before = slot.take().and_then(|before| {
             before.stores.close();

@@ -1,29 +1,29 @@
-//! [`Pace`]: one factor for all times of the protocol, so that they can follow the network and the disks.
+//! [`TimeoutScale`]: one factor for all times of the protocol, so that they can follow the network and the disks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// How much longer than given all times are, in hundredths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Pace(u32);
+pub struct TimeoutScale(u32);
 
 /// The paces that are chosen. Each is so far from the next that they do not change with every packet.
-pub(crate) const STEPS: [Pace; 12] = [
-    Pace::FASTEST,
-    Pace::GIVEN,
-    Pace(150),
-    Pace(200),
-    Pace(300),
-    Pace(400),
-    Pace(600),
-    Pace(800),
-    Pace(1_200),
-    Pace(1_600),
-    Pace(2_400),
-    Pace::SLOWEST,
+pub(crate) const STEPS: [TimeoutScale; 12] = [
+    TimeoutScale::FASTEST,
+    TimeoutScale::GIVEN,
+    TimeoutScale(150),
+    TimeoutScale(200),
+    TimeoutScale(300),
+    TimeoutScale(400),
+    TimeoutScale(600),
+    TimeoutScale(800),
+    TimeoutScale(1_200),
+    TimeoutScale(1_600),
+    TimeoutScale(2_400),
+    TimeoutScale::SLOWEST,
 ];
 
-impl Pace {
+impl TimeoutScale {
     /// Half of the times as they were given.
     pub const FASTEST: Self = Self(50);
     /// The times as they were given.
@@ -86,7 +86,7 @@ impl Pace {
 }
 
 /// As a factor: `2.5`.
-impl std::fmt::Display for Pace {
+impl std::fmt::Display for TimeoutScale {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         (f64::from(self.0) / 100.0).fmt(f)
     }
@@ -99,9 +99,9 @@ const ENOUGH: usize = 3;
 
 /// The latest spans of something that is measured again and again.
 #[derive(Debug, Default)]
-pub(crate) struct Latest(VecDeque<Duration>);
+pub(crate) struct RecentDurations(VecDeque<Duration>);
 
-impl Latest {
+impl RecentDurations {
     pub(crate) fn note(&mut self, span: Duration) {
         if self.0.len() == LATEST {
             self.0.pop_front();
@@ -130,18 +130,18 @@ mod tests {
 
     #[test]
     fn a_pace_holds_where_heartbeats_are_answered_in_time() {
-        let holding = |slowness| Pace::holding(ms(slowness), ms(20));
-        assert_eq!(holding(0), Pace::FASTEST);
-        assert_eq!(holding(3), Pace::GIVEN);
-        assert_eq!(holding(20), Pace::GIVEN);
-        assert_eq!(holding(21), Pace(150));
-        assert_eq!(holding(400), Pace(2_400));
-        assert_eq!(holding(60_000), Pace::SLOWEST);
+        let holding = |slowness| TimeoutScale::holding(ms(slowness), ms(20));
+        assert_eq!(holding(0), TimeoutScale::FASTEST);
+        assert_eq!(holding(3), TimeoutScale::GIVEN);
+        assert_eq!(holding(20), TimeoutScale::GIVEN);
+        assert_eq!(holding(21), TimeoutScale(150));
+        assert_eq!(holding(400), TimeoutScale(2_400));
+        assert_eq!(holding(60_000), TimeoutScale::SLOWEST);
     }
 
     #[test]
     fn what_is_typical_does_not_change_with_an_exception() {
-        let mut latest = Latest::default();
+        let mut latest = RecentDurations::default();
         for (span, typical) in [(900, 0), (5, 0), (6, 6), (900, 900), (7, 7), (5, 6), (5, 6)] {
             latest.note(ms(span));
             assert_eq!(latest.typical(), ms(typical), "{latest:?}");
@@ -151,11 +151,14 @@ mod tests {
     #[test]
     fn a_pace_is_known_by_its_heartbeats() {
         for pace in STEPS {
-            assert_eq!(Pace::of(pace.stretch(ms(20)), ms(20)), pace);
+            assert_eq!(TimeoutScale::of(pace.stretch(ms(20)), ms(20)), pace);
             assert_eq!(pace.shrink(pace.stretch(ms(60))), ms(60));
         }
-        assert_eq!(Pace::of(Duration::MAX, ms(20)), Pace::SLOWEST);
-        assert_eq!(Pace::GIVEN.slower(), Pace(150));
-        assert_eq!(Pace::SLOWEST.slower(), Pace::SLOWEST);
+        assert_eq!(
+            TimeoutScale::of(Duration::MAX, ms(20)),
+            TimeoutScale::SLOWEST
+        );
+        assert_eq!(TimeoutScale::GIVEN.slower(), TimeoutScale(150));
+        assert_eq!(TimeoutScale::SLOWEST.slower(), TimeoutScale::SLOWEST);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::timeout_scale::Pace;
+use super::timeout_scale::TimeoutScale;
 
 /// All times of the protocol. Start from [`auto`](Self::auto), which follows the network, or from a preset:
 /// [`lan`](Self::lan) (the default), [`fast`](Self::fast) or [`wan`](Self::wan).
@@ -79,7 +79,7 @@ const PROBES_TO_BE_FOUND: u32 = 15;
 impl Timing {
     /// How long a node that could lead alone looks for a cluster that knows it (rules B5 and P6a). With a new address nobody can
     /// find it: it finds others, or nobody does.
-    pub(crate) fn looks_for_others(&self, has_seeds: bool, is_new_addr: bool) -> Duration {
+    pub(crate) fn discovery_duration(&self, has_seeds: bool, is_new_addr: bool) -> Duration {
         match (has_seeds, is_new_addr) {
             (false, true) => Duration::ZERO,
             (true, true) => self.gossip_suspect,
@@ -189,7 +189,7 @@ impl Timing {
     }
 
     /// These times at another pace. What users wait for, and how long nodes are remembered, stays.
-    pub(crate) fn at(&self, pace: Pace) -> Self {
+    pub(crate) fn at(&self, pace: TimeoutScale) -> Self {
         let heartbeat = pace.stretch(self.heartbeat);
         Self {
             heartbeat,

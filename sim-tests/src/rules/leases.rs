@@ -6,8 +6,8 @@ use funk::engine::message::{Grant, Ping};
 use funk::engine::{Input, Message, NodeState};
 use funk::ids::{BootId, LogIndex, Term};
 use funk::log_message::LogMessage;
-use funk::pace::Pace;
 use funk::time::Time;
+use funk::timeout_scale::TimeoutScale;
 use funk::timing::Timing;
 use funk::transport::{Peer, PeerKind};
 
@@ -415,7 +415,7 @@ pub(super) fn l7_once_long_leases_have_lapsed_the_log_says_less() {
     let long = harness.seats[2].replica.spans;
     assert!(long.lease > timing().lease * 4);
     harness.input(1, Input::DiskTakes(ms(5)));
-    let is_faster = |harness: &Harness| harness.seats[0].engine.pace() == Pace::GIVEN;
+    let is_faster = |harness: &Harness| harness.seats[0].engine.pace() == TimeoutScale::GIVEN;
     assert!(harness.run_until(ms(200_000), is_faster));
     let since = harness.now;
     let says_less = |harness: &Harness| harness.seats[2].replica.spans.lease == timing().lease;
@@ -450,7 +450,7 @@ pub(super) fn l7_a_leader_with_very_short_leases_can_slow_down() {
     };
     let mut harness = Harness::settled_with(3, 3, options);
     harness.input(0, Input::DiskTakes(ms(5)));
-    let is_slower = |harness: &Harness| harness.seats[0].engine.pace() > Pace::GIVEN;
+    let is_slower = |harness: &Harness| harness.seats[0].engine.pace() > TimeoutScale::GIVEN;
     assert!(harness.run_until(ms(2_000), is_slower));
 }
 
@@ -461,16 +461,19 @@ pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
     let paces = |harness: &Harness| [0, 1, 2].map(|at| harness.seats[at].engine.pace());
     let slower = paces(&harness);
     assert!(
-        slower[0] > Pace::GIVEN && slower == [slower[0]; 3],
+        slower[0] > TimeoutScale::GIVEN && slower == [slower[0]; 3],
         "{slower:?}"
     );
     harness.input(2, Input::DiskTakes(ms(5)));
     harness.run(ms(4_500));
     assert_eq!(paces(&harness), slower, "five quiet seconds are waited for");
     assert!(harness.run_until(ms(2_000), |harness| paces(harness) != slower));
-    assert!(paces(&harness)[0] > Pace::GIVEN, "times are halved at most");
+    assert!(
+        paces(&harness)[0] > TimeoutScale::GIVEN,
+        "times are halved at most"
+    );
     harness.run(ms(2_000));
-    assert_eq!(paces(&harness), [Pace::GIVEN; 3]);
+    assert_eq!(paces(&harness), [TimeoutScale::GIVEN; 3]);
 
     harness.input(2, Input::DiskTakes(ms(60)));
     harness.run(ms(3_000));
@@ -478,5 +481,5 @@ pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
     harness.run(ms(50_000));
     assert_eq!(paces(&harness), slower, "the second time it is a minute");
     harness.run(ms(15_000));
-    assert_eq!(paces(&harness), [Pace::GIVEN; 3]);
+    assert_eq!(paces(&harness), [TimeoutScale::GIVEN; 3]);
 }

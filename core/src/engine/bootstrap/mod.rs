@@ -470,7 +470,7 @@ impl Bootstrap {
         // Alone is enough: look for an existing cluster first, and let one find this node that knew an earlier run of it (B5).
         let is_unknown = self.config.is_new_addr || mutated(Mutant::FounderLooksForNobody);
         let timing = &self.config.timing;
-        match timing.looks_for_others(self.config.has_seeds, is_unknown) {
+        match timing.discovery_duration(self.config.has_seeds, is_unknown) {
             Duration::ZERO => self.started,
             span => settled.max(self.started + span),
         }

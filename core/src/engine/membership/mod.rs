@@ -31,7 +31,7 @@ use crate::types::ids::{
 };
 use crate::types::peer::Peer;
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::MIN_PROBE;
 use crate::types::versions::VersionRange;
 
@@ -379,7 +379,7 @@ impl Membership {
     }
 
     /// Probes and suspicions take longer from now on, or less long.
-    pub fn set_pace(&mut self, pace: Pace) {
+    pub fn set_pace(&mut self, pace: TimeoutScale) {
         self.swim.set_pace(pace);
     }
 

@@ -15,7 +15,7 @@ use super::identity::Identity;
 use super::packet::{Codec, MAX_SWIM_BYTES, SwimMessage};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
-use crate::types::timeout_scale::Pace;
+use crate::types::timeout_scale::TimeoutScale;
 
 /// Members asked to probe on our behalf, and told of news at once.
 const FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
@@ -51,7 +51,7 @@ struct Timers {
     due: BTreeMap<(Time, u64), Timer<Identity>>,
     count: u64,
     /// How much longer everything takes than foca was told: it cannot be told anything else later.
-    pace: Pace,
+    pace: TimeoutScale,
 }
 
 struct Effects<'a> {
@@ -120,7 +120,7 @@ impl Swim {
             timers: Timers {
                 due: BTreeMap::new(),
                 count: 0,
-                pace: Pace::GIVEN,
+                pace: TimeoutScale::GIVEN,
             },
             resting: Vec::new(),
             sends: Vec::new(),
@@ -230,7 +230,7 @@ impl Swim {
     }
 
     /// From now on everything takes longer, or less long.
-    pub(super) fn set_pace(&mut self, pace: Pace) {
+    pub(super) fn set_pace(&mut self, pace: TimeoutScale) {
         self.timers.pace = pace;
     }
 

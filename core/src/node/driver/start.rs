@@ -82,7 +82,7 @@ async fn start_within(
     };
     let boot = match parts.boot {
         Some(boot) => boot,
-        None => storage.next_run(&environment).await,
+        None => storage.next_incarnation(&environment).await,
     };
     let instance = Instance { node, boot };
     let local = LocalNode {
@@ -94,7 +94,7 @@ async fn start_within(
     let (gate, refused) = ClusterGate::new();
     let opened = open_and_listen(&essential, &storage, &*transport, &gate, local);
     let (store, stores, incoming) = opened.await?;
-    storage.note_run(&environment, boot).await;
+    storage.record_incarnation(&environment, boot).await;
     let config = EngineConfig {
         cluster: cluster.clone(),
         instance: instance.clone(),
@@ -118,7 +118,7 @@ async fn start_within(
                 bounds: Bounds::default(),
                 looks_for: settings
                     .timing
-                    .looks_for_others(settings.has_seeds(), transport.has_new_address()),
+                    .discovery_duration(settings.has_seeds(), transport.has_new_address()),
             };
             let member = RaftMember::start(
                 config,

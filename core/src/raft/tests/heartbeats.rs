@@ -78,7 +78,7 @@ fn l8_a_new_voter_gets_every_heartbeat_at_once() {
 fn l8_a_non_voter_that_does_not_follow_the_pace_keeps_its_leader() {
     simulate(async {
         let mut cluster = with_a_non_voter(5).await;
-        let pace = crate::types::timeout_scale::Pace::from_hundredths(400);
+        let pace = crate::types::timeout_scale::TimeoutScale::from_hundredths(400);
         for n in [1, 2] {
             cluster.nodes[&n]
                 .environment
