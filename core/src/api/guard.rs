@@ -84,8 +84,8 @@ impl GuardWatch {
     }
 
     /// The service has worked for so long on a request of the shard.
-    pub(crate) fn worked(&self, busy: Duration) {
-        self.table.worked(self.shard, busy);
+    pub(crate) fn record_work(&self, busy: Duration) {
+        self.table.record_work(self.shard, busy);
     }
 
     /// Waits for a lapse, or for a drain that takes too long.

@@ -23,7 +23,7 @@ pub(crate) async fn shutdown(node: &Arc<Node>, within: Duration) -> Ending {
     if let Some(ending) = hand_over.await {
         return ending.unwrap_or(Ending::Stopped);
     }
-    let _ = node.commands.send(Command::PutDown { until });
+    let _ = node.commands.send(Command::ReleaseShards { until });
     let left = until.since(environment.now());
     if let Some(ending) = environment.timeout(left, &mut ended).await {
         return ending.unwrap_or(Ending::Stopped);

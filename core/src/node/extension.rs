@@ -117,7 +117,10 @@ impl Cluster {
     /// Tells the node where others of its cluster may be, instead of what was said before. Not for one that was given the names of hosts.
     #[doc(hidden)]
     pub fn look_at(&self, addresses: Vec<SocketAddr>) {
-        let _ = self.node().commands.send(Command::LookAt(addresses));
+        let _ = self
+            .node()
+            .commands
+            .send(Command::SetSeedAddresses(addresses));
     }
 
     /// The node, for whoever must not keep it running.
@@ -159,9 +162,9 @@ impl Cluster {
         };
         // Streams may last for long: they have places of their own, and leave some to calls.
         let share = format!("{name} streams");
-        let place = node.rpc.enter(&addr, Some(&share)).await;
+        let permit = node.rpc.enter(&addr, Some(&share)).await;
         let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
-        Ok(place.held_by(opened.await?))
+        Ok(permit.held_by(opened.await?))
     }
 
     /// Works under a guard as the library does for a [`Service`](crate::Service): begins once earlier writes on the shard are

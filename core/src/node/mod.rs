@@ -27,8 +27,8 @@ use crate::raft::RaftDevice;
 use crate::runtime::{Environment, Supervisor, Task};
 use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::{History, Phase};
-use crate::telemetry::metrics::Meters;
-use crate::telemetry::spans::Effort;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::spans::CallStats;
 use crate::transport::{ClusterGate, Transport};
 use crate::types::call::{Answer, CallError};
 use crate::types::cordons::Cordon;
@@ -43,10 +43,10 @@ use crate::wire::{Conversations, Rpc};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
-use routing::{CallIds, ClockReading, Clocks, Executions, LeaseCell, ServingTable};
+use routing::{CallIds, ClockReading, Clocks, DedupTable, LeaseCell, ServingTable};
 use rpc::proposals::OpenWrites;
 pub use traffic::TrafficCounts;
-pub(crate) use traffic::{AnsweredBy, Traffic, Work};
+pub(crate) use traffic::{Responder, ShardLoad, Traffic};
 pub(crate) use unacquired::Unacquired;
 
 /// Everything about a node that more than one task needs.
@@ -88,12 +88,12 @@ pub(crate) struct Node {
     pub(crate) caller: Arc<CallIds>,
     pub(crate) clocks: Clocks,
     /// What is executed here for others.
-    pub(crate) executions: Arc<Executions>,
+    pub(crate) dedup: Arc<DedupTable>,
     pub(crate) open_calls: OpenCalls,
     pub(crate) proposals: Semaphore,
     pub(crate) open_writes: OpenWrites,
     pub(crate) counters: SharedCounters,
-    pub(crate) meters: Meters,
+    pub(crate) metrics: Metrics,
     /// What has changed the shard map.
     pub(crate) history: History,
     /// What has happened.
@@ -115,7 +115,7 @@ impl fmt::Debug for Node {
 
 impl Node {
     /// Wakes every call and guard that waits for a change.
-    pub(crate) fn announce_change(&self) {
+    pub(crate) fn notify_change(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -145,21 +145,21 @@ impl Node {
     }
 
     /// A call that this node has delivered has ended, its own or a client's.
-    pub(crate) fn called(&self, result: &Result<Answer, CallError>, effort: &Effort) {
-        let answered = AnsweredBy::of(result, effort);
-        self.traffic.called(answered);
-        self.meters.called(self, answered, result, effort);
+    pub(crate) fn record_call(&self, result: &Result<Answer, CallError>, stats: &CallStats) {
+        let responder = Responder::of(result, stats);
+        self.traffic.record_call(responder);
+        self.metrics.record_call(self, responder, result, stats);
     }
 
     /// Some of this node's shards have been through a phase of a hand-over.
-    pub(crate) fn handed_over(&self, phase: Phase, took: Duration) {
-        self.history.handed_over(phase, took);
-        self.meters.handed_over(phase, took);
+    pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
+        self.history.record_phase(phase, took);
+        self.metrics.record_phase(phase, took);
     }
 
     pub(crate) fn emit(&self, event: Event) {
         self.event_log
-            .note(&event, self.environment.wall_nanos() / 1_000_000);
+            .record(&event, self.environment.wall_nanos() / 1_000_000);
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(events) = events.as_ref() {
             // An error only says that nobody listens.
@@ -216,11 +216,11 @@ pub(crate) enum Command {
     /// How much work each shard makes.
     SetLoads(Arc<[u32]>),
     /// Nodes of the cluster may be at these addresses.
-    LookAt(Vec<SocketAddr>),
+    SetSeedAddresses(Vec<SocketAddr>),
     /// An operator's order, or only a look at it; how far it is.
     Order {
         order: Order,
-        looks: bool,
+        query_only: bool,
         done: oneshot::Sender<Progress>,
     },
     /// Whether all services are ready.
@@ -229,7 +229,7 @@ pub(crate) enum Command {
     /// Done when the node has stopped.
     Leave(oneshot::Sender<Ending>),
     /// The time to leave is up at this moment.
-    PutDown {
+    ReleaseShards {
         until: Time,
     },
     /// Of the calls that a node that goes has waited for.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::telemetry::spans::Effort;
+use crate::telemetry::spans::CallStats;
 use crate::types::call::{Answer, CallError};
 
 /// Numbers of calls and requests since a node started. See [`NodeStatus::traffic`](crate::NodeStatus::traffic).
@@ -25,18 +25,18 @@ pub struct TrafficCounts {
 
 /// Who has answered a call that this node has delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum AnsweredBy {
-    This,
-    Another,
-    Nobody,
+pub(crate) enum Responder {
+    Local,
+    Remote,
+    None,
 }
 
-impl AnsweredBy {
-    pub(super) fn of(result: &Result<Answer, CallError>, effort: &Effort) -> Self {
+impl Responder {
+    pub(super) fn of(result: &Result<Answer, CallError>, stats: &CallStats) -> Self {
         match result {
-            Ok(_) | Err(CallError::Service(_)) if effort.is_local => Self::This,
-            Ok(_) | Err(CallError::Service(_)) => Self::Another,
-            Err(_) => Self::Nobody,
+            Ok(_) | Err(CallError::Service(_)) if stats.is_local => Self::Local,
+            Ok(_) | Err(CallError::Service(_)) => Self::Remote,
+            Err(_) => Self::None,
         }
     }
 }
@@ -51,16 +51,16 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    pub(super) fn called(&self, answered: AnsweredBy) {
-        let counter = match answered {
-            AnsweredBy::This => &self.local,
-            AnsweredBy::Another => &self.forwarded,
-            AnsweredBy::Nobody => &self.failed,
+    pub(super) fn record_call(&self, responder: Responder) {
+        let counter = match responder {
+            Responder::Local => &self.local,
+            Responder::Remote => &self.forwarded,
+            Responder::None => &self.failed,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn served(&self) {
+    pub(crate) fn record_served(&self) {
         self.served.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -77,12 +77,12 @@ impl Traffic {
 
 /// What a shard's requests have cost on this node since it started.
 #[derive(Debug, Default)]
-pub(crate) struct Work {
+pub(crate) struct ShardLoad {
     requests: AtomicU64,
     busy_nanos: AtomicU64,
 }
 
-impl Work {
+impl ShardLoad {
     pub(crate) fn add(&self, busy: Duration) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let nanos = busy.as_nanos() as u64;
@@ -93,7 +93,7 @@ impl Work {
     }
 
     /// Requests, and the time in which the service worked on them.
-    pub(crate) fn so_far(&self) -> (u64, Duration) {
+    pub(crate) fn totals(&self) -> (u64, Duration) {
         let busy = Duration::from_nanos(self.busy_nanos.load(Ordering::Relaxed));
         (self.requests.load(Ordering::Relaxed), busy)
     }

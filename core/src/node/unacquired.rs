@@ -16,7 +16,12 @@ impl Unacquired {
     }
 
     /// The `acquire` hook of a service failed for these shards.
-    pub(crate) fn note(&self, shards: impl Iterator<Item = ShardId>, service: &str, reason: &str) {
+    pub(crate) fn record(
+        &self,
+        shards: impl Iterator<Item = ShardId>,
+        service: &str,
+        reason: &str,
+    ) {
         let end = reason.floor_char_boundary(MAX_REASON_BYTES);
         let reason: Arc<str> =
             format!("`acquire` of service {service:?}: {}", &reason[..end]).into();
@@ -29,7 +34,7 @@ impl Unacquired {
     }
 
     /// No hook ran: the application was behind the log for too long (rule S8).
-    pub(crate) fn note_behind(&self, shard: ShardId) {
+    pub(crate) fn record_behind(&self, shard: ShardId) {
         let mut reasons = self.reasons();
         if reasons.len() < MAX_UNACQUIRED {
             reasons
@@ -57,8 +62,8 @@ mod tests {
     fn of_so_many_shards_it_is_remembered_why_they_were_not_acquired() {
         let unacquired = Unacquired::default();
         let all = |shards: std::ops::Range<u32>| shards.map(ShardId);
-        unacquired.note(all(0..2), "orders", "the disk is full");
-        unacquired.note(
+        unacquired.record(all(0..2), "orders", "the disk is full");
+        unacquired.record(
             all(1..MAX_UNACQUIRED as u32 + 9),
             "orders",
             &"\u{e4}".repeat(MAX_REASON_BYTES),

@@ -29,7 +29,7 @@ pub struct PastEvent {
 pub(crate) struct EventLog(Mutex<VecDeque<PastEvent>>);
 
 impl EventLog {
-    pub(crate) fn note(&self, event: &Event, now_ms: u64) {
+    pub(crate) fn record(&self, event: &Event, now_ms: u64) {
         let mut events = self.events();
         if events.len() == MAX_EVENTS {
             events.pop_front();
@@ -64,7 +64,7 @@ mod tests {
         let log = EventLog::default();
         assert_eq!(log.after(0), []);
         for at in 0..MAX_EVENTS as u64 + 5 {
-            log.note(&Event::LeaderLost, at);
+            log.record(&Event::LeaderLost, at);
         }
         let all = log.after(0);
         assert_eq!((all.len(), all[0].number, all[0].at_ms), (MAX_EVENTS, 6, 5));

@@ -112,7 +112,7 @@ pub(crate) struct History(Mutex<VecDeque<MapChange>>);
 
 impl History {
     /// An entry of the log was applied while `before` was in force.
-    pub(crate) fn note(&self, before: &ShardMap, change: &Change, now_ms: u64) {
+    pub(crate) fn record(&self, before: &ShardMap, change: &Change, now_ms: u64) {
         match change {
             Change::Proposed {
                 pending,
@@ -147,19 +147,19 @@ impl History {
     }
 
     /// This node has been through a phase of the latest change with some of its shards.
-    pub(crate) fn handed_over(&self, phase: Phase, took: Duration) {
+    pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         let mut changes = self.changes();
         let is_meant =
             |change: &&mut MapChange| phase != Phase::Acquire || change.took_ms.is_some();
         let Some(change) = changes.iter_mut().rev().find(is_meant) else {
             return;
         };
-        let place = match phase {
+        let longest = match phase {
             Phase::Drain => &mut change.phases.drain_us,
             Phase::Release => &mut change.phases.release_us,
             Phase::Acquire => &mut change.phases.acquire_us,
         };
-        *place = (*place).max(took.as_micros() as u64);
+        *longest = (*longest).max(took.as_micros() as u64);
     }
 
     /// All that are remembered, the oldest first.
@@ -253,12 +253,12 @@ mod tests {
     fn each_change_says_why_and_what_became_of_it() {
         let history = History::default();
         let first = map(&ShardMap::empty(), 1, &[("a", 1), ("b", 2)], &[1, 2]);
-        history.note(
+        history.record(
             &ShardMap::empty(),
             &proposed(&first, None, "a and b joined"),
             1_000,
         );
-        history.note(
+        history.record(
             &ShardMap::empty(),
             &Change::Committed {
                 map: first.clone().into(),
@@ -267,15 +267,15 @@ mod tests {
         );
         let second = map(&first, 5, &[("a", 1), ("b", 2)], &[2, 2]);
         let third = map(&first, 6, &[("a", 1)], &[1, 1]);
-        history.note(&first, &proposed(&second, None, "balance"), 2_000);
-        history.note(
+        history.record(&first, &proposed(&second, None, "balance"), 2_000);
+        history.record(
             &first,
             &proposed(&third, Some(5), "b does not answer"),
             2_010,
         );
         let ms = Duration::from_millis;
         for (phase, took) in [(Phase::Acquire, 3), (Phase::Drain, 5), (Phase::Drain, 4)] {
-            history.handed_over(phase, ms(took));
+            history.record_phase(phase, ms(took));
         }
         let all = history.all();
         let phases: Vec<_> = all
@@ -314,7 +314,7 @@ mod tests {
             } else {
                 map(&before, index, &[("a", 1), ("b", 2)], &[1; 2])
             };
-            history.note(&before, &proposed(&after, None, ""), index);
+            history.record(&before, &proposed(&after, None, ""), index);
             before = after;
             if index == 5 {
                 let lists: Vec<_> = history

@@ -26,7 +26,7 @@ use crate::types::shard_map::ShardMap;
 pub struct Plan {
     map: ShardMap,
     nodes: BTreeMap<NodeId, u32>,
-    keepers: BTreeSet<NodeId>,
+    cordoned: BTreeSet<NodeId>,
 }
 
 /// What a [`Plan`] leads to.
@@ -63,7 +63,7 @@ impl Plan {
                 .map(|member| (member.instance.node.clone(), member.capacity))
                 .collect(),
             map: map.clone(),
-            keepers: BTreeSet::new(),
+            cordoned: BTreeSet::new(),
         }
     }
 
@@ -71,7 +71,7 @@ impl Plan {
     pub fn without(&mut self, node: &NodeId) -> Result<&mut Self, PlanError> {
         let unknown = || PlanError::Unknown(node.clone());
         self.nodes.remove(node).ok_or_else(unknown)?;
-        self.keepers.remove(node);
+        self.cordoned.remove(node);
         Ok(self)
     }
 
@@ -87,7 +87,7 @@ impl Plan {
     /// A node is cordoned: it keeps the shards that it has, and gets no others.
     pub fn cordoned(&mut self, node: &NodeId) -> &mut Self {
         if self.nodes.contains_key(node) {
-            self.keepers.insert(node.clone());
+            self.cordoned.insert(node.clone());
         }
         self
     }
@@ -98,7 +98,7 @@ impl Plan {
         let taking = self
             .nodes
             .iter()
-            .filter(|(node, _)| !self.keepers.contains(*node));
+            .filter(|(node, _)| !self.cordoned.contains(*node));
         let candidate = |(node, capacity): (&NodeId, &u32)| {
             let known = map.member(node).map(|member| member.instance.clone());
             let new = || Instance {
@@ -116,7 +116,7 @@ impl Plan {
         }
         let is_kept = |shard: &ShardId| {
             let owner = map.owner(*shard);
-            owner.is_some_and(|owner| self.keepers.contains(&owner.node))
+            owner.is_some_and(|owner| self.cordoned.contains(&owner.node))
         };
         let kept: BTreeSet<ShardId> = (0..map.shards()).map(ShardId).filter(is_kept).collect();
         let assignment = place(map, map.shards(), &candidates, &kept);

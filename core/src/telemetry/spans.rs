@@ -38,8 +38,8 @@ pub fn set_propagator(propagator: impl Propagator) -> bool {
 
 /// What a call has taken so far.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Effort {
-    begun: Time,
+pub(crate) struct CallStats {
+    started_at: Time,
     pub(crate) attempts: u32,
     /// How long after its beginning the last attempt was made.
     pub(crate) waited: Duration,
@@ -47,10 +47,10 @@ pub(crate) struct Effort {
     pub(crate) is_local: bool,
 }
 
-impl Effort {
+impl CallStats {
     pub(crate) fn begin(now: Time) -> Self {
         Self {
-            begun: now,
+            started_at: now,
             attempts: 0,
             waited: Duration::ZERO,
             is_local: false,
@@ -59,23 +59,23 @@ impl Effort {
 
     /// How long it has been going on.
     #[cfg(feature = "metrics")]
-    pub(crate) fn took(&self, environment: &Environment) -> Duration {
-        environment.now().since(self.begun)
+    pub(crate) fn elapsed(&self, environment: &Environment) -> Duration {
+        environment.now().since(self.started_at)
     }
 
-    pub(crate) fn attempt(&mut self, environment: &Environment) {
+    pub(crate) fn record_attempt(&mut self, environment: &Environment) {
         self.attempts += 1;
         self.is_local = false;
         // Most calls need one attempt, and need not look at the clock.
         if self.attempts > 1 {
-            self.waited = environment.now().since(self.begun);
+            self.waited = environment.now().since(self.started_at);
         }
     }
 }
 
 /// The span of a call that `origin` makes, for another one if it is made by a service. The request says from now on which trace
 /// it belongs to. If it has said so before, its span is part of that trace as well.
-pub(crate) fn call(origin: &NodeId, request: &mut Request, made_for: Option<&Context>) -> Span {
+pub(crate) fn call(origin: &NodeId, request: &mut Request, parent: Option<&Context>) -> Span {
     let span = debug_span!(
         target: "funk::calls",
         "call",
@@ -96,7 +96,7 @@ pub(crate) fn call(origin: &NodeId, request: &mut Request, made_for: Option<&Con
         propagator.inject(&span)
     });
     if injected.is_empty() {
-        if let Some(context) = made_for {
+        if let Some(context) = parent {
             request.metadata.join(context.metadata.trace());
         }
     } else if request.metadata.get(TRACE_CONTEXT[0]).is_some() {
@@ -138,12 +138,12 @@ fn follow(propagator: &dyn Propagator, span: &Span, metadata: &Metadata) {
 }
 
 /// Notes on its span how a call has ended.
-pub(crate) fn ended(span: &Span, result: &Result<Answer, CallError>, effort: Effort) {
+pub(crate) fn record_outcome(span: &Span, result: &Result<Answer, CallError>, stats: CallStats) {
     if span.is_disabled() {
         return;
     }
-    span.record("attempts", effort.attempts);
-    span.record("waited_us", effort.waited.as_micros() as u64);
+    span.record("attempts", stats.attempts);
+    span.record("waited_us", stats.waited.as_micros() as u64);
     match result {
         Ok(answer) => {
             span.record("owner", display(&answer.owner));

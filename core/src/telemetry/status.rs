@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::node::rpc::send::ask_for;
+use crate::node::rpc::send::query_with;
 use crate::node::{Node, Status, TrafficCounts};
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
@@ -22,7 +22,7 @@ use crate::types::versions::VersionRange;
 use crate::wire::{StreamKind, decode, encode};
 
 /// How long a node may take to tell another one its status.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's status at one moment, with its view of the other nodes. Those may see things differently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -281,15 +281,22 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
         // Who is suspected may still answer, and who was lost does not.
         member.is_present() && member.instance != node.instance
     });
-    let asked = others.map(|member| async {
+    let queries = others.map(|member| async {
         let to = PeerAddr {
             node: Some(member.instance.node.clone()),
             addr: member.addr,
         };
-        let asked = ask_for(&node.rpc, &to, StreamKind::Status, &(), ANSWER_WITHIN, read);
-        Some((member.instance.node.clone(), asked.await.ok()?))
+        let response = query_with(
+            &node.rpc,
+            &to,
+            StreamKind::Status,
+            &(),
+            RESPONSE_TIMEOUT,
+            read,
+        );
+        Some((member.instance.node.clone(), response.await.ok()?))
     });
-    let mut all: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+    let mut all: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect();
     all.insert(node.instance.node.clone(), of(node));
     all
 }
@@ -325,9 +332,9 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
 }
 
 /// The answer of a node of any version.
-pub(crate) fn read(answer: &[u8]) -> Option<NodeStatus> {
-    let padded = |missing| decode(&[answer, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
-    decode(answer)
+pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
+    let padded = |missing| decode(&[response, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
+    decode(response)
         .or_else(|| padded(BYTES_SINCE_VERSION_4))
         .or_else(|| padded(BYTES_SINCE_VERSION_2))
 }

@@ -14,11 +14,13 @@ use bytes::Bytes;
 use super::Shared;
 use super::servers::{Reach, Servers};
 use crate::node::routing::clients::{
-    ClientRequest, ClientResponse, ClientTicket, MAX_CALL, TimedResponse,
+    ClientRequest, ClientResponse, ClientTicket, MAX_CALL_DURATION, TimedResponse,
 };
-use crate::node::routing::{CallId, EXACT_CALLS, SERVICE_WITHIN, ask_clock};
+use crate::node::routing::{
+    CallId, EXACT_CALLS_VERSION, SERVICE_REGISTRATION_TIMEOUT, query_clock,
+};
 use crate::node::rpc::observe::KnownMap;
-use crate::telemetry::spans::Effort;
+use crate::telemetry::spans::CallStats;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::TransportError;
 use crate::types::call::{Answer, CallError, Request, Target};
@@ -126,17 +128,17 @@ impl Delivery<'_> {
 }
 
 impl Shared {
-    /// Delivers the request. Owners remember a call for [`MAX_CALL`]: one that waits longer is several, one after the other.
+    /// Delivers the request. Owners remember a call for [`MAX_CALL_DURATION`]: one that waits longer is several, one after the other.
     pub(super) async fn call(
         self: &Arc<Self>,
         request: &Request,
-        effort: &mut Effort,
+        stats: &mut CallStats,
     ) -> Result<Answer, CallError> {
         let until = self.environment.now() + request.deadline;
         loop {
             let begun = self.environment.now();
-            let within = until.since(begun).min(MAX_CALL);
-            let result = self.call_within(request, within, effort).await;
+            let within = until.since(begun).min(MAX_CALL_DURATION);
+            let result = self.call_within(request, within, stats).await;
             let may_go_on = match &result {
                 Ok(_) => false,
                 Err(CallError::Ambiguous(_)) => request.idempotent,
@@ -153,7 +155,7 @@ impl Shared {
         self: &Arc<Self>,
         request: &Request,
         within: Duration,
-        effort: &mut Effort,
+        stats: &mut CallStats,
     ) -> Result<Answer, CallError> {
         request.check_size()?;
         let mut ticket = self.caller.begin();
@@ -177,7 +179,7 @@ impl Shared {
             if time_left.is_zero() {
                 break;
             }
-            effort.attempt(&self.environment);
+            stats.record_attempt(&self.environment);
             // Never all that is left, or nearly so: the node may just have gone, and another one can tell.
             let share = slice.min((time_left / 2).max(LEAST)).min(time_left);
             let attempt = self.attempt(addr, &mut delivery, share);
@@ -235,7 +237,7 @@ impl Shared {
                         // Had an earlier copy been executed, the owner would have given its answer.
                         delivery.perhaps = None;
                     }
-                    let patience = SERVICE_WITHIN.min(delivery.until.since(now) / 2);
+                    let patience = SERVICE_REGISTRATION_TIMEOUT.min(delivery.until.since(now) / 2);
                     if now >= *service_until.get_or_insert(now + patience)
                         && delivery.perhaps.is_none()
                     {
@@ -262,7 +264,7 @@ impl Shared {
                 }
             }
             addr = self.servers().after(addr, self.environment.now());
-            if effort.attempts.is_multiple_of(count) {
+            if stats.attempts.is_multiple_of(count) {
                 self.pause(&mut pause, &delivery).await;
                 // Perhaps everything is only slow.
                 slice = slice.saturating_mul(2).min(within);
@@ -393,7 +395,7 @@ impl Shared {
         loop {
             let line = self.calls.line(to).await?;
             let (version, now) = (line.peer.version, self.environment.now());
-            if version < EXACT_CALLS {
+            if version < EXACT_CALLS_VERSION {
                 self.check(delivery, None)?;
                 let patience = match request.idempotent {
                     true => slice,
@@ -416,9 +418,9 @@ impl Shared {
             let instance = &line.peer.instance;
             let Some(until) = self.clocks.translate(instance, now, delivery.until) else {
                 let (peer, stream) = self.rpc.connect(to).await?;
-                let reading = ask_clock(stream, &peer).await?;
+                let reading = query_clock(stream, &peer).await?;
                 let heard = self.environment.now();
-                self.clocks.note(&peer.instance, reading, heard);
+                self.clocks.record(&peer.instance, reading, heard);
                 let earlier = self.round_trip();
                 let longest = heard.since(now).max(earlier - earlier / ROUND_TRIP_DECAY);
                 self.round_trip_us
@@ -466,7 +468,7 @@ impl Shared {
     /// Takes the node's map, unless ours is as new.
     async fn learn_map(&self, from: &PeerAddr, known: &KnownMap) -> Result<(), Unprepared> {
         let (peer, stream) = self.rpc.connect(from).await?;
-        let (question, mut is_sent) = (encode(&known.question()), false);
+        let (question, mut is_sent) = (encode(&known.query()), false);
         let (kind, version) = (StreamKind::Map, peer.version);
         let asked = wire::ask(
             stream,
@@ -508,12 +510,12 @@ impl Shared {
             Err(RpcError::NotSent(_)) if is_used => return Ok(None),
             response => response?,
         };
-        let understood = if line.peer.version < EXACT_CALLS {
+        let understood = if line.peer.version < EXACT_CALLS_VERSION {
             decode(&response)
         } else {
             wire::decode_shared(&response).map(|(reading, response): TimedResponse| {
                 let heard = self.environment.now();
-                self.clocks.note(&line.peer.instance, reading, heard);
+                self.clocks.record(&line.peer.instance, reading, heard);
                 self.calls.keep(to, line);
                 response
             })

@@ -25,7 +25,7 @@ use crate::node::rpc::orders;
 use crate::runtime::{Environment, dns};
 use crate::telemetry::event_log::PastEvent;
 use crate::telemetry::map_history::MapChange;
-use crate::telemetry::spans::{self, Effort};
+use crate::telemetry::spans::{self, CallStats};
 use crate::telemetry::status::{self, NodeStatus};
 use crate::transport::{LocalNode, PeerKind, Transport};
 use crate::types::call::{Answer, CallError, Request};
@@ -91,7 +91,7 @@ impl Shared {
         read: impl Fn(&[u8]) -> Option<A>,
     ) -> Result<A, CallError> {
         let to = PeerAddr { node: None, addr };
-        let asked = rpc::ask_for(&self.rpc, &to, kind, question, STATUS_WITHIN, read);
+        let asked = rpc::query_with(&self.rpc, &to, kind, question, STATUS_WITHIN, read);
         asked
             .await
             .map_err(|error| CallError::Unreachable(error.to_string()))
@@ -189,11 +189,11 @@ impl Client {
         let environment = shared.environment.clone();
         let call = async move {
             let span = spans::call(&shared.name, &mut request, None);
-            let mut effort = Effort::begin(shared.environment.now());
-            let call = shared.call(&request, &mut effort);
+            let mut stats = CallStats::begin(shared.environment.now());
+            let call = shared.call(&request, &mut stats);
             let result = call.instrument(span.clone()).await;
-            spans::ended(&span, &result, effort);
-            (result, effort.attempts)
+            spans::record_outcome(&span, &result, stats);
+            (result, stats.attempts)
         };
         environment.scope(call).await
     }
@@ -214,7 +214,7 @@ impl Client {
             let nothing = KnownMap::default();
             let read = |answer: &[u8]| Some(nothing.updated(answer)?.map);
             shared
-                .ask(addr, StreamKind::Map, &nothing.question(), read)
+                .ask(addr, StreamKind::Map, &nothing.query(), read)
                 .await
         };
         environment.scope(ask).await

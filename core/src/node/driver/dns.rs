@@ -13,18 +13,18 @@ use crate::types::events::{MemberState, NodeState};
 pub(super) async fn follow(
     node: Arc<Node>,
     names: Vec<String>,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
 ) {
-    let misses = || (!node.is_stopped()).then(|| misses_somebody(&node));
-    let followed = dns::follow(&node.environment, names, misses, |addresses| {
+    let peer_missing = || (!node.is_stopped()).then(|| is_peer_missing(&node));
+    let followed = dns::follow(&node.environment, names, peer_missing, |addresses| {
         // Nobody hears it any more: then the node is stopping.
-        let _ = facts.send(Input::LookedUp(addresses.iter().copied().collect()));
+        let _ = inputs.send(Input::LookedUp(addresses.iter().copied().collect()));
     });
     followed.await;
 }
 
 /// Whoever fell silent or left may be back at another address, which a name leads to.
-fn misses_somebody(node: &Node) -> bool {
+fn is_peer_missing(node: &Node) -> bool {
     let status = node.status.load();
     let mut members = status.members.values();
     status.state != NodeState::Operational

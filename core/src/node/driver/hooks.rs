@@ -17,10 +17,10 @@ use crate::types::ids::{Epoch, ShardId};
 use crate::types::time::Time;
 
 /// How often an `acquire` hook runs in a row when it names some of its shards each time.
-const ACQUIRE_RUNS: u32 = 8;
+const MAX_ACQUIRE_ATTEMPTS: u32 = 8;
 
 /// What a run of hooks ended with.
-pub(super) enum HookEnded {
+pub(super) enum HookOutcome {
     /// All `acquire` hooks; those that failed are named.
     Acquired {
         shards: Vec<(ShardId, Epoch)>,
@@ -35,7 +35,7 @@ pub(super) enum HookEnded {
 enum Stage {
     Acquiring,
     /// Closed while `acquire` still runs: it is released when that ends.
-    AcquiringInVain,
+    ClosedWhileAcquiring,
     /// `acquire` has succeeded.
     Held,
     /// Closed at the first time; guards may be in flight. At the second one the library's own futures are dropped.
@@ -101,7 +101,7 @@ impl Hooks {
         let (table, now) = (node.table.load_full(), node.environment.now());
         for (shard, epoch) in shards {
             match self.stages.get_mut(&shard) {
-                Some((_, stage @ Stage::Acquiring)) => *stage = Stage::AcquiringInVain,
+                Some((_, stage @ Stage::Acquiring)) => *stage = Stage::ClosedWhileAcquiring,
                 Some((_, stage @ Stage::Held)) => {
                     *stage = Stage::Draining(now, deadline);
                     self.deadlines.insert((deadline, shard));
@@ -120,7 +120,7 @@ impl Hooks {
     }
 
     /// What drains is put down with force from `deadline` on, if not earlier.
-    pub(super) fn hurry(&mut self, deadline: Time) {
+    pub(super) fn shorten_drains(&mut self, deadline: Time) {
         for (_, shard) in self.deadlines.split_off(&(deadline, ShardId(0))) {
             if let Some((_, Stage::Draining(_, until))) = self.stages.get_mut(&shard) {
                 *until = deadline;
@@ -135,7 +135,7 @@ impl Hooks {
     }
 
     /// The serving table says that the last guard of a closed shard may have gone.
-    pub(super) fn guards_gone(&mut self, node: &Node, shard: ShardId) {
+    pub(super) fn on_drained(&mut self, node: &Node, shard: ShardId) {
         if let Some((epoch, stage)) = self.stages.get_mut(&shard)
             && let Stage::Draining(since, _) | Stage::Overdue(since) = *stage
             && node.table.load().is_drained(shard)
@@ -144,7 +144,7 @@ impl Hooks {
                 self.deadlines.remove(&(deadline, shard));
             }
             let took = node.environment.now().since(since);
-            node.handed_over(Phase::Drain, took);
+            node.record_phase(Phase::Drain, took);
             *stage = Stage::Releasing;
             self.to_release.push((shard, *epoch));
         }
@@ -175,7 +175,7 @@ impl Hooks {
             any = true;
         }
         if any {
-            node.announce_change();
+            node.notify_change();
         }
     }
 
@@ -184,14 +184,14 @@ impl Hooks {
     }
 
     /// A run of hooks has ended.
-    pub(super) fn ended(&mut self, node: &Node, ended: HookEnded) {
+    pub(super) fn ended(&mut self, node: &Node, ended: HookOutcome) {
         match ended {
-            HookEnded::Acquired { shards, failed } => {
+            HookOutcome::Acquired { shards, failed } => {
                 for (shard, epoch) in shards {
                     self.acquired(node, shard, epoch, !failed.contains(&shard));
                 }
             }
-            HookEnded::Released { shards } => {
+            HookOutcome::Released { shards } => {
                 for (shard, _) in &shards {
                     self.stages.remove(shard);
                 }
@@ -204,8 +204,8 @@ impl Hooks {
         let Some((_, stage)) = self.stages.get_mut(&shard) else {
             return;
         };
-        let in_vain = *stage == Stage::AcquiringInVain;
-        match (ok, in_vain) {
+        let is_closed = *stage == Stage::ClosedWhileAcquiring;
+        match (ok, is_closed) {
             (true, false) => {
                 *stage = Stage::Held;
                 self.acquired.push((shard, epoch));
@@ -241,7 +241,7 @@ impl Hooks {
     }
 
     /// Hooks that are due: releases first, since somebody else waits for those shards.
-    pub(super) fn poll_job(&mut self, node: &Arc<Node>) -> Option<BoxFuture<'static, HookEnded>> {
+    pub(super) fn poll_job(&mut self, node: &Arc<Node>) -> Option<BoxFuture<'static, HookOutcome>> {
         if !self.to_release.is_empty() {
             let shards = std::mem::take(&mut self.to_release);
             return Some(Box::pin(release(node.clone(), shards)));
@@ -263,8 +263,8 @@ fn owned(shards: &[(ShardId, Epoch)]) -> Vec<OwnedShard> {
     shards.iter().map(owned).collect()
 }
 
-async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookEnded {
-    let begun = node.environment.now();
+async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookOutcome {
+    let started_at = node.environment.now();
     for (name, service) in &node.services {
         let hook = service
             .clone()
@@ -274,13 +274,13 @@ async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookEnded {
             tracing::error!(node = %node.instance, service = %name, "a release hook panicked");
         }
     }
-    let took = node.environment.now().since(begun);
-    node.handed_over(Phase::Release, took);
-    HookEnded::Released { shards }
+    let took = node.environment.now().since(started_at);
+    node.record_phase(Phase::Release, took);
+    HookOutcome::Released { shards }
 }
 
-async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Duration) -> HookEnded {
-    let begun = node.environment.now();
+async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Duration) -> HookOutcome {
+    let started_at = node.environment.now();
     let mut ready = owned(&shards);
     for name in node.services.keys() {
         ready = make_ready(&node, name, ready, timeout).await;
@@ -289,9 +289,9 @@ async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Durati
     node.unacquired.forget(&ready);
     let failed = shards.iter().map(|(shard, _)| *shard);
     let failed = failed.filter(|shard| !ready.contains(shard)).collect();
-    let took = node.environment.now().since(begun);
-    node.handed_over(Phase::Acquire, took);
-    HookEnded::Acquired { shards, failed }
+    let took = node.environment.now().since(started_at);
+    node.record_phase(Phase::Acquire, took);
+    HookOutcome::Acquired { shards, failed }
 }
 
 /// Those of the shards that a service has made ready. Only `Ok` says so: of shards that an error does not name nobody
@@ -302,7 +302,7 @@ async fn make_ready(
     mut shards: Vec<OwnedShard>,
     timeout: Duration,
 ) -> Vec<OwnedShard> {
-    for run in 1.. {
+    for attempt in 1.. {
         if shards.is_empty() {
             break;
         }
@@ -319,12 +319,12 @@ async fn make_ready(
         let (mut failed, mut left): (Vec<_>, Vec<_>) = shards
             .into_iter()
             .partition(|owned| named.contains(&owned.shard));
-        if failed.is_empty() || run == ACQUIRE_RUNS {
+        if failed.is_empty() || attempt == MAX_ACQUIRE_ATTEMPTS {
             failed.append(&mut left);
         }
         tracing::warn!(node = %node.instance, %service, %reason, shards = failed.len(), "an acquire hook failed");
         let failed = failed.iter().map(|owned| owned.shard);
-        node.unacquired.note(failed, service, &reason);
+        node.unacquired.record(failed, service, &reason);
         shards = left;
     }
     shards

@@ -35,11 +35,11 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const LONGER: &str = "give all nodes a longer --failover (`Timing::with_failover`)";
         match self {
-            Self::Stalled(span) => write!(
+            Self::Stalled(delay) => write!(
                 f,
                 "this process was paused or starved of CPU for {} ms. Check its CPU limit, swapping and blocking calls; to ride \
                  out such pauses, {LONGER}",
-                span.as_millis()
+                delay.as_millis()
             ),
             Self::NoQuorum { alive, voters } => write!(
                 f,
@@ -70,7 +70,7 @@ impl fmt::Display for Cause {
 
 /// What the driver has seen that can explain an expiry.
 #[derive(Default)]
-pub(super) struct Lapses {
+pub(super) struct LeaseExpiries {
     /// When the driver's timer is due.
     due: Option<Time>,
     /// When the longest recent delay of the driver ended, and its length.
@@ -85,7 +85,7 @@ pub(super) struct Lapses {
     suppressed: u64,
 }
 
-impl Lapses {
+impl LeaseExpiries {
     pub(super) fn sleeps_until(&mut self, due: Option<Time>) {
         self.due = due;
     }

@@ -35,17 +35,17 @@ use crate::types::ids::{ClusterId, NodeId, ShardId};
 use crate::types::tags::{TagError, Tags};
 use crate::types::time::Time;
 use crate::wire::{decode_datagram, encode_datagram};
-use hooks::{HookEnded, Hooks};
-use lease_expiry::Lapses;
+use hooks::{HookOutcome, Hooks};
+use lease_expiry::LeaseExpiries;
 use start::RaftMember;
 
 /// How far the lease clock and the monotonic clock may part before the machine counts as having slept (rule L0).
-const SLEPT: Duration = Duration::from_millis(5);
+const SUSPEND_THRESHOLD: Duration = Duration::from_millis(5);
 
 /// What a job of the driver's own ended with.
 enum Done {
     Input(Input),
-    Hook(HookEnded),
+    Hook(HookOutcome),
 }
 
 struct Driver {
@@ -62,29 +62,29 @@ struct Driver {
     /// The engine says that the node may go.
     has_left: bool,
     /// When the time to leave is up.
-    leaves_until: Option<Time>,
+    leave_deadline: Option<Time>,
     /// The engine wants to begin with an empty log.
     abandons_log: bool,
     /// It goes because a newer run of its name is there.
     is_superseded: bool,
     /// How far the lease clock was ahead of the monotonic clock at the last look.
-    lead: Duration,
+    clock_offset: Duration,
     members_changed: bool,
-    shown_lease: LeaseView,
-    lapses: Lapses,
+    published_lease: LeaseView,
+    lease_expiries: LeaseExpiries,
     /// To be told once all that the engine wants is carried out: whoever hears of a change finds it when it looks.
-    news: Vec<Event>,
-    tags_set: Vec<TagsSet>,
+    pending_events: Vec<Event>,
+    tag_replies: Vec<TagReply>,
 }
 
 /// Somebody who waits for a tag to be set, and what came of it.
-type TagsSet = (oneshot::Sender<Result<(), TagError>>, Result<(), TagError>);
+type TagReply = (oneshot::Sender<Result<(), TagError>>, Result<(), TagError>);
 
 /// Everything that the loop listens to.
 struct Sources {
     commands: mpsc::UnboundedReceiver<Command>,
     /// Raft's facts, and for a non-member what its peers tell.
-    facts: mpsc::UnboundedReceiver<Input>,
+    inputs: mpsc::UnboundedReceiver<Input>,
     datagrams: mpsc::Receiver<(Peer, Bytes)>,
     drained: mpsc::UnboundedReceiver<ShardId>,
     /// Nodes of other clusters that the transport has refused.
@@ -112,7 +112,7 @@ impl Driver {
     ) -> Self {
         let environment = &node.environment;
         let monotonic = Time::default() + environment.monotonic();
-        let lead = environment.now().since(monotonic);
+        let clock_offset = environment.now().since(monotonic);
         Self {
             node,
             engine,
@@ -124,15 +124,15 @@ impl Driver {
             leaving: Vec::new(),
             stopping: Vec::new(),
             has_left: false,
-            leaves_until: None,
+            leave_deadline: None,
             abandons_log: false,
             is_superseded: false,
-            lead,
+            clock_offset,
             members_changed: true,
-            shown_lease: LeaseView::default(),
-            lapses: Lapses::default(),
-            news: Vec::new(),
-            tags_set: Vec::new(),
+            published_lease: LeaseView::default(),
+            lease_expiries: LeaseExpiries::default(),
+            pending_events: Vec::new(),
+            tag_replies: Vec::new(),
         }
     }
 
@@ -140,26 +140,26 @@ impl Driver {
     async fn serve(&mut self, sources: &mut Sources) {
         let found = self.raft.as_ref().and_then(|raft| raft.device.found());
         self.handle(found.unwrap_or(Input::Tick));
-        self.carry_out().await;
+        self.drain_outputs().await;
         loop {
             let wake = self.wait(sources).await;
-            self.look_at_the_clocks();
+            self.detect_suspend();
             if !self.has_left && self.leaving.is_empty() && !self.is_superseded {
-                self.lapses.check(&self.node, &self.engine);
+                self.lease_expiries.check(&self.node, &self.engine);
             }
             match wake {
                 Wake::Command(Command::Stop(done)) => {
                     self.stopping.extend(done);
                     break;
                 }
-                Wake::Command(command) => self.obey(command),
+                Wake::Command(command) => self.handle_command(command),
                 Wake::Input(input) => {
                     let concerns_voters = matches!(input, Input::RaftMembers(_));
                     self.handle(input);
-                    let shown = self.node.status.load();
+                    let published = self.node.status.load();
                     if concerns_voters
-                        && (self.engine.voters() != shown.voters
-                            || self.engine.raft_members() != shown.raft_members)
+                        && (self.engine.voters() != published.voters
+                            || self.engine.raft_members() != published.raft_members)
                     {
                         self.members_changed = true;
                     }
@@ -172,15 +172,15 @@ impl Driver {
                     }
                 },
                 Wake::Drained(shard) => {
-                    self.hooks.guards_gone(&self.node, shard);
+                    self.hooks.on_drained(&self.node, shard);
                     while let Ok(shard) = sources.drained.try_recv() {
-                        self.hooks.guards_gone(&self.node, shard);
+                        self.hooks.on_drained(&self.node, shard);
                     }
                 }
                 Wake::Done(Done::Input(input)) => self.handle(input),
                 Wake::Done(Done::Hook(ended)) => self.hooks.ended(&self.node, ended),
                 Wake::Timer => {
-                    self.look_at_the_address();
+                    self.detect_address_change();
                     tracing::trace!(node = %self.node.instance, timer = ?self.engine.next_timer(), "woke");
                     self.hooks.handle_timeout(&self.node);
                     self.handle(Input::Tick);
@@ -188,12 +188,12 @@ impl Driver {
                     self.sample();
                 }
             }
-            self.carry_out().await;
+            self.drain_outputs().await;
             if std::mem::take(&mut self.abandons_log) {
-                self.abandon_log(&mut sources.facts).await;
-                self.carry_out().await;
+                self.abandon_log(&mut sources.inputs).await;
+                self.drain_outputs().await;
             }
-            if self.has_failed() || (self.has_left && self.has_answered()) {
+            if self.has_failed() || (self.has_left && self.close_calls()) {
                 break;
             }
         }
@@ -202,7 +202,7 @@ impl Driver {
     async fn wait(&mut self, sources: &mut Sources) -> Wake {
         let timers = [self.engine.poll_timeout(), self.hooks.poll_timeout()];
         let deadline = timers.into_iter().flatten().min();
-        self.lapses.sleeps_until(deadline);
+        self.lease_expiries.sleeps_until(deadline);
         let environment = self.node.environment.clone();
         let timer = async move {
             match deadline {
@@ -228,7 +228,7 @@ impl Driver {
                 // Jobs catch their panics; only an abort ends here, at the stop.
                 Err(_) => Wake::Timer,
             },
-            Some(input) = sources.facts.recv() => Wake::Input(input),
+            Some(input) = sources.inputs.recv() => Wake::Input(input),
             Some((from, bytes)) = sources.datagrams.recv() => Wake::Datagram(from, bytes),
             Some((node, cluster)) = sources.refused.recv() => Wake::Input(Input::ForeignCluster { node, cluster }),
             () = raft_failed => Wake::Timer,
@@ -246,7 +246,7 @@ impl Driver {
             engine: &self.engine,
             held: self.hooks.held(),
         };
-        self.node.meters.sample(&self.node, &sample);
+        self.node.metrics.sample(&self.node, &sample);
     }
 
     fn handle(&mut self, input: Input) {
@@ -254,11 +254,11 @@ impl Driver {
         if let Some(observer) = &self.observer {
             observer.input(&self.engine, now, &input);
         }
-        self.lapses.observe(now, &input);
+        self.lease_expiries.observe(now, &input);
         if let Input::Applied { change, .. } = &input {
             let now_ms = self.node.environment.wall_nanos() / 1_000_000;
             let before = self.node.routes.load();
-            self.node.history.note(&before.map, change, now_ms);
+            self.node.history.record(&before.map, change, now_ms);
         }
         self.engine.handle_input(now, input);
         if let Some(observer) = &self.observer {
@@ -267,28 +267,28 @@ impl Driver {
     }
 
     /// Rule L0: a machine that slept does not know for how long it was gone.
-    fn look_at_the_clocks(&mut self) {
+    fn detect_suspend(&mut self) {
         let monotonic = Time::default() + self.node.environment.monotonic();
-        let lead = self.now().since(monotonic);
-        if lead.saturating_sub(self.lead) > SLEPT {
+        let clock_offset = self.now().since(monotonic);
+        if clock_offset.saturating_sub(self.clock_offset) > SUSPEND_THRESHOLD {
             tracing::warn!(
-                node = %self.node.instance, slept = ?(lead - self.lead),
+                node = %self.node.instance, slept = ?(clock_offset - self.clock_offset),
                 "the machine was suspended: this node serves nothing until its lease is renewed"
             );
             self.handle(Input::ClockJumped);
         }
-        self.lead = lead;
+        self.clock_offset = clock_offset;
     }
 
     /// The machine may have been given another one.
-    fn look_at_the_address(&mut self) {
+    fn detect_address_change(&mut self) {
         let addr = self.node.transport.local_addr();
         if addr != self.engine.config().addr {
             self.handle(Input::Moved(addr));
         }
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::SetTag { name, value, done } => {
                 let mut tags = Tags::clone(&self.node.status.load().tags);
@@ -303,7 +303,7 @@ impl Driver {
                     self.engine.set_tags(self.now(), tags);
                     self.members_changed = true;
                 }
-                self.tags_set.push((done, result));
+                self.tag_replies.push((done, result));
             }
             Command::SetWeights(weights, done) => {
                 self.handle(Input::SetWeights(weights));
@@ -314,9 +314,13 @@ impl Driver {
                 let _ = done.send(());
             }
             Command::SetLoads(loads) => self.handle(Input::SetLoads(loads)),
-            Command::LookAt(addresses) => self.handle(Input::LookedUp(addresses)),
-            Command::Order { order, looks, done } => {
-                if !looks {
+            Command::SetSeedAddresses(addresses) => self.handle(Input::LookedUp(addresses)),
+            Command::Order {
+                order,
+                query_only,
+                done,
+            } => {
+                if !query_only {
                     self.handle(Input::Order(order.clone()));
                 }
                 let _ = done.send(self.engine.progress(&order));
@@ -327,11 +331,11 @@ impl Driver {
                 self.leaving.push(done);
                 self.handle(Input::Leave);
             }
-            Command::PutDown { until } => {
-                self.leaves_until = Some(until);
+            Command::ReleaseShards { until } => {
+                self.leave_deadline = Some(until);
                 let now = self.now();
                 let left = until.since(now).mul_f64(CANCEL_AT);
-                self.hooks.hurry(now + left);
+                self.hooks.shorten_drains(now + left);
                 self.handle(Input::PutDown);
             }
             // It is looked at after every command.
@@ -342,16 +346,16 @@ impl Driver {
 
     /// Starts the hooks that are due, and tells the engine what they have done: `true`, if there was anything to tell.
     fn run_hooks(&mut self) -> bool {
-        let mut told = false;
+        let mut had_input = false;
         while let Some(input) = self.hooks.poll_input() {
             self.handle(input);
-            told = true;
+            had_input = true;
         }
         while let Some(job) = self.hooks.poll_job(&self.node) {
             let job = async move { Done::Hook(job.await) };
             self.spawn(job);
         }
-        told
+        had_input
     }
 
     #[allow(clippy::disallowed_methods, reason = "within the node's environment")]
@@ -360,7 +364,7 @@ impl Driver {
     }
 
     /// Drains the engine, and what the hooks make of that, until nothing is left.
-    async fn carry_out(&mut self) {
+    async fn drain_outputs(&mut self) {
         loop {
             while let Some(output) = self.engine.poll_output() {
                 if let Some(observer) = &self.observer {
@@ -373,8 +377,10 @@ impl Driver {
             }
         }
         self.publish();
-        self.news.drain(..).for_each(|event| self.node.emit(event));
-        for (waiting, result) in self.tags_set.drain(..) {
+        self.pending_events
+            .drain(..)
+            .for_each(|event| self.node.emit(event));
+        for (waiting, result) in self.tag_replies.drain(..) {
             let _ = waiting.send(result);
         }
     }
@@ -436,24 +442,24 @@ impl Driver {
                 for (shard, epoch) in shards {
                     table.open(shard, epoch);
                 }
-                self.node.announce_change();
+                self.node.notify_change();
             }
             Output::Close(shards) => {
                 let now = self.now();
                 let drain = self.engine.config().settings.timing.drain_timeout;
-                let left = self.leaves_until.map(|until| until.since(now));
-                let within = left.map_or(drain, |left| left.min(drain));
-                let deadline = now + within.mul_f64(CANCEL_AT);
+                let left = self.leave_deadline.map(|until| until.since(now));
+                let timeout = left.map_or(drain, |left| left.min(drain));
+                let deadline = now + timeout.mul_f64(CANCEL_AT);
                 self.hooks.close(&self.node, shards, deadline);
                 // For work that wants to come to an end by itself.
-                self.node.announce_change();
+                self.node.notify_change();
             }
             Output::Lease(view) => {
                 self.node.lease.store(view);
-                let before = std::mem::replace(&mut self.shown_lease, view);
+                let before = std::mem::replace(&mut self.published_lease, view);
                 // Whoever waits for its end must hear that it comes sooner; that it was put off is found out in time.
                 if view.generation != before.generation || view.until < before.until {
-                    self.node.announce_change();
+                    self.node.notify_change();
                 }
             }
             Output::Pace { pace, round_trip } => {
@@ -463,7 +469,7 @@ impl Driver {
                 self.members_changed = true;
                 self.node.routes.store(Arc::new(routes));
                 self.table();
-                self.node.announce_change();
+                self.node.notify_change();
             }
             Output::Event(event) => {
                 log(&self.node, &event);
@@ -478,7 +484,7 @@ impl Driver {
                         raft.record_successor(by).await;
                     }
                 }
-                self.news.push(event);
+                self.pending_events.push(event);
             }
             Output::Left => self.has_left = true,
         }
@@ -503,12 +509,12 @@ impl Driver {
     }
 
     /// Begins with an empty log, unless a leader's entries have just arrived: then the engine is about to hear of them.
-    async fn abandon_log(&mut self, facts: &mut mpsc::UnboundedReceiver<Input>) {
+    async fn abandon_log(&mut self, inputs: &mut mpsc::UnboundedReceiver<Input>) {
         let Some(raft) = &mut self.raft else { return };
         if raft.holds_entries() {
             return;
         }
-        match raft.begin_anew(facts).await {
+        match raft.reset(inputs).await {
             Ok(store) => {
                 self.node.raft.store(Some(Arc::new(raft.device.clone())));
                 if let Some(store) = store {
@@ -528,13 +534,13 @@ impl Driver {
 
     /// Whether nothing is left to be done for others: the calls that were handed to this node have been answered. It takes
     /// no more.
-    fn has_answered(&self) -> bool {
+    fn close_calls(&self) -> bool {
         let fails = self.is_superseded || self.node.failure.get().is_some();
         let was_open = !self.node.open_calls.are_closed();
         let is_last = self.node.open_calls.close();
         if was_open {
             // Who waits for an owner has to look for itself from now on whether that is still there.
-            self.node.announce_change();
+            self.node.notify_change();
         }
         is_last || fails
     }
@@ -544,26 +550,26 @@ impl Driver {
         self.node
             .gate
             .set_cluster(self.engine.established_cluster());
-        let shown = self.node.status.load();
+        let published = self.node.status.load();
         let quorum = self.engine.quorum();
-        let same = shown.state == self.engine.state()
-            && shown.role == self.engine.role()
-            && shown.leader.as_ref() == self.engine.leader()
-            && shown.term == self.engine.term()
-            && shown.cluster == self.engine.cluster()
-            && shown.cluster_version == self.engine.cluster_version()
-            && shown.quorum == quorum
-            && shown.standstill.as_ref() == self.engine.standstill();
+        let same = published.state == self.engine.state()
+            && published.role == self.engine.role()
+            && published.leader.as_ref() == self.engine.leader()
+            && published.term == self.engine.term()
+            && published.cluster == self.engine.cluster()
+            && published.cluster_version == self.engine.cluster_version()
+            && published.quorum == quorum
+            && published.standstill.as_ref() == self.engine.standstill();
         if same && !self.members_changed {
             return;
         }
         let members = if std::mem::take(&mut self.members_changed) {
             Arc::new(self.engine.members().clone())
         } else {
-            shown.members.clone()
+            published.members.clone()
         };
         let own = members.get(&self.node.instance.node);
-        let tags = own.map_or_else(|| shown.tags.clone(), |own| own.tags.clone());
+        let tags = own.map_or_else(|| published.tags.clone(), |own| own.tags.clone());
         self.node.status.store(Arc::new(Status {
             state: self.engine.state(),
             role: self.engine.role(),
@@ -580,7 +586,7 @@ impl Driver {
             quorum,
         }));
         // For those who wait for what it shows.
-        self.node.announce_change();
+        self.node.notify_change();
     }
 
     /// Stops serving, and tells the engine and the subscribers.
@@ -596,7 +602,7 @@ impl Driver {
         self.node.stopped.store(true, Ordering::Release);
         self.node.lease.revoke();
         self.handle(Input::Stop);
-        self.carry_out().await;
+        self.drain_outputs().await;
         ending
     }
 
@@ -606,7 +612,7 @@ impl Driver {
         self.node.extensions.clear();
         let ended = self.node.events.lock().map(|mut events| events.take());
         drop(ended);
-        self.node.announce_change();
+        self.node.notify_change();
         for waiting in self.leaving {
             let _ = waiting.send(ending);
         }
@@ -663,7 +669,7 @@ fn log(node: &Node, event: &Event) {
         ),
         Event::NodeFailed(other) => tracing::warn!(node = %node.instance, %other, "a node failed"),
         Event::AcquireFailed { shard, epoch } => {
-            node.unacquired.note_behind(*shard);
+            node.unacquired.record_behind(*shard);
             let reason = node.unacquired.reason(*shard).unwrap_or_default();
             tracing::warn!(node = %node.instance, %shard, %epoch, %reason, "a shard could not be acquired");
         }

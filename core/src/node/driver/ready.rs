@@ -9,29 +9,29 @@ use futures_util::FutureExt;
 use crate::node::{Command, Node};
 
 /// Pause between two questions.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A service that does not answer within this is not ready.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks all services, for as long as the node runs, and tells the driver when the answer changes.
 pub(super) async fn watch(node: Arc<Node>) {
-    let mut told = true;
+    let mut reported = true;
     while !node.is_stopped() {
         let ready = all_are_ready(&node).await;
-        if ready != told {
-            told = ready;
+        if ready != reported {
+            reported = ready;
             if node.commands.send(Command::Ready(ready)).is_err() {
                 return;
             }
         }
-        node.environment.sleep(ASK_EVERY).await;
+        node.environment.sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn all_are_ready(node: &Node) -> bool {
     for (name, service) in &node.services {
-        let asked = AssertUnwindSafe(service.clone().ready()).catch_unwind();
-        let reason = match node.environment.timeout(ANSWER_WITHIN, asked).await {
+        let hook = AssertUnwindSafe(service.clone().ready()).catch_unwind();
+        let reason = match node.environment.timeout(HOOK_TIMEOUT, hook).await {
             Some(Ok(true)) => continue,
             Some(Ok(false)) => "its ready hook says so",
             Some(Err(_)) => "its ready hook panicked",

@@ -25,7 +25,7 @@ use crate::runtime::{Environment, Supervisor};
 use crate::storage::Storage;
 use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::History;
-use crate::telemetry::metrics::Meters;
+use crate::telemetry::metrics::Metrics;
 use crate::transport::{BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Transport};
 use crate::types::ids::{
     ClusterId, ClusterName, Instance, LogIndex, MemberKind, PeerAddr, StoreId,
@@ -52,11 +52,11 @@ async fn start_here(checked: Checked) -> Result<Cluster, StartError> {
     let supervisor = Supervisor::new(&environment);
     // The transport and raft take the environment in which they are started.
     let essential = environment.essential(&supervisor);
-    let started = start_within(essential.clone(), supervisor, checked);
+    let started = start_node(essential.clone(), supervisor, checked);
     essential.scope(started).await
 }
 
-async fn start_within(
+async fn start_node(
     essential: Environment,
     supervisor: Arc<Supervisor>,
     checked: Checked,
@@ -108,7 +108,7 @@ async fn start_within(
     let engine = Engine::new(config, environment.rng(), environment.now());
     let rpc = Rpc::new(transport.clone(), environment.clone());
     let routes: Arc<ArcSwap<Routes>> = Arc::default();
-    let (facts_sender, facts) = mpsc::unbounded_channel();
+    let (inputs_sender, inputs) = mpsc::unbounded_channel();
     let raft = match is_member {
         true => {
             let config = RaftConfig {
@@ -125,7 +125,7 @@ async fn start_within(
                 (cluster.clone(), storage, stores),
                 state,
                 (&rpc, routes.clone()),
-                facts_sender.clone(),
+                inputs_sender.clone(),
                 &essential,
             );
             Some(member.await?)
@@ -134,7 +134,7 @@ async fn start_within(
     };
     let (commands_sender, commands) = mpsc::unbounded_channel();
     let (drained_sender, drained) = mpsc::unbounded_channel();
-    let meters = Meters::new(&instance.node);
+    let metrics = Metrics::new(&instance.node);
     let node = Arc::new(Node {
         versions: settings.versions,
         cluster,
@@ -159,12 +159,12 @@ async fn start_within(
         waiting_calls: WaitingCalls::default(),
         caller: CallIds::new(&environment),
         clocks: Clocks::new(settings.timing.clock_error),
-        executions: Arc::default(),
+        dedup: Arc::default(),
         open_writes: OpenWrites::new(&environment),
         open_calls: OpenCalls::default(),
         proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
         counters: SharedCounters::default(),
-        meters,
+        metrics,
         history: History::default(),
         event_log: EventLog::default(),
         traffic: Traffic::default(),
@@ -176,10 +176,10 @@ async fn start_within(
     });
     if !settings.seed_names.is_empty() {
         let names = settings.seed_names.clone();
-        let follow = dns::follow(node.clone(), names, facts_sender.clone());
+        let follow = dns::follow(node.clone(), names, inputs_sender.clone());
         node.spawn_supervised("the lookup of seeds", follow);
     }
-    let datagrams = spawn_listeners(&node, &essential, incoming, facts_sender, is_member);
+    let datagrams = spawn_listeners(&node, &essential, incoming, inputs_sender, is_member);
     if is_member && settings.balance == Balance::Measured {
         node.spawn_supervised("the measurement of load", load::measure(node.clone()));
     }
@@ -194,7 +194,7 @@ async fn start_within(
     );
     essential.spawn(driver.run(Sources {
         commands,
-        facts,
+        inputs,
         datagrams,
         drained,
         refused,
@@ -241,7 +241,7 @@ fn spawn_listeners(
     node: &Arc<Node>,
     essential: &Environment,
     incoming: mpsc::Receiver<Incoming>,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
     is_member: bool,
 ) -> mpsc::Receiver<(Peer, Bytes)> {
     let (datagrams_sender, datagrams) = mpsc::channel(DATAGRAM_QUEUE);
@@ -249,10 +249,10 @@ fn spawn_listeners(
         node.clone(),
         incoming,
         datagrams_sender,
-        facts.clone(),
+        inputs.clone(),
     ));
     if !is_member {
-        let follow = observe::follow(node.clone(), facts);
+        let follow = observe::follow(node.clone(), inputs);
         node.spawn_supervised("the task that follows the cluster", follow);
     }
     if !node.services.is_empty() {
@@ -269,7 +269,7 @@ pub(super) struct RaftMember {
     storage: Storage,
     state: SharedState,
     peers: Arc<dyn RaftPeers>,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
     environment: Environment,
 }
 
@@ -279,7 +279,7 @@ impl RaftMember {
         (cluster, storage, stores): (ClusterName, Storage, Stores),
         state: SharedState,
         (rpc, routes): (&Rpc, Arc<ArcSwap<Routes>>),
-        facts: mpsc::UnboundedSender<Input>,
+        inputs: mpsc::UnboundedSender<Input>,
         environment: &Environment,
     ) -> Result<Self, StartError> {
         let conversations = Conversations::new(rpc.clone(), environment.clone(), StreamKind::Raft);
@@ -292,7 +292,7 @@ impl RaftMember {
             stores,
             state.clone(),
             peers.clone(),
-            facts.clone(),
+            inputs.clone(),
         );
         let device = match started.await {
             Ok(device) => device,
@@ -308,7 +308,7 @@ impl RaftMember {
             storage,
             state,
             peers,
-            facts,
+            inputs,
             environment: environment.clone(),
         })
     }
@@ -342,21 +342,21 @@ impl RaftMember {
     /// Stops the raft member, throws its log and state away and starts another one with an empty store, whose id is
     /// returned. What the old one had to say is forgotten. If a leader's entries arrived at the last moment, the log
     /// is kept, and `None` returned.
-    pub(super) async fn begin_anew(
+    pub(super) async fn reset(
         &mut self,
-        facts: &mut mpsc::UnboundedReceiver<Input>,
+        inputs: &mut mpsc::UnboundedReceiver<Input>,
     ) -> Result<Option<StoreId>, RaftStartError> {
         self.device.shutdown().await;
         let keep = self.holds_entries();
         let state = self.state.clone();
         self.environment.blocking(move || state.reset()).await;
         // Nobody waits for what the old one has not applied.
-        let _ = self.facts.send(Input::CaughtUp(LogIndex(u64::MAX)));
+        let _ = self.inputs.send(Input::CaughtUp(LogIndex(u64::MAX)));
         let (environment, node) = (&self.environment, &self.config.instance.node);
         let opened = if keep {
             self.storage.open(environment, &self.cluster, node).await
         } else {
-            while facts.try_recv().is_ok() {}
+            while inputs.try_recv().is_ok() {}
             let anew = self.storage.begin_anew(environment, &self.cluster, node);
             anew.await
         };
@@ -367,7 +367,7 @@ impl RaftMember {
             stores,
             self.state.clone(),
             self.peers.clone(),
-            self.facts.clone(),
+            self.inputs.clone(),
         )
         .await?;
         Ok((!keep).then_some(store))
@@ -385,8 +385,8 @@ impl PeersOverStreams {
     /// when all nodes come back at other addresses, nobody could elect a leader who puts the new ones there.
     fn locate(&self, to: PeerAddr) -> PeerAddr {
         let routes = self.routes.load();
-        let heard = to.node.as_ref().and_then(|node| routes.addrs.get(node));
-        heard.cloned().unwrap_or(to)
+        let gossiped = to.node.as_ref().and_then(|node| routes.addrs.get(node));
+        gossiped.cloned().unwrap_or(to)
     }
 }
 
@@ -423,10 +423,10 @@ impl RaftPeers for PeersOverStreams {
 
     fn found(&self) -> Vec<PeerAddr> {
         let routes = self.routes.load();
-        let there = routes
+        let reachable = routes
             .addrs
             .iter()
             .filter(|(node, _)| !routes.unreachable.contains(*node));
-        there.map(|(_, addr)| addr.clone()).collect()
+        reachable.map(|(_, addr)| addr.clone()).collect()
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::engine::Input;
 use crate::node::Node;
-use crate::node::rpc::{refuse_client, serve};
+use crate::node::rpc::{reject_client, serve};
 use crate::runtime::Environment;
 use crate::transport::{Incoming, Peer, PeerKind, Stream};
 use crate::types::limits::STREAM_DEADLINE;
@@ -24,7 +24,7 @@ pub(super) async fn receive(
     node: Arc<Node>,
     mut incoming: mpsc::Receiver<Incoming>,
     datagrams: mpsc::Sender<(Peer, Bytes)>,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
 ) {
     let essential = Environment::current();
     let mut tasks = JoinSet::new();
@@ -51,7 +51,7 @@ pub(super) async fn receive(
         match next {
             None => return,
             Some(Incoming::Datagram { from, .. }) if from.kind == PeerKind::Client => {
-                refuse_client(&node, &from, "a datagram", "datagrams of clients refused");
+                reject_client(&node, &from, "a datagram", "datagrams of clients refused");
             }
             Some(Incoming::Datagram { from, payload }) => {
                 if datagrams.try_send((from, payload)).is_err() {
@@ -66,7 +66,7 @@ pub(super) async fn receive(
             }
             Some(Incoming::Superseded { by }) => {
                 // Nobody listens once the driver has ended.
-                let _ = facts.send(Input::Superseded { by });
+                let _ = inputs.send(Input::Superseded { by });
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::runtime::Environment;
 pub(crate) struct CallerId(u128);
 
 impl CallerId {
-    pub(crate) fn draw(environment: &Environment) -> Self {
+    pub(crate) fn random(environment: &Environment) -> Self {
         let (high, low) = (environment.next_seed(), environment.next_seed());
         Self(u128::from(high) << 64 | u128::from(low))
     }
@@ -50,7 +50,7 @@ struct Slots {
 impl CallIds {
     pub(crate) fn new(environment: &Environment) -> Arc<Self> {
         Arc::new(Self {
-            id: CallerId::draw(environment),
+            id: CallerId::random(environment),
             slots: Mutex::default(),
         })
     }
@@ -60,13 +60,13 @@ impl CallIds {
     }
 
     /// Begins a call. It has ended when the ticket is dropped.
-    pub(crate) fn begin(self: &Arc<Self>) -> Ticket {
+    pub(crate) fn begin(self: &Arc<Self>) -> CallSlot {
         let mut slots = self.slots();
         let (slot, number) = slots.free.pop().unwrap_or_else(|| {
             slots.count += 1;
             (slots.count - 1, 0)
         });
-        Ticket {
+        CallSlot {
             caller: self.clone(),
             id: CallId {
                 caller: self.id,
@@ -79,18 +79,18 @@ impl CallIds {
 
 /// A call that is under way.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct CallSlot {
     caller: Arc<CallIds>,
     id: CallId,
 }
 
-impl Ticket {
+impl CallSlot {
     pub(crate) fn id(&self) -> CallId {
         self.id
     }
 }
 
-impl Drop for Ticket {
+impl Drop for CallSlot {
     fn drop(&mut self) {
         let next = (self.id.slot, self.id.number + 1);
         self.caller.slots().free.push(next);

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::call_ids::CallId;
 use super::clocks::ClockReading;
-use super::messages::EXACT_CALLS;
-use super::outgoing::{ClientAim, Delivered, Delivery, Progress, deliver};
+use super::messages::EXACT_CALLS_VERSION;
+use super::outgoing::{ClientCall, Delivered, Delivery, Progress, deliver};
 use crate::node::Node;
 use crate::transport::Peer;
 use crate::types::call::{Answer, CallError, Request, Target};
@@ -22,7 +22,7 @@ use crate::types::time::Time;
 use crate::wire::{decode, decode_shared, encode};
 
 /// Longest time that a client's call is tried and remembered, whatever the client says: it holds a task and a place for so long.
-pub(crate) const MAX_CALL: Duration = Duration::from_secs(3_600);
+pub(crate) const MAX_CALL_DURATION: Duration = Duration::from_secs(3_600);
 
 /// A call of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ impl ClientRequest {
             target: self.target,
             service: self.service,
             body: self.body,
-            deadline: Duration::from_micros(self.time_left_us).min(MAX_CALL),
+            deadline: Duration::from_micros(self.time_left_us).min(MAX_CALL_DURATION),
             idempotent: self.idempotent,
             metadata: Metadata::default(),
         }
@@ -140,11 +140,11 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
         name: from.instance.node.clone(),
         kind: from.kind,
     };
-    if from.version < EXACT_CALLS {
+    if from.version < EXACT_CALLS_VERSION {
         let request: ClientRequest = decode(request)?;
         let call = super::outgoing::call_for(node, request.into_request(), caller);
-        let (result, effort) = call.await;
-        node.called(&result, &effort);
+        let (result, stats) = call.await;
+        node.record_call(&result, &stats);
         return Some(encode(&ClientResponse::from(result)));
     }
     let (request, ticket, metadata): (ClientRequest, ClientTicket, Metadata) =
@@ -169,36 +169,36 @@ async fn deliver_for_client(
     let delivery = Delivery {
         request,
         caller,
-        until: ticket.until.min(now + MAX_CALL),
-        client: Some(ClientAim {
+        until: ticket.until.min(now + MAX_CALL_DURATION),
+        client: Some(ClientCall {
             id: ticket.id,
             cluster: ticket.cluster,
             epoch: ticket.epoch,
             map: ticket.map,
-            left: Duration::from_micros(ticket.left_us).min(MAX_CALL),
+            left: Duration::from_micros(ticket.left_us).min(MAX_CALL_DURATION),
         }),
     };
-    let patience = request.deadline.min(delivery.until.since(now));
+    let timeout = request.deadline.min(delivery.until.since(now));
     let mut progress = Progress::new(now);
     let delivered = deliver(node, &delivery, &mut progress);
-    let delivered = node.environment.timeout(patience, delivered).await;
+    let delivered = node.environment.timeout(timeout, delivered).await;
     if let Some(Delivered::Result(result)) = &delivered {
-        node.called(result, &progress.effort);
+        node.record_call(result, &progress.stats);
     }
-    let perhaps = progress
-        .perhaps
+    let maybe_executed = progress
+        .maybe_executed
         .as_ref()
-        .map(|perhaps| perhaps.reason.clone());
+        .map(|maybe_executed| maybe_executed.reason.clone());
     match delivered {
-        Some(Delivered::EpochPassed) => ClientResponse::EpochPassed(perhaps),
-        Some(Delivered::Result(Err(error))) if error.is_retryable() => match perhaps {
+        Some(Delivered::EpochPassed) => ClientResponse::EpochPassed(maybe_executed),
+        Some(Delivered::Result(Err(error))) if error.is_retryable() => match maybe_executed {
             Some(reason) => ClientResponse::Open(reason),
             None => Err(error).into(),
         },
         Some(Delivered::Result(result)) => result.into(),
-        None if perhaps.is_some() || progress.is_sent => {
-            ClientResponse::Open(perhaps.unwrap_or_else(|| "the owner works on it".to_owned()))
-        }
+        None if maybe_executed.is_some() || progress.is_sent => ClientResponse::Open(
+            maybe_executed.unwrap_or_else(|| "the owner works on it".to_owned()),
+        ),
         None => Err(progress.timed_out()).into(),
     }
 }
@@ -246,6 +246,6 @@ mod tests {
     fn no_client_waits_for_ever() {
         let request = Request::key("k", "");
         let forever = ClientRequest::new(&request, Duration::MAX);
-        assert_eq!(forever.into_request().deadline, MAX_CALL);
+        assert_eq!(forever.into_request().deadline, MAX_CALL_DURATION);
     }
 }

@@ -16,7 +16,7 @@ use crate::types::timing::MAX_CLOCK_ERROR;
 use crate::wire::{self, FrameError, Lost, RpcError, StreamKind, decode};
 
 /// A reading is asked for anew when its age costs a call more than this part of its time.
-const WORTH_ASKING: f64 = 0.1;
+const MAX_DRIFT_FRACTION: f64 = 0.1;
 /// Most clocks that are remembered: nodes of a cluster, and some that have gone.
 const MAX_CLOCKS: usize = 2 * crate::types::limits::MAX_WORKERS;
 
@@ -37,23 +37,23 @@ pub(crate) struct ClockReading {
 pub(crate) struct Clocks {
     /// By how much our own rate may err.
     error: f64,
-    known: Mutex<BTreeMap<NodeId, Known>>,
+    known: Mutex<BTreeMap<NodeId, Estimate>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct Estimate {
     boot: BootId,
     /// What it showed, at the latest when we heard of it.
-    stamp: Time,
-    heard: Time,
+    remote_time: Time,
+    received_at: Time,
     /// How fast it goes at least, in units of our clock.
     rate: f64,
 }
 
-impl Known {
+impl Estimate {
     /// What it shows at least when ours shows `at`.
     fn at(&self, at: Time) -> Time {
-        self.stamp + at.since(self.heard).mul_f64(self.rate)
+        self.remote_time + at.since(self.received_at).mul_f64(self.rate)
     }
 }
 
@@ -65,7 +65,7 @@ impl Clocks {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, Known>> {
+    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, Estimate>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -77,18 +77,18 @@ impl Clocks {
         }
     }
 
-    /// A node has said what its clock shows; that reached us at `heard`.
-    pub(crate) fn note(&self, of: &Instance, reading: ClockReading, heard: Time) {
+    /// A node has said what its clock shows; that reached us at `received_at`.
+    pub(crate) fn record(&self, of: &Instance, reading: ClockReading, received_at: Time) {
         if !(0.0..=MAX_CLOCK_ERROR).contains(&reading.error) {
             return;
         }
         let error = self.error.max(reading.error);
         let rate = (1.0 - error) / (1.0 + error);
         let mut clocks = self.known();
-        let mut known = Known {
+        let mut known = Estimate {
             boot: of.boot,
-            stamp: reading.now,
-            heard,
+            remote_time: reading.now,
+            received_at,
             rate,
         };
         let Some(before) = clocks.get_mut(&of.node) else {
@@ -99,11 +99,11 @@ impl Clocks {
             return;
         };
         if before.boot == of.boot {
-            if heard < before.heard {
+            if received_at < before.received_at {
                 return;
             }
             // What was known may say more than a reading that was under way for longer.
-            known.stamp = known.stamp.max(before.at(heard));
+            known.remote_time = known.remote_time.max(before.at(received_at));
         }
         *before = known;
     }
@@ -113,9 +113,9 @@ impl Clocks {
     pub(crate) fn translate(&self, of: &Instance, now: Time, deadline: Time) -> Option<Time> {
         let known = *self.known().get(&of.node)?;
         // It may have been heard of after `now` was read.
-        let left = deadline.since(now.max(known.heard));
-        let lost = now.since(known.heard).mul_f64(1.0 - known.rate);
-        let is_fresh = !left.is_zero() && lost <= left.mul_f64(WORTH_ASKING);
+        let left = deadline.since(now.max(known.received_at));
+        let lost = now.since(known.received_at).mul_f64(1.0 - known.rate);
+        let is_fresh = !left.is_zero() && lost <= left.mul_f64(MAX_DRIFT_FRACTION);
         (known.boot == of.boot && is_fresh).then(|| known.at(deadline))
     }
 }
@@ -126,9 +126,9 @@ pub(super) fn latest_after(now: Time, left: Duration) -> Time {
 }
 
 /// Asks the node at the other end of a fresh stream what its clock shows.
-pub(crate) async fn ask_clock(stream: Stream, peer: &Peer) -> Result<ClockReading, RpcError> {
+pub(crate) async fn query_clock(stream: Stream, peer: &Peer) -> Result<ClockReading, RpcError> {
     let (kind, mut is_sent) = (StreamKind::Clock, false);
-    let asked = wire::ask(
+    let response = wire::ask(
         stream,
         kind,
         peer.version,
@@ -136,7 +136,7 @@ pub(crate) async fn ask_clock(stream: Stream, peer: &Peer) -> Result<ClockReadin
         MAX_READING_BYTES,
         &mut is_sent,
     );
-    decode(&asked.await?).ok_or_else(|| Lost::Broken(FrameError::CutOff).into())
+    decode(&response.await?).ok_or_else(|| Lost::Broken(FrameError::CutOff).into())
 }
 
 #[cfg(test)]
@@ -166,7 +166,7 @@ mod tests {
     fn a_clock_is_asked_for_when_it_is_unknown_of_another_run_or_old() {
         let clocks = Clocks::new(0.01);
         assert_eq!(clocks.translate(&instance(1), at(0), at(100)), None);
-        clocks.note(&instance(1), reading(7_000), at(0));
+        clocks.record(&instance(1), reading(7_000), at(0));
         let translated = clocks.translate(&instance(1), at(0), at(100)).unwrap();
         assert!(
             translated > at(7_097) && translated < at(7_100),
@@ -184,7 +184,7 @@ mod tests {
         fn c4_a_translated_deadline_never_comes_after_the_deadline(
             ours in 0.99_f64..1.01, theirs in 0.99_f64..1.01,
             readings in prop::collection::vec((0_u64..5_000, 0_u64..300), 1..6),
-            wait in 0_u64..20_000, patience in 1_u64..10_000,
+            wait in 0_u64..20_000, timeout in 1_u64..10_000,
         ) {
             let (our_clock, their_clock) = (
                 |ms: f64| Time(((1_000.0 + ms * ours) * 1e6) as u64),
@@ -196,13 +196,13 @@ mod tests {
                 let reading = ClockReading { now: their_clock(said as f64), error: 0.01 };
                 // Answers may overtake each other: each is noted when it arrives.
                 last = last.max((said + travelled) as f64);
-                clocks.note(&instance(1), reading, our_clock(last));
+                clocks.record(&instance(1), reading, our_clock(last));
             }
             // Whoever has just asked need not ask again.
             let (now, soon) = (our_clock(last), our_clock(last + 1.0));
             prop_assert!(clocks.translate(&instance(1), now, soon).is_some());
             let now = last + wait as f64;
-            let deadline = now + patience as f64;
+            let deadline = now + timeout as f64;
             // Rule C2: whatever a later copy names.
             let left = our_clock(deadline).since(our_clock(now));
             prop_assert!(latest_after(their_clock(now), left) >= their_clock(deadline));

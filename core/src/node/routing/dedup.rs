@@ -17,19 +17,19 @@ use crate::types::limits::{MAX_REMEMBERED_ANSWER_BYTES, MAX_REMEMBERED_CALLS};
 use crate::types::time::Time;
 
 /// How often records of which no copy can come any more are dropped.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What was executed here for others, and what is being executed.
 #[derive(Debug, Default)]
-pub(crate) struct Executions(Mutex<Table>);
+pub(crate) struct DedupTable(Mutex<State>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct State {
     callers: BTreeMap<CallerId, BTreeMap<u32, Slot>>,
     /// Invariant: the number of slots of all callers.
     slots: usize,
-    /// Invariant: the sum of `answer_bytes` of all slots.
-    answer_bytes: usize,
+    /// Invariant: the sum of `response_bytes` of all slots.
+    response_bytes: usize,
     sweep_at: Time,
 }
 
@@ -38,7 +38,7 @@ struct Table {
 struct Slot {
     /// No copy of any call of this slot is taken from then on.
     until: Time,
-    answer_bytes: usize,
+    response_bytes: usize,
     record: Record,
     /// Told of the next change of the record. Made by the first one who waits: most calls are over before anybody does.
     changed: Option<Arc<Notify>>,
@@ -64,46 +64,46 @@ pub(super) enum Arrival {
     /// Execute it.
     First(Execution),
     /// It is being executed: wait for that.
-    Later(LaterCopy),
+    InFlight(Duplicate),
     /// It needs no execution.
-    Answered(CallResponse),
+    Respond(CallResponse),
 }
 
-/// A call that is being executed. Dropped without [`end`](Self::end), it was interrupted.
+/// A call that is being executed. Dropped without [`complete`](Self::complete), it was interrupted.
 pub(super) struct Execution {
-    executions: Arc<Executions>,
+    dedup: Arc<DedupTable>,
     id: CallId,
     epoch: Epoch,
-    has_ended: bool,
+    is_complete: bool,
 }
 
 /// A copy that waits for the execution of another one.
-pub(super) struct LaterCopy {
-    executions: Arc<Executions>,
+pub(super) struct Duplicate {
+    dedup: Arc<DedupTable>,
     id: CallId,
     epoch: Epoch,
 }
 
-impl Executions {
-    fn table(&self) -> MutexGuard<'_, Table> {
+impl DedupTable {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a copy of a call, whose shard is served under the ticket's epoch. The call is remembered until `last_end`, which
+    /// Takes in a copy of a call, whose shard is served under the ticket's epoch. The call is remembered until `retain_until`, which
     /// may be later than the end that this copy names: later ones can know our clock better.
     pub(super) fn begin(
         self: &Arc<Self>,
         ticket: &CallTicket,
         now: Time,
-        last_end: Time,
+        retain_until: Time,
     ) -> Arrival {
         let (id, epoch) = (ticket.id, ticket.epoch);
         let until = match mutated(Mutant::RecordsEndWithTheCopy) {
             true => ticket.until,
-            false => last_end,
+            false => retain_until,
         };
-        let mut table = self.table();
-        table.sweep(now);
+        let mut state = self.state();
+        state.sweep(now);
         let record = Record {
             number: id.number,
             epoch,
@@ -111,64 +111,60 @@ impl Executions {
         };
         // Made only to be returned: dropped here, it would ask for the table again.
         let execution = || Execution {
-            executions: self.clone(),
+            dedup: self.clone(),
             id,
             epoch,
-            has_ended: false,
+            is_complete: false,
         };
-        let Some(slot) = table.slot(&id) else {
-            if table.slots >= MAX_REMEMBERED_CALLS {
-                return Arrival::Answered(CallResponse::Overloaded);
+        let Some(slot) = state.slot(&id) else {
+            if state.slots >= MAX_REMEMBERED_CALLS {
+                return Arrival::Respond(CallResponse::Overloaded);
             }
             let slot = Slot {
                 until,
-                answer_bytes: 0,
+                response_bytes: 0,
                 record,
                 changed: None,
             };
-            table
+            state
                 .callers
                 .entry(id.caller)
                 .or_default()
                 .insert(id.slot, slot);
-            table.slots += 1;
+            state.slots += 1;
             return Arrival::First(execution());
         };
         let known = &slot.record;
-        let is_late = (id.number, epoch) < (known.number, known.epoch);
-        if is_late && !mutated(Mutant::EndedCallsExecuted) {
-            return Arrival::Answered(CallResponse::Ended);
+        let is_stale = (id.number, epoch) < (known.number, known.epoch);
+        if is_stale && !mutated(Mutant::EndedCallsExecuted) {
+            return Arrival::Respond(CallResponse::Ended);
         }
         if known.is(&id, epoch) {
             match &known.response {
                 None => {
-                    let executions = self.clone();
-                    return Arrival::Later(LaterCopy {
-                        executions,
-                        id,
-                        epoch,
-                    });
+                    let dedup = self.clone();
+                    return Arrival::InFlight(Duplicate { dedup, id, epoch });
                 }
                 Some(CallResponse::Interrupted(_)) if ticket.idempotent => {}
                 // Not executed: the lease lapsed, or time was up, before the shard's earlier writes were settled.
                 Some(CallResponse::NotYetServing(_)) => {}
-                Some(response) => return Arrival::Answered(response.clone()),
+                Some(response) => return Arrival::Respond(response.clone()),
             }
         }
         slot.until = slot.until.max(until);
-        let freed = std::mem::take(&mut slot.answer_bytes);
+        let freed = std::mem::take(&mut slot.response_bytes);
         slot.change(|slot| *slot = record);
-        table.answer_bytes -= freed;
+        state.response_bytes -= freed;
         Arrival::First(execution())
     }
 
     /// Waits until the record of the call's slot yields something. `None`: it is gone, which it is only once the call has ended.
-    async fn wait_for<T>(&self, id: &CallId, look: impl Fn(&Record) -> Option<T>) -> Option<T> {
+    async fn wait_for<T>(&self, id: &CallId, check: impl Fn(&Record) -> Option<T>) -> Option<T> {
         loop {
             let changed = {
-                let mut table = self.table();
-                let slot = table.slot(id)?;
-                if let Some(found) = look(&slot.record) {
+                let mut state = self.state();
+                let slot = state.slot(id)?;
+                if let Some(found) = check(&slot.record) {
                     return Some(found);
                 }
                 // Made while nobody can change the record: it hears of whatever comes next.
@@ -181,26 +177,26 @@ impl Executions {
         }
     }
 
-    fn end(&self, id: &CallId, epoch: Epoch, response: CallResponse) {
+    fn complete(&self, id: &CallId, epoch: Epoch, response: CallResponse) {
         let bytes = match &response {
             CallResponse::Answer { body, .. } | CallResponse::ServiceError(body) => body.len(),
             _ => 0,
         };
-        let mut table = self.table();
-        let has_room = table.answer_bytes + bytes <= MAX_REMEMBERED_ANSWER_BYTES;
-        let Some(slot) = table.slot(id) else { return };
+        let mut state = self.state();
+        let has_capacity = state.response_bytes + bytes <= MAX_REMEMBERED_ANSWER_BYTES;
+        let Some(slot) = state.slot(id) else { return };
         if !slot.record.is(id, epoch) {
             return;
         }
-        let (response, kept) = if has_room {
+        let (response, kept) = if has_capacity {
             (response, bytes)
         } else {
             let reason = "it was executed, but the owner keeps too many answers to keep this one";
             (CallResponse::Interrupted(reason.to_owned()), 0)
         };
-        slot.answer_bytes = kept;
+        slot.response_bytes = kept;
         slot.change(|record| record.response = Some(response));
-        table.answer_bytes += kept;
+        state.response_bytes += kept;
     }
 }
 
@@ -213,7 +209,7 @@ impl Slot {
     }
 }
 
-impl Table {
+impl State {
     fn slot(&mut self, id: &CallId) -> Option<&mut Slot> {
         self.callers.get_mut(&id.caller)?.get_mut(&id.slot)
     }
@@ -222,43 +218,46 @@ impl Table {
         if now < self.sweep_at {
             return;
         }
-        self.sweep_at = now + SWEEP_EVERY;
+        self.sweep_at = now + SWEEP_INTERVAL;
         let (mut slots, mut bytes) = (0, 0);
         self.callers.retain(|_, caller| {
             caller.retain(|_, slot| slot.until > now || slot.record.response.is_none());
             slots += caller.len();
-            bytes += caller.values().map(|slot| slot.answer_bytes).sum::<usize>();
+            bytes += caller
+                .values()
+                .map(|slot| slot.response_bytes)
+                .sum::<usize>();
             !caller.is_empty()
         });
-        (self.slots, self.answer_bytes) = (slots, bytes);
+        (self.slots, self.response_bytes) = (slots, bytes);
     }
 }
 
 impl Execution {
     /// Resolves when the caller has ended the call: another one has its slot, or it was sent anew for a later epoch.
-    pub(super) async fn overtaken(&self) {
+    pub(super) async fn superseded(&self) {
         let (id, epoch) = (self.id, self.epoch);
-        let is_overtaken = |record: &Record| (!record.is(&id, epoch)).then_some(());
-        self.executions.wait_for(&id, is_overtaken).await;
+        let is_superseded = |record: &Record| (!record.is(&id, epoch)).then_some(());
+        self.dedup.wait_for(&id, is_superseded).await;
     }
 
     /// What copies are answered from now on.
-    pub(super) fn end(mut self, response: CallResponse) {
-        self.has_ended = true;
-        self.executions.end(&self.id, self.epoch, response);
+    pub(super) fn complete(mut self, response: CallResponse) {
+        self.is_complete = true;
+        self.dedup.complete(&self.id, self.epoch, response);
     }
 }
 
 impl Drop for Execution {
     fn drop(&mut self) {
-        if !self.has_ended {
+        if !self.is_complete {
             let response = CallResponse::Interrupted("the owner stopped working on it".to_owned());
-            self.executions.end(&self.id, self.epoch, response);
+            self.dedup.complete(&self.id, self.epoch, response);
         }
     }
 }
 
-impl LaterCopy {
+impl Duplicate {
     /// What became of the call.
     pub(super) async fn response(self) -> CallResponse {
         let (id, epoch) = (self.id, self.epoch);
@@ -266,7 +265,7 @@ impl LaterCopy {
             true => record.response.clone(),
             false => Some(CallResponse::Ended),
         };
-        let response = self.executions.wait_for(&id, response).await;
+        let response = self.dedup.wait_for(&id, response).await;
         response.unwrap_or(CallResponse::Ended)
     }
 }
@@ -283,21 +282,22 @@ mod tests {
 
     #[test]
     fn c2_a_call_is_remembered_although_a_later_copy_names_a_later_end() {
-        let executions = Arc::new(Executions::default());
+        let dedup = Arc::new(DedupTable::default());
         let id = CallIds::new(&Environment::system()).begin().id();
-        let copy = |until| CallTicket {
+        let attempt = |until| CallTicket {
             id,
             epoch: Epoch(1),
             until: at(until),
             idempotent: false,
         };
-        let begin = |until, now, last_end| executions.begin(&copy(until), at(now), at(last_end));
+        let begin =
+            |until, now, retain_until| dedup.begin(&attempt(until), at(now), at(retain_until));
         let Arrival::First(execution) = begin(4_900, 0, 6_000) else {
             panic!("the first copy is executed");
         };
-        execution.end(CallResponse::NoSuchService);
+        execution.complete(CallResponse::NoSuchService);
         let again = begin(4_990, 4_950, 5_100);
-        assert!(matches!(again, Arrival::Answered(_)), "executed twice");
+        assert!(matches!(again, Arrival::Respond(_)), "executed twice");
         let Arrival::First(_) = begin(99_000, 98_950, 99_100) else {
             panic!("records end");
         };
@@ -305,22 +305,22 @@ mod tests {
 
     #[test]
     fn c2_a_call_that_waited_in_vain_for_its_shard_is_executed_when_a_copy_comes() {
-        let executions = Arc::new(Executions::default());
+        let dedup = Arc::new(DedupTable::default());
         let ticket = CallTicket {
             id: CallIds::new(&Environment::system()).begin().id(),
             epoch: Epoch(1),
             until: at(5_000),
             idempotent: false,
         };
-        let begin = |now| executions.begin(&ticket, at(now), at(6_000));
+        let begin = |now| dedup.begin(&ticket, at(now), at(6_000));
         let Arrival::First(execution) = begin(0) else {
             panic!("the first copy is executed");
         };
-        execution.end(CallResponse::NotYetServing("earlier writes".to_owned()));
+        execution.complete(CallResponse::NotYetServing("earlier writes".to_owned()));
         let Arrival::First(execution) = begin(100) else {
             panic!("nothing was executed yet");
         };
-        execution.end(CallResponse::NoSuchService);
-        assert!(matches!(begin(200), Arrival::Answered(_)), "executed twice");
+        execution.complete(CallResponse::NoSuchService);
+        assert!(matches!(begin(200), Arrival::Respond(_)), "executed twice");
     }
 }

@@ -15,23 +15,23 @@ use crate::wire::{decode, encode};
 pub fn reencode_call_message(bytes: &[u8]) -> Option<Bytes> {
     let (kind, body) = bytes.split_first()?;
     match kind {
-        0 => again::<CallRequest>(body),
-        1 => again::<(CallRequest, CallTicket, Context)>(body),
-        2 => again::<CallResponse>(body),
-        3 => again::<TimedResponse>(body),
-        4 => again::<ClientRequest>(body),
-        5 => again::<(ClientRequest, ClientTicket, Metadata)>(body),
-        6 => again::<ClientResponse>(body),
-        7 => again::<clients::TimedResponse>(body),
-        9 => again::<RelayRequest>(body),
-        10 => again::<RelayedRequest>(body),
-        11 => again::<Confirmation>(body),
+        0 => reencode::<CallRequest>(body),
+        1 => reencode::<(CallRequest, CallTicket, Context)>(body),
+        2 => reencode::<CallResponse>(body),
+        3 => reencode::<TimedResponse>(body),
+        4 => reencode::<ClientRequest>(body),
+        5 => reencode::<(ClientRequest, ClientTicket, Metadata)>(body),
+        6 => reencode::<ClientResponse>(body),
+        7 => reencode::<clients::TimedResponse>(body),
+        9 => reencode::<RelayRequest>(body),
+        10 => reencode::<RelayedRequest>(body),
+        11 => reencode::<Confirmation>(body),
         _ => KnownMap::default()
             .updated(body)
-            .map(|known| encode(&known.question())),
+            .map(|known| encode(&known.query())),
     }
 }
 
-fn again<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Bytes> {
+fn reencode<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Bytes> {
     decode::<T>(body).map(|message| encode(&message))
 }

@@ -13,7 +13,7 @@ use tracing::Instrument;
 
 use super::clocks::latest_after;
 use super::dedup::Arrival;
-use super::messages::{CallRequest, CallResponse, CallTicket, EXACT_CALLS, TimedResponse};
+use super::messages::{CallRequest, CallResponse, CallTicket, EXACT_CALLS_VERSION, TimedResponse};
 use crate::api::cluster::Cluster;
 use crate::api::guard::ShardGuard;
 use crate::api::service::{ErasedService, ServiceError, ServiceRequest};
@@ -30,12 +30,12 @@ use crate::wire::{decode, decode_shared, encode};
 
 /// How long a call waits on a node that should serve its shard and does not yet. Short, because a caller whose
 /// peer dies meanwhile cannot know that nothing was executed.
-const WAIT_FOR_SHARD: Duration = Duration::from_millis(100);
+const SHARD_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Answers one call of a peer; `None`: the bytes are no call.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
     let sender = &from.instance.node;
-    if from.version < EXACT_CALLS {
+    if from.version < EXACT_CALLS_VERSION {
         let request: CallRequest = decode(request)?;
         let left = Duration::from_micros(request.time_left_us);
         let until = node.environment.now() + left;
@@ -43,16 +43,16 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
             caller: Caller::node(sender),
             metadata: Metadata::default(),
         };
-        let response = answer(node, sender, request, context, until, None).await;
+        let response = respond(node, sender, request, context, until, None).await;
         return Some(encode(&response.for_version_1()));
     }
     let (request, ticket, context): (CallRequest, CallTicket, Context) = decode_shared(request)?;
-    let response = answer(node, sender, request, context, ticket.until, Some(&ticket)).await;
+    let response = respond(node, sender, request, context, ticket.until, Some(&ticket)).await;
     let response: TimedResponse = (node.clock_reading(), response);
     Some(encode(&response))
 }
 
-async fn answer(
+async fn respond(
     node: &Arc<Node>,
     from: &NodeId,
     request: CallRequest,
@@ -64,10 +64,10 @@ async fn answer(
     if now >= until && !mutated(Mutant::CallsWithoutEnd) {
         return CallResponse::Ended;
     }
-    let last_end = latest_after(now, Duration::from_micros(request.time_left_us));
+    let retain_until = latest_after(now, Duration::from_micros(request.time_left_us));
     let guard = match enter(node, &request, ticket, until).await {
         Ok(guard) => guard,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
     let call = ServiceCall {
         service: node.service(&request.service),
@@ -78,7 +78,7 @@ async fn answer(
         until,
     };
     match ticket {
-        Some(ticket) => execute_once(node, guard, call, ticket, last_end).await,
+        Some(ticket) => execute_once(node, guard, call, ticket, retain_until).await,
         None => execute(node, guard, call).await,
     }
 }
@@ -99,7 +99,7 @@ async fn enter(
     if let Some(guard) = take() {
         return Ok(guard);
     }
-    let Some(_place) = node.waiting_calls.enter() else {
+    let Some(_permit) = node.waiting_calls.enter() else {
         return Err(CallResponse::Overloaded);
     };
     let wait = async {
@@ -131,16 +131,16 @@ async fn enter(
             }
         }
     };
-    let patience = WAIT_FOR_SHARD.min(until.since(node.environment.now()));
-    let waited = node.environment.timeout(patience, wait).await;
+    let timeout = SHARD_WAIT_TIMEOUT.min(until.since(node.environment.now()));
+    let waited = node.environment.timeout(timeout, wait).await;
     waited.unwrap_or_else(|| {
-        let reason = why_not_acquired(node, request.shard);
+        let reason = acquire_failure(node, request.shard);
         Err(reason.map_or(CallResponse::NotServing, CallResponse::NotYetServing))
     })
 }
 
 /// What a call waits for whose shard this node should serve, but cannot acquire.
-pub(super) fn why_not_acquired(node: &Node, shard: ShardId) -> Option<String> {
+pub(super) fn acquire_failure(node: &Node, shard: ShardId) -> Option<String> {
     let reason = node.unacquired.reason(shard)?;
     Some(format!(
         "shard {shard} to be acquired, which fails: {reason}"
@@ -160,18 +160,18 @@ pub(super) struct ServiceCall {
 }
 
 /// Runs the service for the first copy of a call; later ones are answered like that one (rule C2). None of them names an end
-/// after `last_end`.
+/// after `retain_until`.
 pub(super) async fn execute_once(
     node: &Arc<Node>,
     guard: ShardGuard,
     call: ServiceCall,
     ticket: &CallTicket,
-    last_end: Time,
+    retain_until: Time,
 ) -> CallResponse {
     let now = node.environment.now();
-    match node.executions.begin(ticket, now, last_end) {
-        Arrival::Answered(response) => response,
-        Arrival::Later(waiting) => {
+    match node.dedup.begin(ticket, now, retain_until) {
+        Arrival::Respond(response) => response,
+        Arrival::InFlight(waiting) => {
             // The copy that is executed holds the shard.
             drop(guard);
             let left = call.until.since(node.environment.now());
@@ -182,9 +182,9 @@ pub(super) async fn execute_once(
             let response = tokio::select! {
                 biased;
                 response = execute(node, guard, call) => response,
-                () = execution.overtaken() => CallResponse::Ended,
+                () = execution.superseded() => CallResponse::Ended,
             };
-            execution.end(response.clone());
+            execution.complete(response.clone());
             response
         }
     }
@@ -201,7 +201,7 @@ pub(super) async fn execute(
     };
     let (shard, epoch, until) = (guard.shard(), guard.epoch(), call.until);
     let span = spans::serve(&node.instance.node, shard, epoch, &call.context);
-    let answer = |guard| {
+    let serve = |guard| {
         service.call(ServiceRequest {
             guard,
             key: call.key,
@@ -211,7 +211,7 @@ pub(super) async fn execute(
             cluster: Cluster::for_call(node, call.context),
         })
     };
-    match work(node, guard, until, answer).instrument(span).await {
+    match work(node, guard, until, serve).instrument(span).await {
         Worked::Done(Ok(body)) if body.len() > MAX_REQUEST_BYTES => too_large(&body, "answer"),
         Worked::Done(Ok(body)) => CallResponse::Answer { epoch, body },
         Worked::Done(Err(ServiceError(error))) if error.len() > MAX_REQUEST_BYTES => {
@@ -263,17 +263,17 @@ pub(crate) async fn work<F: Future>(
     if !settled {
         return Worked::NotBegun;
     }
-    let begun = node.meters.begin(environment);
+    let started_at = node.metrics.begin(environment);
     // A panic before the first await counts like one after it.
     let work = AssertUnwindSafe(async move { begin(guard).await }).catch_unwind();
     let mut work = pin!(work);
     // Looked at whenever the service goes on, since a process that stood still may wake up long after its time: timers
     // come too late then.
-    let is_over = |now| now >= until && !mutated(Mutant::CallsWithoutEnd);
+    let is_expired = |now| now >= until && !mutated(Mutant::CallsWithoutEnd);
     let mut busy = Duration::ZERO;
     let work = poll_fn(|cx| {
         let now = environment.now();
-        if is_over(now) || !watch.is_valid() {
+        if is_expired(now) || !watch.is_valid() {
             return Poll::Ready(None);
         }
         let polled = work.as_mut().poll(cx).map(Some);
@@ -289,13 +289,14 @@ pub(crate) async fn work<F: Future>(
     let worked = match ended {
         Some(Ok(done)) => Worked::Done(done),
         Some(Err(_)) => Worked::Panicked,
-        None if is_over(environment.now()) => Worked::TimeUp,
+        None if is_expired(environment.now()) => Worked::TimeUp,
         None => Worked::ShardLost,
     };
-    watch.worked(busy);
-    node.traffic.served();
+    watch.record_work(busy);
+    node.traffic.record_served();
     node.supervisor.note_progress();
-    node.meters.worked(environment, begun, &worked);
+    node.metrics
+        .record_request(environment, started_at, &worked);
     worked
 }
 

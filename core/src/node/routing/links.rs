@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 
-use super::relay::{self, Purpose, RELAYS, SETUP_TIMEOUT};
-use super::{EXACT_CALLS, ask_clock};
+use super::relay::{self, Purpose, RELAY_VERSION, SETUP_TIMEOUT};
+use super::{EXACT_CALLS_VERSION, query_clock};
 use crate::engine::membership::Member;
 use crate::node::Node;
 use crate::testing::mutants::{Mutant, mutated};
@@ -84,7 +84,7 @@ pub(super) async fn rerouted(
 }
 
 /// Whether the peer answers a probe by its present route. Waits as long as the transport does.
-pub(super) async fn answers(node: &Node, to: &PeerAddr) -> bool {
+pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
     let detours = node.calls.detours();
     match to.node.as_ref().and_then(|peer| detours.relay(peer)) {
         Some(via) => relay::connect(node, to, &via, Purpose::Probe).await.is_ok(),
@@ -95,8 +95,8 @@ pub(super) async fn answers(node: &Node, to: &PeerAddr) -> bool {
 async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
     let (peer, stream) = node.rpc.connect(to).await?;
     // Version 1 has no clock to ask for, so the connection has to do.
-    if peer.version >= EXACT_CALLS {
-        ask_clock(stream, &peer).await?;
+    if peer.version >= EXACT_CALLS_VERSION {
+        query_clock(stream, &peer).await?;
     }
     Ok(())
 }
@@ -186,8 +186,9 @@ async fn find_relay<'a>(
 /// The relays to try in this round, the present one first.
 fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let (own, target) = (&node.instance.node, &peer.instance.node);
-    let is_recent = |member: &Member| node.versions.common(member.versions).unwrap_or(0) >= RELAYS;
-    if !is_recent(peer) || mutated(Mutant::NeverRelays) {
+    let supports_relays =
+        |member: &Member| node.versions.common(member.versions).unwrap_or(0) >= RELAY_VERSION;
+    if !supports_relays(peer) || mutated(Mutant::NeverRelays) {
         return Vec::new();
     }
     let members = node.status.load().members.clone();
@@ -195,14 +196,14 @@ fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let ring = members.range(own..).chain(members.range(..own));
     let others = ring.filter(|(name, _)| *name != own && *name != target);
     let mut relays: Vec<_> = others
-        .filter(|(_, member)| member.is_present() && is_recent(member))
+        .filter(|(_, member)| member.is_present() && supports_relays(member))
         .map(|(_, member)| addr_of(member))
         .collect();
-    let present = node.calls.detours().relay(target);
-    relays.retain(|relay| Some(relay) != present.as_ref());
+    let current = node.calls.detours().relay(target);
+    relays.retain(|relay| Some(relay) != current.as_ref());
     let skipped = (round * (RELAYS_PER_ROUND - 1)).checked_rem(relays.len());
     relays.rotate_left(skipped.unwrap_or(0));
-    let relays = present.into_iter().chain(relays);
+    let relays = current.into_iter().chain(relays);
     relays.take(RELAYS_PER_ROUND).collect()
 }
 

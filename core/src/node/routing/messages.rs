@@ -12,7 +12,7 @@ use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::time::Time;
 
 /// The first version in which calls have identities.
-pub(crate) const EXACT_CALLS: u8 = 2;
+pub(crate) const EXACT_CALLS_VERSION: u8 = 2;
 
 /// A call on its way to the owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

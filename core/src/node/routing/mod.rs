@@ -6,7 +6,7 @@
 //! `model` tries them in every order in which threads can meet.
 //!
 //! Calls are exact: one that has returned is not executed any more. For that they have identities (`call_ids`), which the
-//! owner remembers (`executions`), and end by the owner's own clock (`clocks`).
+//! owner remembers (`dedup`), and end by the owner's own clock (`clocks`).
 //!
 //! When two nodes cannot reach each other, `links` notices and picks a third node, and `relay` carries calls and
 //! `extension_streams` through it.
@@ -30,12 +30,12 @@ mod serving_table;
 
 pub(crate) use call_ids::{CallId, CallIds, CallerId};
 pub(crate) use clients::serve as serve_client;
-pub(crate) use clocks::{ClockReading, Clocks, ask_clock};
-pub(crate) use dedup::Executions;
+pub(crate) use clocks::{ClockReading, Clocks, query_clock};
+pub(crate) use dedup::DedupTable;
 pub(crate) use extension_streams::open as open_extension_stream;
 pub use incoming::Worked;
 pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;
-pub(crate) use messages::EXACT_CALLS;
-pub(crate) use outgoing::{LAST_WORD_WITHIN, SERVICE_WITHIN, call};
+pub(crate) use messages::EXACT_CALLS_VERSION;
+pub(crate) use outgoing::{FINAL_RESPONSE_TIMEOUT, SERVICE_REGISTRATION_TIMEOUT, call};
 pub(crate) use serving_table::{Entry, ServingTable};

@@ -19,7 +19,7 @@ use crate::types::versions::VersionRange;
 use crate::wire::{self, FrameError, StreamKind, decode, encode, read_frame, write_frame};
 
 /// The first protocol version with relays. Origin, relay and target must all speak it.
-pub(super) const RELAYS: u8 = 4;
+pub(super) const RELAY_VERSION: u8 = 4;
 /// Time limit for setting up a relayed stream, which may take a new connection on each of its two legs.
 pub(super) const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of an encoded [`Confirmation`].
@@ -83,7 +83,7 @@ pub(super) async fn connect(
         .unwrap_or_else(|| Err("timed out".to_owned()))
         .map_err(|reason| format!("relay {}: {reason}", relay.addr))?;
     let (instance, now) = (confirmation.instance, node.environment.now());
-    node.clocks.note(&instance, confirmation.clock, now);
+    node.clocks.record(&instance, confirmation.clock, now);
     let peer = Peer {
         instance,
         kind: PeerKind::Node,
@@ -102,20 +102,20 @@ async fn open(
     request: &[u8],
 ) -> Result<Stream, String> {
     // Separate shares: long-lived streams must not use up those of calls.
-    let place = match purpose {
+    let permit = match purpose {
         Purpose::Probe => None,
         Purpose::Call => Some(node.rpc.enter(to, Some("relayed calls")).await),
         Purpose::Extension => Some(node.rpc.enter(to, Some("relayed streams")).await),
     };
     let connected = node.rpc.connect_as_call(to).await;
     let (peer, mut stream) = connected.map_err(|error| error.to_string())?;
-    if peer.version < RELAYS {
+    if peer.version < RELAY_VERSION {
         return Err(format!("{} is too old to relay", peer.instance.node));
     }
     let opened = wire::open_with(&mut stream, kind, peer.version, request).await;
     opened.map_err(|error| error.to_string())?;
-    Ok(match place {
-        Some(place) => place.held_by(stream),
+    Ok(match permit {
+        Some(permit) => permit.held_by(stream),
         None => stream,
     })
 }
@@ -189,7 +189,7 @@ pub(crate) async fn accept(
 ) -> Result<Option<(Peer, StreamKind, Stream)>, String> {
     let (origin, request): RelayedRequest = decode(request).ok_or("invalid relayed request")?;
     let version = node.versions.common(request.versions).ok();
-    let version = version.filter(|version| *version >= RELAYS);
+    let version = version.filter(|version| *version >= RELAY_VERSION);
     let version = version.ok_or("no protocol version in common with the origin")?;
     if request.target != node.instance.node || origin.node == node.instance.node {
         return Err("the relayed stream is not for this node".to_owned());

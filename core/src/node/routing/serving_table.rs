@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::atomic::Word;
-use crate::node::Work;
+use crate::node::ShardLoad;
 use crate::types::ids::{Epoch, ShardId};
 
 /// Guards may be handed out.
@@ -29,7 +29,7 @@ struct Cell<W> {
 pub(crate) struct ServingTable<W = AtomicU64> {
     cells: Box<[Cell<W>]>,
     /// What the requests of each shard have cost.
-    work: Box<[Work]>,
+    work: Box<[ShardLoad]>,
     /// Told about closed shards whose last guard has gone.
     drained: mpsc::UnboundedSender<ShardId>,
 }
@@ -38,7 +38,7 @@ impl<W: Word> ServingTable<W> {
     pub(crate) fn new(shards: u32, drained: mpsc::UnboundedSender<ShardId>) -> Self {
         Self {
             cells: (0..shards).map(|_| Cell::default()).collect(),
-            work: (0..shards).map(|_| Work::default()).collect(),
+            work: (0..shards).map(|_| ShardLoad::default()).collect(),
             drained,
         }
     }
@@ -67,7 +67,7 @@ impl<W: Word> ServingTable<W> {
         if let Some(cell) = self.cells.get(shard.0 as usize)
             && cell.word.fetch_and(!OPEN, Ordering::AcqRel) & GUARDS == 0
         {
-            self.tell_drained(shard);
+            self.notify_drained(shard);
         }
     }
 
@@ -98,7 +98,7 @@ impl<W: Word> ServingTable<W> {
     }
 
     /// A request of the shard has ended, which the service has worked on for so long.
-    pub(crate) fn worked(&self, shard: ShardId, busy: Duration) {
+    pub(crate) fn record_work(&self, shard: ShardId, busy: Duration) {
         if let Some(work) = self.work.get(shard.0 as usize) {
             work.add(busy);
         }
@@ -108,7 +108,7 @@ impl<W: Word> ServingTable<W> {
     pub(crate) fn work(&self) -> impl Iterator<Item = (ShardId, u64, Duration)> {
         let shards = (0..).map(ShardId).zip(&self.work);
         shards.map(|(shard, work)| {
-            let (requests, busy) = work.so_far();
+            let (requests, busy) = work.totals();
             (shard, requests, busy)
         })
     }
@@ -138,11 +138,11 @@ impl<W: Word> ServingTable<W> {
             .word
             .fetch_sub(1, Ordering::AcqRel);
         if before & OPEN == 0 && before & GUARDS == 1 {
-            self.tell_drained(shard);
+            self.notify_drained(shard);
         }
     }
 
-    fn tell_drained(&self, shard: ShardId) {
+    fn notify_drained(&self, shard: ShardId) {
         // Nobody listens once the node has stopped; then nobody waits for a drain either.
         let _ = self.drained.send(shard);
     }

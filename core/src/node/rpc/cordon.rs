@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::send::{Unanswered, ask as ask_node, tell_leader};
+use super::send::{QueryError, query, send_to_leader};
 use crate::node::{Command, Node};
 use crate::transport::PeerKind;
 use crate::types::cordons::Cordon;
@@ -23,9 +23,9 @@ pub const CORDON_DEADLINE: Duration = Duration::from_secs(30);
 /// long.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(60);
 /// After how long the leader is asked again: it may have been deposed before it put it into the log.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client waits for a node: both deadlines, and a generous round trip.
-const ANSWER_WITHIN: Duration = Duration::from_secs(95);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(95);
 
 /// Why a node could not be cordoned, drained or uncordoned.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
@@ -68,8 +68,8 @@ pub(crate) async fn set(
     target: &NodeId,
     cordon: Option<Cordon>,
 ) -> Result<(), CordonError> {
-    let asked = put_up(node, target, cordon);
-    let result = node.environment.timeout(CORDON_DEADLINE, asked).await;
+    let result = commit(node, target, cordon);
+    let result = node.environment.timeout(CORDON_DEADLINE, result).await;
     result.unwrap_or(Err(CordonError::NotInForce(CORDON_DEADLINE)))?;
     if cordon != Some(Cordon::Drained) {
         return Ok(());
@@ -85,13 +85,13 @@ pub(crate) async fn set(
     })
 }
 
-async fn put_up(
+async fn commit(
     node: &Arc<Node>,
     target: &NodeId,
     cordon: Option<Cordon>,
 ) -> Result<(), CordonError> {
     let mut changes = node.changes.subscribe();
-    let holds = || node.routes.load().cordons.get(target).copied() == cordon;
+    let is_committed = || node.routes.load().cordons.get(target).copied() == cordon;
     loop {
         if node.is_stopped() {
             return Err(CordonError::Stopped);
@@ -100,13 +100,14 @@ async fn put_up(
         if !is_known(node, target) {
             return Err(CordonError::Unknown(target.clone()));
         }
-        if holds() {
+        if is_committed() {
             return Ok(());
         }
-        ask(node, target, cordon).await;
-        let changed =
-            async { while !node.is_stopped() && !holds() && changes.changed().await.is_ok() {} };
-        node.environment.timeout(ASK_AGAIN, changed).await;
+        request_change(node, target, cordon).await;
+        let changed = async {
+            while !node.is_stopped() && !is_committed() && changes.changed().await.is_ok() {}
+        };
+        node.environment.timeout(RETRY_INTERVAL, changed).await;
     }
 }
 
@@ -142,20 +143,20 @@ fn is_known(node: &Node, target: &NodeId) -> bool {
 }
 
 /// Asks the leader, if one is known. Whether it heard is seen from what holds.
-async fn ask(node: &Node, target: &NodeId, cordon: Option<Cordon>) {
+async fn request_change(node: &Node, target: &NodeId, cordon: Option<Cordon>) {
     let request = CordonRequest {
         node: target.clone(),
         cordon,
     };
-    if !tell_leader(node, StreamKind::Cordon, &request, ASK_AGAIN).await {
-        hand_in(node, request.node, cordon).await;
+    if !send_to_leader(node, StreamKind::Cordon, &request, RETRY_INTERVAL).await {
+        submit(node, request.node, cordon).await;
     }
 }
 
-async fn hand_in(node: &Node, target: NodeId, cordon: Option<Cordon>) {
-    let (done, heard) = oneshot::channel();
+async fn submit(node: &Node, target: NodeId, cordon: Option<Cordon>) {
+    let (done, submitted) = oneshot::channel();
     let _ = node.commands.send(Command::SetCordon(target, cordon, done));
-    let _ = heard.await;
+    let _ = submitted.await;
 }
 
 /// The side that is asked; `None`: the bytes are no request. A node is taken for one that asks the leader: it sees
@@ -167,7 +168,7 @@ pub(crate) async fn serve(node: &Arc<Node>, from: PeerKind, request: &[u8]) -> O
     } = decode(request)?;
     let result = match from {
         PeerKind::Node => {
-            hand_in(node, target, cordon).await;
+            submit(node, target, cordon).await;
             Ok(())
         }
         PeerKind::Client => set(node, &target, cordon).await,
@@ -186,11 +187,11 @@ pub(crate) async fn request(
         node: target.clone(),
         cordon,
     };
-    let asked = ask_node(rpc, to, StreamKind::Cordon, &request, ANSWER_WITHIN);
-    asked.await.unwrap_or_else(|error| {
+    let result = query(rpc, to, StreamKind::Cordon, &request, RESPONSE_TIMEOUT);
+    result.await.unwrap_or_else(|error| {
         let reason = match error {
-            Unanswered::NotSent(reason) => reason,
-            Unanswered::Lost(reason) => format!("{reason}; the change may have been made"),
+            QueryError::NotSent(reason) => reason,
+            QueryError::Lost(reason) => format!("{reason}; the change may have been made"),
         };
         Err(CordonError::Unreachable(reason))
     })

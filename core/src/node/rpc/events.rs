@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::wire::{decode, encode};
 
 /// How long the node waits for something to happen before it answers that nothing has.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Events after the one of this number, at once if there are any; `None`: the bytes are no number.
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
@@ -21,7 +21,9 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     };
     let mut events = node.event_log.after(after);
     if let Some(mut next) = next.filter(|_| events.is_empty()) {
-        node.environment.timeout(PATIENCE, next.recv()).await;
+        node.environment
+            .timeout(LONG_POLL_TIMEOUT, next.recv())
+            .await;
         events = node.event_log.after(after);
     }
     Some(encode(&events))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::send::ask;
+use super::send::query;
 use crate::node::{Command, Node};
 use crate::types::events::Role;
 use crate::types::ids::{Instance, ShardId};
@@ -16,10 +16,10 @@ use crate::types::shard_map::ShardMap;
 use crate::wire::{StreamKind, encode};
 
 /// How often it is measured.
-const MEASURE_EVERY: Duration = Duration::from_secs(5);
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a request costs a node beside the service's own work: it is received, delivered and answered.
-const COST_OF_REQUEST: Duration = Duration::from_micros(20);
+const REQUEST_OVERHEAD: Duration = Duration::from_micros(20);
 /// The load of a shard that makes as much work as the average one; one that makes none has 1.
 const AVERAGE: u128 = 100;
 /// Less work than this in all, a thousandth of a processor, says nothing about the shards.
@@ -45,41 +45,41 @@ fn counts(node: &Node) -> Counts {
 pub(crate) async fn measure(node: Arc<Node>) {
     let mut measured = Measured::default();
     while !node.is_stopped() {
-        node.environment.sleep(MEASURE_EVERY).await;
+        node.environment.sleep(MEASURE_INTERVAL).await;
         if node.status.load().role != Role::Leader {
             measured = Measured::default();
             continue;
         }
         let map = node.routes.load().map.clone();
-        let said = ask_all(&node, &map).await;
-        if let Some(loads) = measured.update(said, &map) {
+        let reports = query_owners(&node, &map).await;
+        if let Some(loads) = measured.update(reports, &map) {
             let _ = node.commands.send(Command::SetLoads(loads));
         }
     }
 }
 
 /// What owners answer. Those that do not are left out.
-async fn ask_all(node: &Arc<Node>, map: &ShardMap) -> BTreeMap<Instance, Counts> {
+async fn query_owners(node: &Arc<Node>, map: &ShardMap) -> BTreeMap<Instance, Counts> {
     let routes = node.routes.load_full();
-    let asked = map.members().iter().map(|member| {
+    let queries = map.members().iter().map(|member| {
         let (owner, routes) = (&member.instance, &routes);
         async move {
             if *owner == node.instance {
                 return Some((owner.clone(), counts(node)));
             }
             let peer = routes.addrs.get(&owner.node)?;
-            let asked = ask(&node.rpc, peer, StreamKind::Load, &(), ANSWER_WITHIN).await;
-            Some((owner.clone(), asked.ok()?))
+            let response = query(&node.rpc, peer, StreamKind::Load, &(), RESPONSE_TIMEOUT).await;
+            Some((owner.clone(), response.ok()?))
         }
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(queries).await.into_iter().flatten().collect()
 }
 
 /// What the leader has measured since it leads.
 #[derive(Default)]
 struct Measured {
     /// What the owners said last.
-    said: BTreeMap<Instance, Counts>,
+    reports: BTreeMap<Instance, Counts>,
     /// What each shard has cost lately, in nanoseconds.
     work: Vec<u64>,
 }
@@ -91,30 +91,30 @@ impl Measured {
     /// yet: its shards stay as heavy as they were.
     fn update(&mut self, now: BTreeMap<Instance, Counts>, map: &ShardMap) -> Option<Arc<[u32]>> {
         let shards = map.shards() as usize;
-        let mut made = vec![0; shards];
-        let mut tells = vec![false; MAX_WORKERS + 1];
+        let mut delta = vec![0; shards];
+        let mut has_reported = vec![false; MAX_WORKERS + 1];
         for (owner, counts) in &now {
-            let Some(earlier) = self.said.get(owner) else {
+            let Some(earlier) = self.reports.get(owner) else {
                 continue;
             };
-            add_since(&mut made, earlier, counts);
+            add_since(&mut delta, earlier, counts);
             if let Some(member) = map.member(&owner.node) {
-                tells[usize::from(member.worker.0)] = true;
+                has_reported[usize::from(member.worker.0)] = true;
             }
         }
-        self.said = now;
-        if made.iter().sum::<u64>() < IDLE.as_nanos() as u64 {
+        self.reports = now;
+        if delta.iter().sum::<u64>() < IDLE.as_nanos() as u64 {
             // What was measured before stands. If nothing was, they stay where an earlier leader has put them by their work, unless
             // a node waits for its part of them: for that all are alike.
-            let is_unknown = self.work.is_empty() && tells.contains(&true);
+            let is_unknown = self.work.is_empty() && has_reported.contains(&true);
             let may_move = is_unknown && map.counts().contains(&0);
             return may_move.then(|| vec![1; shards].into());
         }
         self.work.resize(shards, 0);
-        for (shard, (work, made)) in (0..).map(ShardId).zip(self.work.iter_mut().zip(made)) {
-            if made > 0 || tells[usize::from(map.worker(shard).0)] {
+        for (shard, (work, delta)) in (0..).map(ShardId).zip(self.work.iter_mut().zip(delta)) {
+            if delta > 0 || has_reported[usize::from(map.worker(shard).0)] {
                 // The last minute counts, the last seconds most.
-                *work = (*work * 3 + made) / 4;
+                *work = (*work * 3 + delta) / 4;
             }
         }
         Some(loads(&self.work))
@@ -122,15 +122,15 @@ impl Measured {
 }
 
 /// Adds what each shard has cost an owner between two answers, in nanoseconds.
-fn add_since(made: &mut [u64], earlier: &[Count], now: &[Count]) {
+fn add_since(delta: &mut [u64], earlier: &[Count], now: &[Count]) {
     let cost = |(_, requests, busy): &Count| {
-        *busy + COST_OF_REQUEST * u32::try_from(*requests).unwrap_or(u32::MAX)
+        *busy + REQUEST_OVERHEAD * u32::try_from(*requests).unwrap_or(u32::MAX)
     };
     for count in now {
         let known = earlier.binary_search_by_key(&count.0, |known| known.0);
         let before = known.map_or(Duration::ZERO, |at| cost(&earlier[at]));
-        if let Some(made) = made.get_mut(count.0.0 as usize) {
-            *made += cost(count).saturating_sub(before).as_nanos() as u64;
+        if let Some(delta) = delta.get_mut(count.0.0 as usize) {
+            *delta += cost(count).saturating_sub(before).as_nanos() as u64;
         }
     }
 }
@@ -201,6 +201,6 @@ mod tests {
             owner("b", 2, &[(1, 70_000)]),
         ]);
         assert_eq!(measured.update(restarted, &map), None);
-        assert!(measured.said.len() == 2, "nobody is remembered for ever");
+        assert!(measured.reports.len() == 2, "nobody is remembered for ever");
     }
 }

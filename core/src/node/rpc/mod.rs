@@ -18,20 +18,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
-use super::routing::{self, EXACT_CALLS, relay};
+use super::routing::{self, EXACT_CALLS_VERSION, relay};
 use super::{Node, OpenCalls};
 use crate::telemetry::status;
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::wire::{self, FrameError, StreamKind, decode, encode};
-pub(crate) use send::ask_for;
+pub(crate) use send::query_with;
 pub(crate) use tags::pull_tags;
 
 /// How often it is seen whether anybody still waits for a response.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What clients have no business with. Logged ever more rarely, so that a client cannot fill the log.
-pub(crate) fn refuse_client(node: &Node, from: &Peer, what: &str, counter: &'static str) {
+pub(crate) fn reject_client(node: &Node, from: &Peer, what: &str, counter: &'static str) {
     let count = node.counters.add(counter);
     if count.is_power_of_two() {
         tracing::warn!(
@@ -60,11 +60,11 @@ async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), 
         wire::accept(environment, stream, node.versions, STREAM_DEADLINE).await?;
     if from.kind == PeerKind::Client && !kind.is_for_clients() {
         let what = format!("a {kind:?} stream");
-        refuse_client(node, from, &what, "streams of clients refused");
+        reject_client(node, from, &what, "streams of clients refused");
         return Ok(());
     }
     if kind == StreamKind::Raft {
-        let answer = |request: Bytes| async move {
+        let respond = |request: Bytes| async move {
             let raft = node.raft.load_full()?;
             Some(raft.handle_rpc(from, request).await)
         };
@@ -73,7 +73,7 @@ async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), 
             stream,
             MAX_FRAME_BYTES,
             STREAM_DEADLINE,
-            answer,
+            respond,
         );
         // Large, and made once for many requests.
         return Ok(Box::pin(serve).await?);
@@ -120,14 +120,14 @@ async fn serve_requests(
         extension.stream(head, stream).await;
         return Ok(());
     }
-    while let Some(mut again) = answer(node, from, kind, &request, stream).await? {
-        let next = wire::read_request(environment, &mut again, MAX_FRAME_BYTES, STREAM_DEADLINE);
+    while let Some(mut reused) = respond(node, from, kind, &request, stream).await? {
+        let next = wire::read_request(environment, &mut reused, MAX_FRAME_BYTES, STREAM_DEADLINE);
         match next.await {
-            Ok(next) => (request, stream) = (next, again),
+            Ok(next) => (request, stream) = (next, reused),
             Err(error @ FrameError::TooLarge { .. }) => return Err(error.into()),
             // It ended while nothing was under way.
             Err(_) => {
-                let _ = again.send.shutdown().await;
+                let _ = reused.send.shutdown().await;
                 break;
             }
         }
@@ -136,7 +136,7 @@ async fn serve_requests(
 }
 
 /// Answers one request. Returns the stream if another one may follow on it.
-async fn answer(
+async fn respond(
     node: &Arc<Node>,
     from: &Peer,
     kind: StreamKind,
@@ -171,7 +171,7 @@ async fn answer(
         StreamKind::Load => Box::pin(ready(Some(load::serve(node)))),
     };
     let response = loop {
-        if let Some(response) = environment.timeout(LOOK_EVERY, &mut served).await {
+        if let Some(response) = environment.timeout(CANCEL_POLL_INTERVAL, &mut served).await {
             break response;
         }
         if wire::is_given_up(&mut stream) {
@@ -185,10 +185,10 @@ async fn answer(
             return Ok(None);
         }
     };
-    let garbage = || format!("{kind:?}: the request cannot be read or is not for this node");
-    let response = response.ok_or_else(garbage)?;
+    let malformed = || format!("{kind:?}: the request cannot be read or is not for this node");
+    let response = response.ok_or_else(malformed)?;
     let is_last = wire::is_last(kind, request) || wire::is_last(kind, &response);
-    if is_call && from.version >= EXACT_CALLS && !is_last {
+    if is_call && from.version >= EXACT_CALLS_VERSION && !is_last {
         wire::respond_on(environment, &mut stream, &response, STREAM_DEADLINE).await?;
         return Ok(Some(stream));
     }

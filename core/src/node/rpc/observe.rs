@@ -17,11 +17,11 @@ use crate::types::shard_map::ShardMap;
 use crate::wire::{StreamKind, decode, encode};
 
 /// How long a member waits for a change before it answers that there is none.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the asker waits: the member's patience and a generous round trip.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before another member is asked when nobody answered.
-const PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF: Duration = Duration::from_millis(100);
 
 /// Question and answer.
 #[derive(Serialize, Deserialize)]
@@ -43,35 +43,35 @@ pub(crate) struct KnownMap {
 
 /// A client's question: which map it has.
 #[derive(Serialize, Deserialize)]
-struct MapQuestion {
+struct MapRequest {
     cluster: Option<ClusterId>,
     map_index: LogIndex,
 }
 
 /// The node's cluster, and the map in force there, if the client has an older one.
 #[derive(Serialize, Deserialize)]
-struct MapAnswer {
+struct MapResponse {
     cluster: Option<ClusterId>,
     map: Option<Bytes>,
 }
 
 impl KnownMap {
     /// Asks for a newer one.
-    pub(crate) fn question(&self) -> impl Serialize + use<> {
-        MapQuestion {
+    pub(crate) fn query(&self) -> impl Serialize + use<> {
+        MapRequest {
             cluster: self.cluster,
             map_index: self.map.index(),
         }
     }
 
     /// What is known after the answer. `None`: the bytes are no answer.
-    pub(crate) fn updated(&self, answer: &[u8]) -> Option<Self> {
-        let answer: MapAnswer = decode(answer)?;
-        let Some(map) = answer.map else {
+    pub(crate) fn updated(&self, response: &[u8]) -> Option<Self> {
+        let response: MapResponse = decode(response)?;
+        let Some(map) = response.map else {
             return Some(self.clone());
         };
         Some(Self {
-            cluster: answer.cluster,
+            cluster: response.cluster,
             map: Arc::new(decode_map(&map).ok()?),
         })
     }
@@ -79,11 +79,12 @@ impl KnownMap {
 
 /// Tells a client the map in force; `None`: the bytes are no question.
 pub(crate) fn serve_map(node: &Node, request: &[u8]) -> Option<Bytes> {
-    let asked: MapQuestion = decode(request)?;
+    let request: MapRequest = decode(request)?;
     let cluster = node.status.load().cluster;
     let map = node.routes.load().map.clone();
-    let is_newer = map.shards() > 0 && (cluster != asked.cluster || map.index() > asked.map_index);
-    Some(encode(&MapAnswer {
+    let is_newer =
+        map.shards() > 0 && (cluster != request.cluster || map.index() > request.map_index);
+    Some(encode(&MapResponse {
         cluster,
         map: is_newer.then(|| encode_map(&map)),
     }))
@@ -91,12 +92,12 @@ pub(crate) fn serve_map(node: &Node, request: &[u8]) -> Option<Bytes> {
 
 /// The member's side; `None`: the bytes are no question.
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
-    let asked: Observation = decode(request)?;
+    let request: Observation = decode(request)?;
     let mut changes = node.changes.subscribe();
     let change = async {
         loop {
             let routes = node.routes.load();
-            if routes.leader != asked.leader || routes.map.index() > asked.map_index {
+            if routes.leader != request.leader || routes.map.index() > request.map_index {
                 return;
             }
             if changes.changed().await.is_err() {
@@ -105,35 +106,35 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
         }
     };
     // In the end it is answered either way, so that a silent member is noticed.
-    let _ = node.environment.timeout(PATIENCE, change).await;
+    let _ = node.environment.timeout(LONG_POLL_TIMEOUT, change).await;
     let routes = node.routes.load();
-    let newer = routes.map.index() > asked.map_index;
-    let answer = Observation {
+    let newer = routes.map.index() > request.map_index;
+    let response = Observation {
         leader: routes.leader.clone(),
         map_index: routes.map.index(),
         map: newer.then(|| encode_map(&routes.map)),
     };
-    Some(encode(&answer))
+    Some(encode(&response))
 }
 
 /// The non-member's side: asks one member after another, for as long as the node runs.
-pub(crate) async fn follow(node: Arc<Node>, facts: mpsc::UnboundedSender<Input>) {
+pub(crate) async fn follow(node: Arc<Node>, inputs: mpsc::UnboundedSender<Input>) {
     let mut at = 0;
     while !node.is_stopped() {
         let members = members(&node);
         let Some(peer) = members.get(at % members.len().max(1)) else {
-            node.environment.sleep(PAUSE).await;
+            node.environment.sleep(BACKOFF).await;
             continue;
         };
-        match ask(&node, peer).await {
+        match poll_member(&node, peer).await {
             Some(input) => {
-                if facts.send(input).is_err() {
+                if inputs.send(input).is_err() {
                     return;
                 }
             }
             None => {
                 at += 1;
-                node.environment.sleep(PAUSE).await;
+                node.environment.sleep(BACKOFF).await;
             }
         }
     }
@@ -153,22 +154,22 @@ fn members(node: &Node) -> Vec<PeerAddr> {
     members.map(peer).collect()
 }
 
-async fn ask(node: &Node, peer: &PeerAddr) -> Option<Input> {
+async fn poll_member(node: &Node, peer: &PeerAddr) -> Option<Input> {
     let routes = node.routes.load_full();
-    let question = Observation {
+    let request = Observation {
         leader: routes.leader.clone(),
         map_index: routes.map.index(),
         map: None,
     };
     let kind = StreamKind::Observe;
-    let asked = send::ask(&node.rpc, peer, kind, &question, ANSWER_WITHIN);
-    let answer: Observation = asked.await.ok()?;
-    let map = match answer.map {
+    let response = send::query(&node.rpc, peer, kind, &request, RESPONSE_TIMEOUT);
+    let response: Observation = response.await.ok()?;
+    let map = match response.map {
         Some(map) => Arc::new(decode_map(&map).ok()?),
         None => routes.map.clone(),
     };
     Some(Input::Observed {
-        leader: answer.leader,
+        leader: response.leader,
         map,
     })
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::send::{Unanswered, ask};
+use super::send::{QueryError, query};
 use crate::engine::membership::Member;
 use crate::node::{Command, Node};
 use crate::transport::{Peer, PeerKind};
@@ -21,35 +21,35 @@ use crate::wire::{Rpc, StreamKind, decode, encode};
 /// How long to wait until an order is carried out: 60 s, enough for the drain of a node whose guards are held for too long.
 pub const ORDER_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a client waits for the node that it asks: that, and a generous round trip.
-const ANSWER_WITHIN: Duration = Duration::from_secs(65);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 /// After how long the leader is asked again how far it is.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long it may take to answer.
-const TELL_WITHIN: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// From this version of the protocol on, leaders take orders.
-const TAKES_ORDERS: u8 = 2;
+const ORDERS_VERSION: u8 = 2;
 
 /// Has an order carried out, and waits until it is.
 pub(crate) async fn give(node: &Arc<Node>, order: Order) -> Result<(), OrderError> {
-    let given = until_done(node, &order);
-    let result = node.environment.timeout(ORDER_DEADLINE, given).await;
+    let done = until_done(node, &order);
+    let result = node.environment.timeout(ORDER_DEADLINE, done).await;
     result.unwrap_or(Err(OrderError::NotDone(ORDER_DEADLINE)))
 }
 
 /// What a node asks the leader: to carry an order out, or only how far it is.
 #[derive(Serialize, Deserialize)]
-struct Question {
+struct OrderRequest {
     order: Order,
-    looks: bool,
+    query_only: bool,
 }
 
 async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
     let mut changes = node.changes.subscribe();
-    let mut led = None;
-    let mut question = Question {
+    let mut first_leader = None;
+    let mut request = OrderRequest {
         order: order.clone(),
-        looks: false,
+        query_only: false,
     };
     loop {
         if node.is_stopped() {
@@ -63,21 +63,21 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
                 None => Progress::Unknown,
             },
             Some(leader) => {
-                let led = led.get_or_insert_with(|| leader.clone());
-                if has_stepped_down(order, led, leader) {
+                let first_leader = first_leader.get_or_insert_with(|| leader.clone());
+                if has_stepped_down(order, first_leader, leader) {
                     return Ok(());
                 }
                 let members = &node.status.load().members;
                 let version = members.get(leader).map(|member| member.versions.newest);
-                if version.is_some_and(|version| version < TAKES_ORDERS) {
+                if version.is_some_and(|version| version < ORDERS_VERSION) {
                     return Err(OrderError::OlderNodes);
                 }
                 match routes.addrs.get(leader) {
-                    _ if *leader == node.instance.node => carry_out(node, &question).await,
+                    _ if *leader == node.instance.node => execute(node, &request).await,
                     Some(peer) => {
                         let kind = StreamKind::Order;
-                        let told = ask(&node.rpc, peer, kind, &question, TELL_WITHIN).await;
-                        told.unwrap_or(Progress::Unknown)
+                        let response = query(&node.rpc, peer, kind, &request, PEER_TIMEOUT).await;
+                        response.unwrap_or(Progress::Unknown)
                     }
                     None => Progress::Unknown,
                 }
@@ -87,42 +87,44 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
             Progress::Done => return Ok(()),
             Progress::Refused(error) => return Err(error),
             // Given again, it would take the place of what somebody else has ordered since.
-            Progress::Stands => question.looks = true,
-            Progress::Going if question.looks => return Err(OrderError::Overruled),
+            Progress::Stands => request.query_only = true,
+            Progress::Going if request.query_only => return Err(OrderError::Overruled),
             Progress::Going | Progress::Unknown => {}
         }
-        node.environment.timeout(ASK_AGAIN, changes.changed()).await;
+        node.environment
+            .timeout(RETRY_INTERVAL, changes.changed())
+            .await;
     }
 }
 
 /// Whether somebody else leads than at first, or the one who is to.
-fn has_stepped_down(order: &Order, led: &NodeId, leads: &NodeId) -> bool {
+fn has_stepped_down(order: &Order, first_leader: &NodeId, leader: &NodeId) -> bool {
     match order {
-        Order::StepDown { to: Some(to) } => leads == to,
-        Order::StepDown { to: None } => leads != led,
+        Order::StepDown { to: Some(to) } => leader == to,
+        Order::StepDown { to: None } => leader != first_leader,
         _ => false,
     }
 }
 
 /// The leader's side: begins to carry the order out, and sees how far it is.
-async fn carry_out(node: &Arc<Node>, question: &Question) -> Progress {
-    let (done, heard) = oneshot::channel();
-    let Question { order, looks } = question;
+async fn execute(node: &Arc<Node>, request: &OrderRequest) -> Progress {
+    let (done, progress) = oneshot::channel();
+    let OrderRequest { order, query_only } = request;
     let command = Command::Order {
         order: order.clone(),
-        looks: *looks,
+        query_only: *query_only,
         done,
     };
     let _ = node.commands.send(command);
-    let progress = heard.await.unwrap_or(Progress::Unknown);
+    let progress = progress.await.unwrap_or(Progress::Unknown);
     if let (Order::Remove { node: target }, Progress::Going) = (order, &progress) {
-        send_away(node, target).await;
+        request_leave(node, target).await;
     }
     progress
 }
 
 /// Has a node that runs hand its shards over and leave by itself. A leader hands leadership over first: the next one goes on.
-async fn send_away(node: &Arc<Node>, target: &NodeId) {
+async fn request_leave(node: &Arc<Node>, target: &NodeId) {
     if *target == node.instance.node {
         let _ = node.commands.send(Command::StepDown);
         return;
@@ -135,8 +137,8 @@ async fn send_away(node: &Arc<Node>, target: &NodeId) {
         node: Some(target.clone()),
         addr: member.addr,
     };
-    let told = ask::<()>(&node.rpc, &to, StreamKind::Leave, &(), TELL_WITHIN);
-    if let Err(error) = told.await {
+    let response = query::<()>(&node.rpc, &to, StreamKind::Leave, &(), PEER_TIMEOUT);
+    if let Err(error) = response.await {
         tracing::debug!(node = %node.instance, %target, %error, "a node that is to leave was not reached");
     }
 }
@@ -144,7 +146,7 @@ async fn send_away(node: &Arc<Node>, target: &NodeId) {
 /// The side that is asked; `None`: the bytes are no order. A node hands on what somebody else has ordered, to the leader.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
     if from.kind == PeerKind::Node {
-        return Some(encode(&carry_out(node, &decode(request)?).await));
+        return Some(encode(&execute(node, &decode(request)?).await));
     }
     let order: Order = decode(request)?;
     if !node.transport.may_operate(from) {
@@ -164,11 +166,11 @@ pub(crate) fn leave(node: &Node) -> Bytes {
 
 /// The client's side.
 pub(crate) async fn request(rpc: &Rpc, to: &PeerAddr, order: &Order) -> Result<(), OrderError> {
-    let asked = ask(rpc, to, StreamKind::Order, order, ANSWER_WITHIN);
-    asked.await.unwrap_or_else(|error| {
+    let response = query(rpc, to, StreamKind::Order, order, RESPONSE_TIMEOUT);
+    response.await.unwrap_or_else(|error| {
         let reason = match error {
-            Unanswered::NotSent(reason) => reason,
-            Unanswered::Lost(reason) => format!("{reason}; the order may have been carried out"),
+            QueryError::NotSent(reason) => reason,
+            QueryError::Lost(reason) => format!("{reason}; the order may have been carried out"),
         };
         Err(OrderError::Unreachable(reason))
     })

@@ -12,7 +12,7 @@ use crate::wire::{Rpc, RpcError, StreamKind, decode, encode};
 
 /// Why a question has no answer, as people are told it.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub(crate) enum QueryError {
     /// It was not sent.
     #[error("{0}")]
     NotSent(String),
@@ -22,42 +22,42 @@ pub(crate) enum Unanswered {
 }
 
 /// Asks a node one question.
-pub(crate) async fn ask<A: DeserializeOwned>(
+pub(crate) async fn query<T: DeserializeOwned>(
     rpc: &Rpc,
     to: &PeerAddr,
     kind: StreamKind,
-    question: &impl Serialize,
-    within: Duration,
-) -> Result<A, Unanswered> {
-    ask_for(rpc, to, kind, question, within, |answer| decode(answer)).await
+    request: &impl Serialize,
+    timeout: Duration,
+) -> Result<T, QueryError> {
+    query_with(rpc, to, kind, request, timeout, |response| decode(response)).await
 }
 
-/// As [`ask`], for an answer that is read in a way of its own.
-pub(crate) async fn ask_for<A>(
+/// As [`query`], for an answer that is read in a way of its own.
+pub(crate) async fn query_with<T>(
     rpc: &Rpc,
     to: &PeerAddr,
     kind: StreamKind,
-    question: &impl Serialize,
-    within: Duration,
-    read: impl Fn(&[u8]) -> Option<A>,
-) -> Result<A, Unanswered> {
+    request: &impl Serialize,
+    timeout: Duration,
+    read: impl Fn(&[u8]) -> Option<T>,
+) -> Result<T, QueryError> {
     let addr = to.addr;
-    let lost = |what: &str| Unanswered::Lost(format!("{addr}: {what}"));
-    let asked = rpc.call(to, kind, encode(question), MAX_FRAME_BYTES, within);
-    match asked.await {
-        Ok((_, answer)) => read(&answer)
+    let lost = |what: &str| QueryError::Lost(format!("{addr}: {what}"));
+    let call = rpc.call(to, kind, encode(request), MAX_FRAME_BYTES, timeout);
+    match call.await {
+        Ok((_, response)) => read(&response)
             .ok_or_else(|| lost("its answer cannot be read; does it run another release?")),
-        Err(RpcError::NotSent(reason)) => Err(Unanswered::NotSent(reason.in_words(addr, within))),
+        Err(RpcError::NotSent(reason)) => Err(QueryError::NotSent(reason.in_words(addr, timeout))),
         Err(RpcError::Lost(reason)) => Err(lost(&reason.to_string())),
     }
 }
 
 /// Tells the leader something, if one is known. Whether it heard is seen from what comes of it. `false`: this node leads.
-pub(super) async fn tell_leader(
+pub(super) async fn send_to_leader(
     node: &Node,
     kind: StreamKind,
-    what: &impl Serialize,
-    within: Duration,
+    request: &impl Serialize,
+    timeout: Duration,
 ) -> bool {
     let routes = node.routes.load_full();
     let Some(leader) = &routes.leader else {
@@ -67,10 +67,10 @@ pub(super) async fn tell_leader(
         return false;
     }
     if let Some(peer) = routes.addrs.get(leader) {
-        let told = node
+        let call = node
             .rpc
-            .call(peer, kind, encode(what), MAX_FRAME_BYTES, within);
-        if let Err(error) = told.await {
+            .call(peer, kind, encode(request), MAX_FRAME_BYTES, timeout);
+        if let Err(error) = call.await {
             tracing::debug!(node = %node.instance, %leader, ?kind, %error, "the leader was not reached");
         }
     }

@@ -10,18 +10,18 @@ use crate::types::tags::Tags;
 use crate::wire::{StreamKind, decode, encode};
 
 /// How long fetching a node's tags may take.
-const PULL_WITHIN: Duration = Duration::from_secs(2);
+const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest answer: [`MAX_TAGS_BYTES`](crate::limits::MAX_TAGS_BYTES) and their framing.
-const MAX_ANSWER_BYTES: usize = 16 << 10;
+const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 /// Fetches a node's tags and their version.
 pub(crate) async fn pull_tags(node: &Node, from: &PeerAddr) -> Option<(u64, Tags)> {
     let kind = StreamKind::Tags;
-    let asked = node
+    let call = node
         .rpc
-        .call(from, kind, Bytes::new(), MAX_ANSWER_BYTES, PULL_WITHIN);
-    let (_, answer) = asked.await.ok()?;
-    let tags = decode(&answer);
+        .call(from, kind, Bytes::new(), MAX_RESPONSE_BYTES, PULL_TIMEOUT);
+    let (_, response) = call.await.ok()?;
+    let tags = decode(&response);
     if tags.is_none() {
         node.counters.add("malformed tags");
     }

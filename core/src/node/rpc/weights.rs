@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::send::tell_leader;
+use super::send::send_to_leader;
 use crate::node::{Command, Node};
 use crate::types::ids::ShardId;
 use crate::types::limits::MAX_WEIGHT;
@@ -20,7 +20,7 @@ use crate::wire::{StreamKind, decode};
 /// How long to wait until new weights are in force: 30 s, longer than a hand-over that waits for drains.
 pub const WEIGHTS_DEADLINE: Duration = Duration::from_secs(30);
 /// After how long the leader is asked again: it may have been deposed before it proposed them.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why the weights of the shards could not be set.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -56,9 +56,9 @@ pub enum WeightsError {
 struct WeightsRequest(Option<Vec<u32>>);
 
 /// Weights that are all equal are the same as none.
-fn normal(weights: &[u32]) -> Option<&[u32]> {
-    let alike = weights.windows(2).all(|pair| pair[0] == pair[1]);
-    (!alike).then_some(weights)
+fn normalize(weights: &[u32]) -> Option<&[u32]> {
+    let all_equal = weights.windows(2).all(|pair| pair[0] == pair[1]);
+    (!all_equal).then_some(weights)
 }
 
 fn check(weights: &[u32], map: &ShardMap) -> Result<(), WeightsError> {
@@ -80,7 +80,7 @@ fn check(weights: &[u32], map: &ShardMap) -> Result<(), WeightsError> {
 
 /// Asks for the weights and waits until a map with them is in force here.
 pub(crate) async fn set(node: &Arc<Node>, weights: &[u32]) -> Result<(), WeightsError> {
-    let asked = async {
+    let result = async {
         let mut changes = node.changes.subscribe();
         loop {
             if node.is_stopped() {
@@ -90,42 +90,42 @@ pub(crate) async fn set(node: &Arc<Node>, weights: &[u32]) -> Result<(), Weights
             let map = node.routes.load().map.clone();
             check(weights, &map)?;
             if map.shards() != 0 {
-                if is_in_force(weights, &map) {
+                if is_committed(weights, &map) {
                     return Ok(());
                 }
-                ask(node, normal(weights)).await;
+                request_change(node, normalize(weights)).await;
             }
-            let in_force = async {
+            let committed = async {
                 while changes.changed().await.is_ok() {
                     let map = node.routes.load().map.clone();
-                    if node.is_stopped() || is_in_force(weights, &map) {
+                    if node.is_stopped() || is_committed(weights, &map) {
                         return;
                     }
                 }
             };
-            node.environment.timeout(ASK_AGAIN, in_force).await;
+            node.environment.timeout(RETRY_INTERVAL, committed).await;
         }
     };
-    let result = node.environment.timeout(WEIGHTS_DEADLINE, asked).await;
+    let result = node.environment.timeout(WEIGHTS_DEADLINE, result).await;
     result.unwrap_or(Err(WeightsError::NotInForce(WEIGHTS_DEADLINE)))
 }
 
-fn is_in_force(weights: &[u32], map: &ShardMap) -> bool {
-    map.shards() != 0 && map.weights().map(|weights| &weights[..]) == normal(weights)
+fn is_committed(weights: &[u32], map: &ShardMap) -> bool {
+    map.shards() != 0 && map.weights().map(|weights| &weights[..]) == normalize(weights)
 }
 
 /// Asks the leader, if one is known. Whether it heard is seen from the map.
-async fn ask(node: &Node, weights: Option<&[u32]>) {
+async fn request_change(node: &Node, weights: Option<&[u32]>) {
     let request = WeightsRequest(weights.map(<[u32]>::to_vec));
-    if !tell_leader(node, StreamKind::Weights, &request, ASK_AGAIN).await {
-        hand_in(node, weights.map(Into::into)).await;
+    if !send_to_leader(node, StreamKind::Weights, &request, RETRY_INTERVAL).await {
+        submit(node, weights.map(Into::into)).await;
     }
 }
 
-async fn hand_in(node: &Node, weights: Option<Arc<[u32]>>) {
-    let (done, heard) = oneshot::channel();
+async fn submit(node: &Node, weights: Option<Arc<[u32]>>) {
+    let (done, submitted) = oneshot::channel();
     let _ = node.commands.send(Command::SetWeights(weights, done));
-    let _ = heard.await;
+    let _ = submitted.await;
 }
 
 /// The leader's side; `None`: the bytes are no weights. A node that does not lead (any more) answers, too, and does
@@ -136,8 +136,8 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     if let Some(weights) = &weights {
         check(weights, &map).ok()?;
     }
-    let weights = weights.as_deref().and_then(normal).map(Into::into);
-    hand_in(node, weights).await;
+    let weights = weights.as_deref().and_then(normalize).map(Into::into);
+    submit(node, weights).await;
     Some(Bytes::new())
 }
 
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn equal_weights_are_none() {
-        assert_eq!(normal(&[7, 7, 7]), None);
-        assert_eq!(normal(&[7, 7, 8]), Some(&[7, 7, 8][..]));
-        assert_eq!(normal(&[]), None);
+        assert_eq!(normalize(&[7, 7, 7]), None);
+        assert_eq!(normalize(&[7, 7, 8]), Some(&[7, 7, 8][..]));
+        assert_eq!(normalize(&[]), None);
     }
 }

@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use super::Sample;
 use crate::node::routing::Worked;
-use crate::node::{AnsweredBy, Node};
+use crate::node::{Node, Responder};
 use crate::runtime::Environment;
 use crate::telemetry::map_history::Phase;
-use crate::telemetry::spans::Effort;
+use crate::telemetry::spans::CallStats;
 use crate::types::call::{Answer, CallError};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
-pub(crate) struct Meters;
+pub(crate) struct Metrics;
 
-impl Meters {
+impl Metrics {
     pub(crate) fn new(_: &NodeId) -> Self {
         Self
     }
 
-    pub(crate) fn called(
+    pub(crate) fn record_call(
         &self,
         _: &Node,
-        _: AnsweredBy,
+        _: Responder,
         _: &Result<Answer, CallError>,
-        _: &Effort,
+        _: &CallStats,
     ) {
     }
 
@@ -32,9 +32,9 @@ impl Meters {
         Time::default()
     }
 
-    pub(crate) fn worked<T>(&self, _: &Environment, _: Time, _: &Worked<T>) {}
+    pub(crate) fn record_request<T>(&self, _: &Environment, _: Time, _: &Worked<T>) {}
 
-    pub(crate) fn handed_over(&self, _: Phase, _: Duration) {}
+    pub(crate) fn record_phase(&self, _: Phase, _: Duration) {}
 
     pub(crate) fn sample(&self, _: &Node, _: &Sample<'_>) {}
 }

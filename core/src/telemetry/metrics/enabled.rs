@@ -12,10 +12,10 @@ use metrics::{
 
 use super::Sample;
 use crate::node::routing::Worked;
-use crate::node::{AnsweredBy, Node};
+use crate::node::{Node, Responder};
 use crate::runtime::Environment;
 use crate::telemetry::map_history::Phase;
-use crate::telemetry::spans::Effort;
+use crate::telemetry::spans::CallStats;
 use crate::telemetry::status;
 use crate::types::call::{Answer, CallError};
 use crate::types::events::{MemberState, NodeState, Role};
@@ -23,7 +23,7 @@ use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
 /// How often the state is looked up. Exporters are seldom asked more often.
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const STATES: [NodeState; 7] = [
     NodeState::Invalid,
@@ -50,7 +50,7 @@ const MEMBER_STATES: [MemberState; 5] = [
 ];
 
 /// What a node records. The recorder must be there before the node.
-pub(crate) struct Meters {
+pub(crate) struct Metrics {
     node: String,
     /// Calls that this node has answered itself, those that others have answered, and those that nobody has.
     calls: [Calls; 3],
@@ -80,7 +80,7 @@ fn outcome(result: &Result<Answer, CallError>) -> usize {
     }
 }
 
-impl Meters {
+impl Metrics {
     pub(crate) fn new(node: &NodeId) -> Self {
         describe();
         let node = node.to_string();
@@ -109,22 +109,22 @@ impl Meters {
     }
 
     /// A call that this node has delivered has ended, its own or a client's.
-    pub(crate) fn called(
+    pub(crate) fn record_call(
         &self,
         node: &Node,
-        answered: AnsweredBy,
+        responder: Responder,
         result: &Result<Answer, CallError>,
-        effort: &Effort,
+        stats: &CallStats,
     ) {
-        let calls = match answered {
-            AnsweredBy::This => &self.calls[0],
-            AnsweredBy::Another => &self.calls[1],
-            AnsweredBy::Nobody => &self.calls[2],
+        let calls = match responder {
+            Responder::Local => &self.calls[0],
+            Responder::Remote => &self.calls[1],
+            Responder::None => &self.calls[2],
         };
         calls.ended[outcome(result)].increment(1);
-        calls.seconds.record(effort.took(&node.environment));
-        if effort.attempts > 1 {
-            self.wait_seconds.record(effort.waited);
+        calls.seconds.record(stats.elapsed(&node.environment));
+        if stats.attempts > 1 {
+            self.wait_seconds.record(stats.waited);
         }
     }
 
@@ -133,7 +133,12 @@ impl Meters {
         environment.now()
     }
 
-    pub(crate) fn worked<T>(&self, environment: &Environment, begun: Time, worked: &Worked<T>) {
+    pub(crate) fn record_request<T>(
+        &self,
+        environment: &Environment,
+        started_at: Time,
+        worked: &Worked<T>,
+    ) {
         let outcome = match worked {
             Worked::Done(_) => 0,
             Worked::Panicked => 1,
@@ -141,11 +146,12 @@ impl Meters {
             Worked::NotBegun => return,
         };
         self.requests[outcome].increment(1);
-        self.request_seconds.record(environment.now().since(begun));
+        self.request_seconds
+            .record(environment.now().since(started_at));
     }
 
     /// A phase of the hand-over of some shards has ended.
-    pub(crate) fn handed_over(&self, phase: Phase, took: Duration) {
+    pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         self.phases[phase as usize].record(took);
     }
 
@@ -153,7 +159,7 @@ impl Meters {
     pub(crate) fn sample(&self, node: &Node, sample: &Sample<'_>) {
         let now = node.environment.monotonic().as_nanos() as u64;
         let last = self.sampled.load(Ordering::Relaxed);
-        if last != 0 && now.saturating_sub(last) < SAMPLE_EVERY.as_nanos() as u64 {
+        if last != 0 && now.saturating_sub(last) < SAMPLE_INTERVAL.as_nanos() as u64 {
             return;
         }
         self.sampled.store(now, Ordering::Relaxed);

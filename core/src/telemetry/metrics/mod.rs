@@ -6,9 +6,9 @@ mod disabled;
 mod enabled;
 
 #[cfg(not(feature = "metrics"))]
-pub(crate) use disabled::Meters;
+pub(crate) use disabled::Metrics;
 #[cfg(feature = "metrics")]
-pub(crate) use enabled::Meters;
+pub(crate) use enabled::Metrics;
 
 use crate::engine::Engine;
 

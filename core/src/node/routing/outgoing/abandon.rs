@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{CLOCK_WITHIN, LAST_WORD_WITHIN, Owner};
+use super::{CLOCK_QUERY_TIMEOUT, FINAL_RESPONSE_TIMEOUT, Owner};
 use crate::node::Node;
 use crate::node::routing::links;
 use crate::testing::mutants::{Mutant, mutated};
@@ -18,7 +18,7 @@ pub(super) fn is_outdated(node: &Node, shard: ShardId, owner: &Owner) -> bool {
 
 /// Resolves when waiting for this owner is no use any more: it is suspect, or it had time for a last word since the shard got a
 /// newer epoch, or the owner has left or got another address (rule C7).
-pub(super) async fn given_up(
+pub(super) async fn abandoned(
     node: &Arc<Node>,
     shard: ShardId,
     owner: &Owner,
@@ -26,7 +26,7 @@ pub(super) async fn given_up(
     is_idempotent: bool,
 ) -> String {
     let mut changes = node.changes.subscribe();
-    let mut last_word_until = None;
+    let mut final_response_until = None;
     let name = &owner.instance.node;
     loop {
         let routes = node.routes.load_full();
@@ -40,7 +40,7 @@ pub(super) async fn given_up(
         let now = node.environment.now();
         let has_moved = routes.has_moved(addr);
         let changed = if has_moved || has_left || has_passed {
-            let until: Time = *last_word_until.get_or_insert(now + LAST_WORD_WITHIN);
+            let until: Time = *final_response_until.get_or_insert(now + FINAL_RESPONSE_TIMEOUT);
             if until <= now {
                 return match (has_moved, has_left) {
                     (true, _) => format!("{name} got another address meanwhile"),
@@ -55,10 +55,12 @@ pub(super) async fn given_up(
         } else if node.open_calls.are_closed() {
             // A node that has left hears no gossip any more.
             // Seldom needed, so it takes no room in the future of every call.
-            if !Box::pin(is_there(node, addr)).await {
+            if !Box::pin(is_reachable(node, addr)).await {
                 return format!("{} fell silent", owner.instance.node);
             }
-            let waited = node.environment.timeout(CLOCK_WITHIN, changes.changed());
+            let waited = node
+                .environment
+                .timeout(CLOCK_QUERY_TIMEOUT, changes.changed());
             waited.await.unwrap_or(Ok(()))
         } else {
             changes.changed().await
@@ -70,7 +72,10 @@ pub(super) async fn given_up(
 }
 
 /// Whether the node at this address answers a question that costs it nothing.
-async fn is_there(node: &Node, addr: &PeerAddr) -> bool {
-    let answers = links::answers(node, addr);
-    node.environment.timeout(CLOCK_WITHIN, answers).await == Some(true)
+async fn is_reachable(node: &Node, addr: &PeerAddr) -> bool {
+    let responds = links::responds(node, addr);
+    node.environment
+        .timeout(CLOCK_QUERY_TIMEOUT, responds)
+        .await
+        == Some(true)
 }

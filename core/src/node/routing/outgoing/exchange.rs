@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::abandon::is_outdated;
-use super::{CLOCK_WITHIN, Delivery, Owner};
+use super::{CLOCK_QUERY_TIMEOUT, Delivery, Owner};
 use crate::node::Node;
-use crate::node::routing::ask_clock;
 use crate::node::routing::call_ids::CallId;
 use crate::node::routing::messages::{
-    CallRequest, CallResponse, CallTicket, EXACT_CALLS, TimedResponse,
+    CallRequest, CallResponse, CallTicket, EXACT_CALLS_VERSION, TimedResponse,
 };
+use crate::node::routing::query_clock;
 use crate::node::routing::relay::{self, Purpose};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
@@ -45,15 +45,15 @@ impl Exchange<'_> {
         id: CallId,
         mut message: CallRequest,
     ) -> Result<CallResponse, String> {
-        let in_words = |error: RpcError| match error {
+        let describe = |error: RpcError| match error {
             RpcError::NotSent(reason) => reason.to_string(),
             RpcError::Lost(reason) => reason.to_string(),
         };
-        let garbage = || {
+        let malformed = || {
             node.counters.add("malformed call responses");
             format!("the answer of {} cannot be read", owner.instance.node)
         };
-        let _place = node.rpc.enter(to, Some(&*delivery.request.service)).await;
+        let _permit = node.rpc.enter(to, Some(&*delivery.request.service)).await;
         loop {
             let mut line = self.line(node, to).await?;
             // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
@@ -63,16 +63,16 @@ impl Exchange<'_> {
             let (peer, is_used) = (line.peer.clone(), line.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
-                Some(aim) if peer.version >= EXACT_CALLS => aim.left,
+                Some(client) if peer.version >= EXACT_CALLS_VERSION => client.left,
                 _ => delivery.until.since(now),
             };
             message.time_left_us = left.as_micros() as u64;
-            if peer.version < EXACT_CALLS {
+            if peer.version < EXACT_CALLS_VERSION {
                 self.is_exact = false;
                 let request = encode(&message);
-                let asked = line.ask(&request, MAX_FRAME_BYTES, self.is_sent);
-                let response = asked.await.map_err(in_words)?;
-                return decode(&response).ok_or_else(garbage);
+                let response = line.ask(&request, MAX_FRAME_BYTES, self.is_sent);
+                let response = response.await.map_err(describe)?;
+                return decode(&response).ok_or_else(malformed);
             }
             let Some(until) = node.clocks.translate(&peer.instance, now, delivery.until) else {
                 match self.via {
@@ -81,15 +81,18 @@ impl Exchange<'_> {
                     Some(_) => return Err("its clock reading is too old".to_owned()),
                     None => {}
                 }
-                let asked = async {
+                let response = async {
                     let (peer, stream) = node.rpc.connect(to).await?;
-                    Ok((ask_clock(stream, &peer).await?, peer.instance))
+                    Ok((query_clock(stream, &peer).await?, peer.instance))
                 };
-                let asked = node.environment.timeout(CLOCK_WITHIN, asked).await;
-                let asked = asked.ok_or("it did not report its clock in time")?;
-                let (reading, instance) = asked.map_err(in_words)?;
-                let heard = node.environment.now();
-                node.clocks.note(&instance, reading, heard);
+                let response = node
+                    .environment
+                    .timeout(CLOCK_QUERY_TIMEOUT, response)
+                    .await;
+                let response = response.ok_or("it did not report its clock in time")?;
+                let (reading, instance) = response.map_err(describe)?;
+                let received_at = node.environment.now();
+                node.clocks.record(&instance, reading, received_at);
                 // Otherwise it leads to a run that has gone.
                 if peer.instance == instance {
                     node.calls.keep(to, line);
@@ -106,12 +109,12 @@ impl Exchange<'_> {
             let response = match line.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
                 // It had ended before.
                 Err(RpcError::NotSent(_)) if is_used => continue,
-                response => response.map_err(in_words)?,
+                response => response.map_err(describe)?,
             };
             let (reading, response): TimedResponse =
-                decode_shared(&response).ok_or_else(garbage)?;
-            let heard = node.environment.now();
-            node.clocks.note(&peer.instance, reading, heard);
+                decode_shared(&response).ok_or_else(malformed)?;
+            let received_at = node.environment.now();
+            node.clocks.record(&peer.instance, reading, received_at);
             node.calls.keep(to, line);
             return Ok(response);
         }

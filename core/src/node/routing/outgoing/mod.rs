@@ -11,41 +11,41 @@ use std::time::Duration;
 use bytes::Bytes;
 use tracing::Instrument;
 
-use super::call_ids::{CallId, Ticket};
+use super::call_ids::{CallId, CallSlot};
 use super::clocks::latest_after;
-use super::incoming::{ServiceCall, execute, execute_once, why_not_acquired};
+use super::incoming::{ServiceCall, acquire_failure, execute, execute_once};
 use super::links::{self, CHECK_AFTER};
 use super::messages::{CallRequest, CallResponse, CallTicket};
 use crate::api::guard::ShardGuard;
 use crate::node::{Node, OpenCalls};
 use crate::runtime::GoesOn;
-use crate::telemetry::spans::{self, Effort};
+use crate::telemetry::spans::{self, CallStats};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::context::{Caller, Context};
 use crate::types::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, PeerAddr, ShardId};
 use crate::types::key::shard_of;
 use crate::types::time::Time;
-use abandon::given_up;
+use abandon::abandoned;
 use exchange::Exchange;
 
 mod abandon;
 mod exchange;
 
-/// First pause before the same owner is asked again; doubles up to [`PAUSE_MAX`]. Any change of routes ends it.
-const PAUSE: Duration = Duration::from_millis(2);
+/// First pause before the same owner is asked again; doubles up to [`MAX_BACKOFF`]. Any change of routes ends it.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 /// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(50);
 /// The same while the shard is being handed over: the next map ends it. Thousands of calls may wait for that.
-const PAUSE_IN_HAND_OVER: Duration = Duration::from_millis(500);
+const HAND_OVER_BACKOFF: Duration = Duration::from_millis(500);
 /// How long an owner that has no service of the call's name is asked again: after a restart its program may register it a little
 /// later than its node serves shards (rule C6).
-pub(crate) const SERVICE_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const SERVICE_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an owner may take to say what its clock shows, before it is asked again.
-const CLOCK_WITHIN: Duration = Duration::from_millis(500);
+const CLOCK_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the answer of a former owner is waited for. It has drained before the shard got another epoch: if it lives, its
 /// answer is on its way. The same goes for a node that got another address: what it had sent from the former one is on its way.
-pub(crate) const LAST_WORD_WITHIN: Duration = Duration::from_millis(100);
+pub(crate) const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A call that this node delivers.
 pub(super) struct Delivery<'a> {
@@ -54,7 +54,7 @@ pub(super) struct Delivery<'a> {
     /// When it ends, done or not, on this node's clock.
     pub(super) until: Time,
     /// A client's call: it comes with an identity, and is delivered for the epoch that the client names, or not at all.
-    pub(super) client: Option<ClientAim>,
+    pub(super) client: Option<ClientCall>,
 }
 
 impl Delivery<'_> {
@@ -68,7 +68,7 @@ impl Delivery<'_> {
 
 /// What a client says of its call.
 #[derive(Clone, Copy)]
-pub(super) struct ClientAim {
+pub(super) struct ClientCall {
     pub(super) id: CallId,
     pub(super) cluster: ClusterId,
     pub(super) epoch: Epoch,
@@ -84,17 +84,17 @@ pub(super) struct Progress {
     /// Whether a copy is on its way or being executed, at this moment.
     pub(super) is_sent: bool,
     /// An earlier copy may have been executed.
-    pub(super) perhaps: Option<Perhaps>,
+    pub(super) maybe_executed: Option<MaybeExecuted>,
     /// Identity of a call that was sent to another node.
-    ticket: Option<Ticket>,
+    slot: Option<CallSlot>,
     /// Once an owner had no service of this name: until when there may yet be one.
     service_until: Option<Time>,
-    pub(super) effort: Effort,
+    pub(super) stats: CallStats,
 }
 
 /// A copy that may have been executed.
 #[derive(Clone, Debug)]
-pub(super) struct Perhaps {
+pub(super) struct MaybeExecuted {
     /// For which epoch it was sent: while that stands, the owner can still tell.
     pub(super) epoch: Epoch,
     pub(super) reason: String,
@@ -119,9 +119,9 @@ enum Attempt {
     /// Certainly not executed, and no copy of this identity will be under this epoch: the owner has no such service.
     NoSuchService(NodeId),
     /// It may have been executed, or be executed yet. The owner can tell as long as it has the shard.
-    Lost(Perhaps),
+    Lost(MaybeExecuted),
     /// It may have been executed, and has ended.
-    Interrupted(Perhaps),
+    Interrupted(MaybeExecuted),
     /// The client must send it anew.
     EpochPassed,
     /// This node has left, and hears of no other owner any more.
@@ -147,46 +147,48 @@ impl Progress {
         Self {
             waited_for: "a shard map".into(),
             is_sent: false,
-            perhaps: None,
-            ticket: None,
+            maybe_executed: None,
+            slot: None,
             service_until: None,
-            effort: Effort::begin(now),
+            stats: CallStats::begin(now),
         }
     }
 
     /// The error of a call that was certainly not executed, unless an earlier copy may have been.
-    fn ended(self, error: CallError) -> CallError {
-        match self.perhaps {
-            Some(perhaps) => CallError::Ambiguous(format!("{}; then: {error}", perhaps.reason)),
+    fn final_error(self, error: CallError) -> CallError {
+        match self.maybe_executed {
+            Some(maybe_executed) => {
+                CallError::Ambiguous(format!("{}; then: {error}", maybe_executed.reason))
+            }
             None => error,
         }
     }
 
     /// Rule C6, for an owner that has no such service: whether the caller is to hear of it. Otherwise it is asked again, by a new
     /// call.
-    fn note_no_service(&mut self, delivery: &Delivery<'_>, now: Time) -> bool {
-        self.ticket = None;
+    fn record_missing_service(&mut self, delivery: &Delivery<'_>, now: Time) -> bool {
+        self.slot = None;
         if !delivery.request.idempotent {
             // Had an earlier copy been executed, the owner would have given its answer.
-            self.perhaps = None;
+            self.maybe_executed = None;
         }
-        let patience = match delivery.client {
+        let timeout = match delivery.client {
             Some(_) => Duration::ZERO,
-            None => SERVICE_WITHIN.min(delivery.until.since(now) / 2),
+            None => SERVICE_REGISTRATION_TIMEOUT.min(delivery.until.since(now) / 2),
         };
-        let until = *self.service_until.get_or_insert(now + patience);
-        now >= until && self.perhaps.is_none()
+        let until = *self.service_until.get_or_insert(now + timeout);
+        now >= until && self.maybe_executed.is_none()
     }
 
     /// What the caller is told when its time is up.
     pub(super) fn timed_out(mut self) -> CallError {
-        if self.is_sent && self.perhaps.is_none() {
+        if self.is_sent && self.maybe_executed.is_none() {
             return CallError::Ambiguous(
                 "the deadline passed while the owner worked on it".to_owned(),
             );
         }
         let waited_for = std::mem::take(&mut self.waited_for).into_owned();
-        self.ended(CallError::Deadline { waited_for })
+        self.final_error(CallError::Deadline { waited_for })
     }
 }
 
@@ -194,15 +196,15 @@ impl Progress {
 pub(crate) async fn call(
     node: &Arc<Node>,
     mut request: Request,
-    made_for: Option<&Context>,
+    parent: Option<&Context>,
 ) -> Result<Answer, CallError> {
     let caller = Caller::node(&node.instance.node);
-    let span = spans::call(&caller.name, &mut request, made_for);
-    let (result, effort) = call_for(node, request, caller)
+    let span = spans::call(&caller.name, &mut request, parent);
+    let (result, stats) = call_for(node, request, caller)
         .instrument(span.clone())
         .await;
-    spans::ended(&span, &result, effort);
-    node.called(&result, &effort);
+    spans::record_outcome(&span, &result, stats);
+    node.record_call(&result, &stats);
     result
 }
 
@@ -211,11 +213,11 @@ pub(super) async fn call_for(
     node: &Arc<Node>,
     request: Request,
     caller: Caller,
-) -> (Result<Answer, CallError>, Effort) {
+) -> (Result<Answer, CallError>, CallStats) {
     let now = node.environment.now();
     let mut progress = Progress::new(now);
     if let Err(error) = request.check_size() {
-        return (Err(error), progress.effort);
+        return (Err(error), progress.stats);
     }
     let delivery = Delivery {
         request: &request,
@@ -225,13 +227,15 @@ pub(super) async fn call_for(
     };
     let delivered = deliver(node, &delivery, &mut progress);
     let delivered = node.environment.timeout(request.deadline, delivered).await;
-    let effort = progress.effort;
+    let stats = progress.stats;
     let result = match delivered {
-        Some(Delivered::Result(Err(error))) if error.is_retryable() => Err(progress.ended(error)),
+        Some(Delivered::Result(Err(error))) if error.is_retryable() => {
+            Err(progress.final_error(error))
+        }
         Some(Delivered::Result(result)) => result,
         Some(Delivered::EpochPassed) | None => Err(progress.timed_out()),
     };
-    (result, effort)
+    (result, stats)
 }
 
 /// Tries until there is a result. To be ended from outside when the call's time is up.
@@ -244,8 +248,8 @@ pub(super) async fn deliver(
         return Delivered::Result(Err(CallError::Stopped));
     };
     let mut changes = node.changes.subscribe();
-    let mut place = None;
-    let mut pause = PAUSE;
+    let mut permit = None;
+    let mut backoff = INITIAL_BACKOFF;
     let mut redirect = None;
     loop {
         if node.is_stopped() {
@@ -253,12 +257,14 @@ pub(super) async fn deliver(
         }
         changes.mark_unchanged();
         progress.is_sent = false;
-        progress.effort.attempt(&node.environment);
+        progress.stats.record_attempt(&node.environment);
         let attempt = attempt(node, delivery, progress, redirect.take()).await;
         progress.is_sent = false;
         progress.waited_for = match attempt {
             // A copy that may have been executed, or may be yet, is not given up for an obstacle in the way of another.
-            Attempt::Done(Err(error)) if progress.perhaps.is_some() && error.is_retryable() => {
+            Attempt::Done(Err(error))
+                if progress.maybe_executed.is_some() && error.is_retryable() =>
+            {
                 format!("a node that can take it ({error})").into()
             }
             Attempt::Done(result) => return Delivered::Result(result),
@@ -268,52 +274,52 @@ pub(super) async fn deliver(
                 redirect = Some(owner);
                 "the owner".into()
             }
-            Attempt::Interrupted(perhaps) if !delivery.request.idempotent => {
-                return Delivered::Result(Err(CallError::Ambiguous(perhaps.reason)));
+            Attempt::Interrupted(maybe_executed) if !delivery.request.idempotent => {
+                return Delivered::Result(Err(CallError::Ambiguous(maybe_executed.reason)));
             }
-            Attempt::Interrupted(perhaps) | Attempt::Lost(perhaps) => {
-                progress.perhaps = Some(perhaps);
+            Attempt::Interrupted(maybe_executed) | Attempt::Lost(maybe_executed) => {
+                progress.maybe_executed = Some(maybe_executed);
                 "an owner that answers".into()
             }
             Attempt::Wait(reason) => reason,
             Attempt::NoSuchService(owner) => {
                 let service = &delivery.request.service;
-                if progress.note_no_service(delivery, node.environment.now()) {
+                if progress.record_missing_service(delivery, node.environment.now()) {
                     return Delivered::Result(Err(CallError::NoSuchService {
                         node: owner,
                         service: service.clone(),
                     }));
                 }
-                pause = PAUSE_MAX;
+                backoff = MAX_BACKOFF;
                 format!("service {service:?} to be registered on {owner}").into()
             }
             Attempt::NotServing => {
                 if node.routes.load().pending.is_some() {
-                    pause = PAUSE_IN_HAND_OVER;
+                    backoff = HAND_OVER_BACKOFF;
                 }
                 "the shard to be served".into()
             }
         };
         if redirect.is_some() {
             // One hop more; a second redirect in a row waits like everything else.
-            if std::mem::replace(&mut pause, PAUSE_MAX) != PAUSE_MAX {
+            if std::mem::replace(&mut backoff, MAX_BACKOFF) != MAX_BACKOFF {
                 continue;
             }
         }
-        if place.is_none() && progress.perhaps.is_none() {
-            place = node.waiting_calls.enter();
-            if place.is_none() {
+        if permit.is_none() && progress.maybe_executed.is_none() {
+            permit = node.waiting_calls.enter();
+            if permit.is_none() {
                 return Delivered::Result(Err(CallError::Overloaded(format!(
                     "{} calls are already waiting on this node",
                     crate::types::limits::MAX_WAITING_CALLS
                 ))));
             }
         }
-        let changed = node.environment.timeout(pause, changes.changed()).await;
-        pause = if changed.is_some() {
-            PAUSE
+        let changed = node.environment.timeout(backoff, changes.changed()).await;
+        backoff = if changed.is_some() {
+            INITIAL_BACKOFF
         } else {
-            (pause * 2).min(PAUSE_MAX)
+            (backoff * 2).min(MAX_BACKOFF)
         };
     }
 }
@@ -357,21 +363,21 @@ async fn attempt(
         return stop;
     }
     if let Some(guard) = guard {
-        progress.effort.is_local = true;
-        return locally(node, delivery, progress, guard, key).await;
+        progress.stats.is_local = true;
+        return call_local(node, delivery, progress, guard, key).await;
     }
-    let is_there = |owner: &Owner| {
+    let is_reachable = |owner: &Owner| {
         let owner = &owner.instance.node;
         *owner != node.instance.node && !routes.unreachable.contains(owner)
     };
-    if node.open_calls.are_closed() && !owner.as_ref().is_some_and(is_there) {
+    if node.open_calls.are_closed() && !owner.as_ref().is_some_and(is_reachable) {
         return Attempt::Stopped;
     }
     let Some(owner) = owner else {
         return Attempt::wait("an owner of the shard");
     };
     if owner.instance.node == node.instance.node {
-        let reason = why_not_acquired(node, shard);
+        let reason = acquire_failure(node, shard);
         return reason.map_or(Attempt::wait("the shard to be served here"), |reason| {
             Attempt::Wait(format!("{reason} ({})", node.instance.node).into())
         });
@@ -382,7 +388,7 @@ async fn attempt(
     if routes.unreachable.contains(&owner.instance.node) {
         return Attempt::wait("an owner that is reachable");
     }
-    remotely(node, delivery, progress, &peer, owner, (shard, key)).await
+    call_remote(node, delivery, progress, &peer, owner, (shard, key)).await
 }
 
 /// Rule C3: whether the call may be sent for this epoch of its shard.
@@ -397,24 +403,26 @@ fn check_epoch(
         let ours = node.status.load().cluster;
         ours.is_some_and(|ours| ours != cluster)
     };
-    if let Some(perhaps) = &progress.perhaps
-        && perhaps.epoch < epoch
+    if let Some(maybe_executed) = &progress.maybe_executed
+        && maybe_executed.epoch < epoch
         && !delivery.request.idempotent
     {
         // Nobody can tell any more, and nobody executes it any more.
-        return Some(Attempt::Interrupted(perhaps.clone()));
+        return Some(Attempt::Interrupted(maybe_executed.clone()));
     }
     match &delivery.client {
         Some(_) if mutated(Mutant::CallsForAnyEpoch) => None,
-        Some(aim) if aim.epoch < epoch || is_other(aim.cluster) => Some(Attempt::EpochPassed),
-        Some(aim) if aim.epoch > epoch || aim.map > map => {
+        Some(client) if client.epoch < epoch || is_other(client.cluster) => {
+            Some(Attempt::EpochPassed)
+        }
+        Some(client) if client.epoch > epoch || client.map > map => {
             Some(Attempt::wait("the shard map that the client has"))
         }
         _ => None,
     }
 }
 
-async fn locally(
+async fn call_local(
     node: &Arc<Node>,
     delivery: &Delivery<'_>,
     progress: &mut Progress,
@@ -432,17 +440,18 @@ async fn locally(
     };
     progress.is_sent = true;
     let response = match &delivery.client {
-        Some(aim) => {
+        Some(client) => {
             let ticket = CallTicket {
-                id: aim.id,
+                id: client.id,
                 epoch,
                 until: delivery.until,
                 idempotent: delivery.request.idempotent,
             };
             // Copies of it may come by way of other nodes, and ask for the answer when this one is given up.
             let (node, own) = (node.clone(), node.clone());
-            let last_end = latest_after(node.environment.now(), aim.left);
-            let executed = async move { execute_once(&own, guard, call, &ticket, last_end).await };
+            let retain_until = latest_after(node.environment.now(), client.left);
+            let executed =
+                async move { execute_once(&own, guard, call, &ticket, retain_until).await };
             GoesOn::new(node.environment.clone(), executed).await
         }
         None => execute(node, guard, call).await,
@@ -452,10 +461,10 @@ async fn locally(
         epoch,
         map: LogIndex(0),
     };
-    understand(owner, shard, response)
+    interpret(owner, shard, response)
 }
 
-async fn remotely(
+async fn call_remote(
     node: &Arc<Node>,
     delivery: &Delivery<'_>,
     progress: &mut Progress,
@@ -464,10 +473,10 @@ async fn remotely(
     (shard, key): (ShardId, Bytes),
 ) -> Attempt {
     let id = match &delivery.client {
-        Some(aim) => aim.id,
+        Some(client) => client.id,
         None => {
-            let ticket = progress.ticket.get_or_insert_with(|| node.caller.begin());
-            ticket.id()
+            let slot = progress.slot.get_or_insert_with(|| node.caller.begin());
+            slot.id()
         }
     };
     let message = CallRequest {
@@ -491,7 +500,7 @@ async fn remotely(
     let result = tokio::select! {
         biased;
         result = exchange.run(node, delivery, peer, &owner, id, message) => result,
-        reason = given_up(node, shard, &owner, peer, delivery.request.idempotent) => Err(reason),
+        reason = abandoned(node, shard, &owner, peer, delivery.request.idempotent) => Err(reason),
         () = links::rerouted(node, name, via.as_ref(), check_after) => {
             Err(format!("the route to {name} changed"))
         }
@@ -509,7 +518,7 @@ async fn remotely(
         return Attempt::Stopped;
     }
     match result {
-        Ok(response) => understand(owner, shard, response),
+        Ok(response) => interpret(owner, shard, response),
         Err(reason) if !is_sent => Attempt::Wait(
             format!(
                 "an owner that is reachable ({}: {reason})",
@@ -518,20 +527,20 @@ async fn remotely(
             .into(),
         ),
         Err(reason) => {
-            let perhaps = Perhaps {
+            let maybe_executed = MaybeExecuted {
                 epoch: owner.epoch,
                 reason,
             };
             match is_exact {
-                true => Attempt::Lost(perhaps),
-                false => Attempt::Interrupted(perhaps),
+                true => Attempt::Lost(maybe_executed),
+                false => Attempt::Interrupted(maybe_executed),
             }
         }
     }
 }
 
 /// What the owner's word means.
-fn understand(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
+fn interpret(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
     let node = owner.instance.node;
     match response {
         CallResponse::Answer { epoch, body } => Attempt::Done(Ok(Answer {
@@ -557,7 +566,7 @@ fn understand(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
             "too many calls are waiting on {node}"
         )))),
         CallResponse::NoSuchService => Attempt::NoSuchService(node),
-        CallResponse::Interrupted(reason) => Attempt::Interrupted(Perhaps {
+        CallResponse::Interrupted(reason) => Attempt::Interrupted(MaybeExecuted {
             epoch: owner.epoch,
             reason,
         }),

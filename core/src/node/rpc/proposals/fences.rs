@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::open_writes::WriteId;
-use super::{ProposeRequest, ProposeResponse, append_in, ask};
+use super::{ProposeRequest, ProposeResponse, append_in, send};
 use crate::node::Node;
 use crate::raft::AppendError;
 use crate::testing::mutants::{Mutant, mutated};
@@ -19,11 +19,11 @@ use crate::types::ids::{ShardId, Term};
 use crate::types::time::Time;
 
 /// Pause before the leader is asked again.
-const PAUSE: Duration = Duration::from_millis(5);
+const BACKOFF: Duration = Duration::from_millis(5);
 /// How long a fence may take before it is given up for lost. The next one may then take twice as long: the leader may be far
 /// away, its disk or its application slow.
-const FENCE_WITHIN: Duration = Duration::from_millis(250);
-const FENCE_WITHIN_MAX: Duration = Duration::from_secs(10);
+const FENCE_TIMEOUT: Duration = Duration::from_millis(250);
+const MAX_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until no earlier write on the shard can be applied any more that has not been; `false`: not by `until`.
 pub(crate) async fn settle(node: &Arc<Node>, shard: ShardId, until: Time) -> bool {
@@ -34,36 +34,36 @@ pub(crate) async fn settle(node: &Arc<Node>, shard: ShardId, until: Time) -> boo
     // It goes on if this caller gives up, for the next one: fences put up anew each time would queue up at the leader.
     let settled = node.environment.spawn({
         let node = node.clone();
-        async move { put_up_fences(&node, shard).await }
+        async move { fence_until_settled(&node, shard).await }
     });
     let left = until.since(node.environment.now());
     node.environment.timeout(left, settled).await.is_some() && writes.is_settled(shard)
 }
 
 /// Until nothing on the shard is open, or the node has stopped.
-async fn put_up_fences(node: &Arc<Node>, shard: ShardId) {
+async fn fence_until_settled(node: &Arc<Node>, shard: ShardId) {
     let writes = &node.open_writes;
-    let _alone = writes.settling.lock().await;
-    let mut within = FENCE_WITHIN;
+    let _exclusive = writes.settling.lock().await;
+    let mut timeout = FENCE_TIMEOUT;
     while !writes.is_settled(shard) && !node.is_stopped() {
         let below = writes.next.load(Ordering::Relaxed);
         let term = node.routes.load().leader_term;
-        let is_up = tokio::select! {
+        let is_set = tokio::select! {
             biased;
-            is_up = node.environment.timeout(within, put_up_fence(node, below)) => is_up,
+            is_set = node.environment.timeout(timeout, set_fence(node, below)) => is_set,
             () = term_ended(node, term), if !mutated(Mutant::FenceWaitsForFormerLeader) => Some(false),
         };
         // Only a timeout shows that the leader is slow. Tries without a leader fail by the dozen, and the shard is not served
         // while a lost fence is waited for.
-        within = match is_up.is_none() || mutated(Mutant::RefusalsLengthenFenceWait) {
-            true => (within * 2).min(FENCE_WITHIN_MAX),
-            false => FENCE_WITHIN,
+        timeout = match is_set.is_none() || mutated(Mutant::RefusalsLengthenFenceWait) {
+            true => (timeout * 2).min(MAX_FENCE_TIMEOUT),
+            false => FENCE_TIMEOUT,
         };
-        if is_up == Some(true) {
+        if is_set == Some(true) {
             node.counters.add("open writes settled");
             writes.settled_below(below);
         } else {
-            node.environment.sleep(PAUSE).await;
+            node.environment.sleep(BACKOFF).await;
         }
     }
 }
@@ -75,7 +75,7 @@ async fn term_ended(node: &Node, term: Term) {
 }
 
 /// Whether all writes with lower numbers are decided, and what was applied of them is applied here.
-async fn put_up_fence(node: &Arc<Node>, below: u64) -> bool {
+async fn set_fence(node: &Arc<Node>, below: u64) -> bool {
     let routes = node.routes.load_full();
     let (Some(leader), Some(raft)) = (&routes.leader, node.raft.load_full()) else {
         return false;
@@ -90,7 +90,7 @@ async fn put_up_fence(node: &Arc<Node>, below: u64) -> bool {
         guard: None,
         bytes: bytes::Bytes::new(),
     };
-    match ask(node, &routes, leader, nothing, Some(id)).await {
+    match send(node, &routes, leader, nothing, Some(id)).await {
         ProposeResponse::Settled(index) => raft.wait_applied(index).await.is_ok(),
         _ => false,
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::Routes;
 use crate::node::Node;
-use crate::node::routing::{EXACT_CALLS, LAST_WORD_WITHIN};
+use crate::node::routing::{EXACT_CALLS_VERSION, FINAL_RESPONSE_TIMEOUT};
 use crate::raft::AppendError;
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
 use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
@@ -29,7 +29,7 @@ pub(crate) use open_writes::OpenWrites;
 use open_writes::{Write, WriteId};
 
 /// Pause before a leader is looked for again when nothing changed meanwhile.
-const PAUSE: Duration = Duration::from_millis(5);
+const BACKOFF: Duration = Duration::from_millis(5);
 
 #[derive(Serialize, Deserialize)]
 struct ProposeRequest {
@@ -59,7 +59,7 @@ enum ProposeResponse {
 enum Attempt {
     Done(Result<Proposed, ProposeError>),
     /// Certainly not appended.
-    Again,
+    Retry,
 }
 
 /// Appends an entry and waits until it is applied here.
@@ -78,7 +78,7 @@ pub(crate) async fn propose(
         return Err(ProposeError::Overloaded);
     };
     let mut write = node.open_writes.begin(guard.map(|(shard, _)| shard));
-    let attempts = keep_trying(node, guard, &bytes, &mut write);
+    let attempts = retry(node, guard, &bytes, &mut write);
     let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
     result.unwrap_or_else(|| {
         Err(if write.is_open {
@@ -91,7 +91,7 @@ pub(crate) async fn propose(
     })
 }
 
-async fn keep_trying(
+async fn retry(
     node: &Arc<Node>,
     guard: Option<(ShardId, Epoch)>,
     bytes: &Bytes,
@@ -112,10 +112,10 @@ async fn keep_trying(
                     guard,
                     bytes: bytes.clone(),
                 };
-                let response = ask(node, &routes, leader, request, id).await;
-                conclude(node, response, leader.as_str()).await
+                let response = send(node, &routes, leader, request, id).await;
+                interpret(node, response, leader.as_str()).await
             }
-            None => Attempt::Again,
+            None => Attempt::Retry,
         };
         write.is_open = matches!(
             attempt,
@@ -123,17 +123,17 @@ async fn keep_trying(
         );
         match attempt {
             Attempt::Done(result) => return result,
-            Attempt::Again => pause(node, &mut changes).await,
+            Attempt::Retry => back_off(node, &mut changes).await,
         }
     }
 }
 
-async fn pause(node: &Node, changes: &mut tokio::sync::watch::Receiver<u64>) {
-    let _ = node.environment.timeout(PAUSE, changes.changed()).await;
+async fn back_off(node: &Node, changes: &mut tokio::sync::watch::Receiver<u64>) {
+    let _ = node.environment.timeout(BACKOFF, changes.changed()).await;
 }
 
 /// Has the leader append something: this node itself, or another one.
-async fn ask(
+async fn send(
     node: &Arc<Node>,
     routes: &Routes,
     leader: &NodeId,
@@ -148,15 +148,15 @@ async fn ask(
     };
     let mut is_sent = false;
     let exchange = async {
-        let _place = node.rpc.enter(to, None).await;
+        let _permit = node.rpc.enter(to, None).await;
         let (peer, stream) = node.rpc.connect_as_call(to).await?;
         let (kind, version) = (StreamKind::Propose, peer.version);
-        let request = match version < EXACT_CALLS {
+        let request = match version < EXACT_CALLS_VERSION {
             true if request.guard.is_none() && id.is_some() => return Ok(None),
             true => encode(&request),
             false => encode::<IdentifiedRequest>(&(request, id)),
         };
-        let asked = wire::ask(
+        let response = wire::ask(
             stream,
             kind,
             version,
@@ -164,12 +164,12 @@ async fn ask(
             MAX_FRAME_BYTES,
             &mut is_sent,
         );
-        asked.await.map(Some)
+        response.await.map(Some)
     };
     let result: Result<Option<Bytes>, RpcError> = tokio::select! {
         biased;
         result = exchange => result,
-        reason = given_up(node, leader, to) => {
+        reason = abandoned(node, leader, to) => {
             return match is_sent {
                 true => ProposeResponse::Unknown(reason.to_owned()),
                 false => ProposeResponse::NotLeader,
@@ -188,7 +188,7 @@ async fn ask(
 
 /// Resolves when the leader is suspect, or has got another address and had time for a last word: it may have appended the
 /// entry, but nobody will say so.
-async fn given_up(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
+async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
@@ -196,7 +196,7 @@ async fn given_up(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
             return "it fell silent";
         }
         if routes.has_moved(at) {
-            node.environment.sleep(LAST_WORD_WITHIN).await;
+            node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
             return "it got another address meanwhile";
         }
         if changes.changed().await.is_err() {
@@ -206,7 +206,7 @@ async fn given_up(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
 }
 
 /// What the leader's word means here.
-async fn conclude(node: &Node, response: ProposeResponse, leader: &str) -> Attempt {
+async fn interpret(node: &Node, response: ProposeResponse, leader: &str) -> Attempt {
     Attempt::Done(match response {
         ProposeResponse::Applied(index, response) => {
             let raft = node.raft.load_full();
@@ -221,7 +221,7 @@ async fn conclude(node: &Node, response: ProposeResponse, leader: &str) -> Attem
             }
         }
         ProposeResponse::Stale(stale) => Err(ProposeError::Stale(stale)),
-        ProposeResponse::NotLeader => return Attempt::Again,
+        ProposeResponse::NotLeader => return Attempt::Retry,
         ProposeResponse::Overloaded => Err(ProposeError::Overloaded),
         ProposeResponse::Unknown(reason) => {
             Err(ProposeError::Ambiguous(format!("{leader}: {reason}")))
@@ -261,7 +261,7 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
 
 /// The leader's side: one proposal of a peer; `None`: the bytes are no proposal.
 pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Option<Bytes> {
-    let (request, id): IdentifiedRequest = match version < EXACT_CALLS {
+    let (request, id): IdentifiedRequest = match version < EXACT_CALLS_VERSION {
         true => (decode(request)?, None),
         false => decode(request)?,
     };

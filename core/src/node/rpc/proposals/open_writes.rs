@@ -12,7 +12,7 @@ use crate::runtime::Environment;
 use crate::types::ids::{ShardId, Term};
 
 /// Fences of earlier terms are dropped when there are so many.
-const MANY_FENCES: usize = 1_024;
+const FENCE_PRUNE_THRESHOLD: usize = 1_024;
 
 /// Identity of a guard's write on its way to the leader, or of the fence that ends such writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub(super) struct Write<'a> {
 impl OpenWrites {
     pub(crate) fn new(environment: &Environment) -> Self {
         Self {
-            proposer: CallerId::draw(environment),
+            proposer: CallerId::random(environment),
             next: AtomicU64::new(0),
             open: Mutex::default(),
             count: AtomicUsize::new(0),
@@ -93,7 +93,7 @@ impl OpenWrites {
 
     pub(super) fn fence(&self, id: &WriteId) -> Arc<RwLock<u64>> {
         let mut fences = self.fences.lock().unwrap_or_else(PoisonError::into_inner);
-        if fences.len() >= MANY_FENCES {
+        if fences.len() >= FENCE_PRUNE_THRESHOLD {
             fences.retain(|_, fence| fence.term >= id.term);
         }
         let new = || Fence {
