@@ -20,8 +20,6 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, Server, 
 use crate::Failure;
 use crate::compare::Bench;
 use crate::echoes::{Echoes, Load};
-use crate::first_release::Caller;
-use crate::targets::Release;
 use crate::world::time_each;
 
 const LOADS: [Load; 6] = [
@@ -89,22 +87,6 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
                 )
                 .await?;
         }
-    }
-    if !bench.releases().contains(&Release::First) {
-        return Ok(());
-    }
-    drop(echoes);
-    let first = Caller::start().await?;
-    for load in LOADS {
-        let by_node = async || first.time("node", load).await;
-        let by_client = async || first.time("client", load).await;
-        let by_grpc = async || by_grpc(load).await;
-        bench
-            .compare_first(what(hop, load), TURNS, by_node, tonic, by_grpc)
-            .await?;
-        bench
-            .compare_first(what(client, load), TURNS, by_client, "a node's", by_node)
-            .await?;
     }
     Ok(())
 }

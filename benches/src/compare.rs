@@ -1,13 +1,12 @@
-//! Two ways to do the same, measured in turns, so that the machine's moods meet both.
+//! Two ways to do the same, measured in turns, so that changes in the machine's speed affect both.
 
 use std::time::Duration;
 
 use crate::Failure;
-use crate::targets::{Figures, Release, has_target};
 
 const QUICK_TURNS: usize = 3;
 
-/// What one comparison has come to.
+/// The result of one comparison.
 pub(crate) struct Row {
     pub(crate) what: String,
     /// Time for one, in the median of all turns.
@@ -45,19 +44,15 @@ pub(crate) enum Section {
 pub(crate) struct Bench {
     words: Vec<String>,
     is_quick: bool,
-    releases: &'static [Release],
     sections: Vec<Section>,
-    pub(crate) figures: Figures,
 }
 
 impl Bench {
-    pub(crate) fn new(words: Vec<String>, is_quick: bool, releases: &'static [Release]) -> Self {
+    pub(crate) fn new(words: Vec<String>, is_quick: bool) -> Self {
         Self {
             words,
             is_quick,
-            releases,
             sections: Vec::new(),
-            figures: Figures::default(),
         }
     }
 
@@ -65,12 +60,7 @@ impl Bench {
         &self.sections
     }
 
-    /// Whose code is measured.
-    pub(crate) fn releases(&self) -> &'static [Release] {
-        self.releases
-    }
-
-    /// Whether it is only to be seen that everything runs.
+    /// Whether this run only checks that everything works.
     pub(crate) fn is_quick(&self) -> bool {
         self.is_quick
     }
@@ -110,8 +100,7 @@ impl Bench {
         self.words.iter().all(|word| line.contains(word))
     }
 
-    /// Measures one against the other, so many turns after a first one that warms up. Each side says how long one call, request
-    /// or look has taken it on average.
+    /// Measures both sides `turns` times, after one turn to warm up. Each side returns the mean duration of one operation.
     pub(crate) async fn compare(
         &mut self,
         what: String,
@@ -123,28 +112,9 @@ impl Bench {
         let line = format!("{what}, beside {rival}");
         if self.wants(&line) {
             let row = self.measure(what, turns, ours, rival, theirs).await?;
-            self.figures.note(line, Release::Today, row.ratio);
             if let Some(Section::Group(group)) = self.sections.last_mut() {
                 group.rows.push(row);
             }
-        }
-        Ok(())
-    }
-
-    /// The same for the first release, which is measured only where there is a target.
-    pub(crate) async fn compare_first(
-        &mut self,
-        what: String,
-        turns: usize,
-        ours: impl AsyncFn() -> Result<Duration, Failure>,
-        rival: &'static str,
-        theirs: impl AsyncFn() -> Result<Duration, Failure>,
-    ) -> Result<(), Failure> {
-        let line = format!("{what}, beside {rival}");
-        if self.wants(&line) && has_target(&line) {
-            let what = format!("the first release: {what}");
-            let row = self.measure(what, turns, ours, rival, theirs).await?;
-            self.figures.note(line, Release::First, row.ratio);
         }
         Ok(())
     }
@@ -160,7 +130,7 @@ impl Bench {
         let turns = if self.is_quick { QUICK_TURNS } else { turns };
         let (mut our_times, mut their_times, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
         for turn in 0..=turns {
-            // Who comes first may find a colder machine.
+            // Alternate the order: the side that runs first may find colder caches.
             let (our, their) = if turn % 2 == 0 {
                 let our = ours().await?;
                 (our, theirs().await?)

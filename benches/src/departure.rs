@@ -28,7 +28,6 @@ use tokio::task::yield_now;
 
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
-use crate::targets::Release;
 
 /// Nodes and shards: ten times as many of either.
 const SIZES: [(usize, u32); 4] = [
@@ -388,10 +387,6 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         println!("one of {nodes} nodes dies, {shards} shards");
         match measure(nodes, shards, departures).await {
             Ok([time, bytes, routine]) => {
-                for (what, figure) in [("the leader's time", time), ("to each node", bytes)] {
-                    let what = format!("{nodes} nodes, {shards} shards, one goes: {what}");
-                    bench.figures.note(what, Release::Today, figure);
-                }
                 rows.push(vec![
                     nodes.to_string(),
                     shards.to_string(),

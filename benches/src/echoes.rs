@@ -1,4 +1,4 @@
-//! Calls that are answered with what they sent. This file and `world.rs` are also compiled with the first release.
+//! Calls that are answered with what they sent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use funk_quic::{QuicConfig, QuicTransport};
 use crate::Failure;
 use crate::world::{CLUSTER, World, time_each};
 
-/// Bytes there and back, calls on their way at the same time, and how many there are in a turn.
+/// Bytes there and back, calls in flight, and how many there are in a turn.
 pub(crate) type Load = (usize, usize, usize);
 
 /// Two nodes, of which the second owns the key, and a client that is told of the first.
@@ -31,7 +31,7 @@ impl Echoes {
     }
 
     fn request(&self, bytes: usize) -> Request {
-        // With megabytes on their way on two cores, a lease may lapse now and then.
+        // With megabytes in flight on two cores, a lease may expire now and then.
         let request = Request::key(self.world.key(), vec![7; bytes]).idempotent();
         request.deadline(Duration::from_secs(60))
     }

@@ -14,7 +14,6 @@ use crate::measure::machine::Ticker;
 use crate::measure::now;
 use crate::measure::windows::Windows;
 use crate::processes::{Processes, name, program};
-use crate::targets::Release;
 use crate::watcher::{Watcher, owner};
 
 /// Nodes, their timing, clusters of so many one after the other, and kills in each. A node that died often is given shards later and
@@ -26,7 +25,6 @@ const SIZES: [Size; 5] = [
     (50, "lan", 1, 10),
     (50, "auto", 1, 10),
 ];
-const OF_FIRST_RELEASE: [Size; 3] = [(5, "lan", 1, 10), (20, "lan", 1, 6), (50, "lan", 1, 6)];
 const QUICK: [Size; 1] = [(5, "lan", 1, 4)];
 type Size = (usize, &'static str, usize, usize);
 const SHARDS: u32 = 1_024;
@@ -210,52 +208,37 @@ async fn measure(
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let (mut rows, mut failed) = (Vec::new(), 0);
-    for &release in bench.releases() {
-        let sizes: &[_] = match release {
-            _ if bench.is_quick() => &QUICK,
-            Release::Today => &SIZES,
-            Release::First => &OF_FIRST_RELEASE,
-        };
-        for &size @ (nodes, timing, ..) in sizes {
-            let cluster = format!("{nodes} nodes, {timing}");
-            if !bench.wants(&format!(
-                "failover: {cluster}, a node is killed, the leader is killed, a node joins"
-            )) {
+    let sizes: &[_] = if bench.is_quick() { &QUICK } else { &SIZES };
+    for &size @ (nodes, timing, ..) in sizes {
+        let cluster = format!("{nodes} nodes, {timing}");
+        if !bench.wants(&format!(
+            "failover: {cluster}, a node is killed, the leader is killed, a node joins"
+        )) {
+            continue;
+        }
+        let head = |what: &str| vec![nodes.to_string(), timing.to_owned(), what.to_owned()];
+        let mut felt = Vec::new();
+        // The other sizes are measured all the same.
+        if let Err(error) = measure(&program().await?, size, &mut felt).await {
+            eprintln!("{cluster}: {error}");
+            rows.push(head(&format!("given up: {error}")));
+            failed += 1;
+        }
+        for fault in [Fault::KillsOwner, Fault::KillsLeader, Fault::Joins] {
+            let felt = || felt.iter().filter(|felt| felt.fault == fault);
+            if felt().count() == 0 {
                 continue;
             }
-            let head = |what: &str| {
-                vec![
-                    release.name().to_owned(),
-                    nodes.to_string(),
-                    timing.to_owned(),
-                    what.to_owned(),
-                ]
-            };
-            let mut felt = Vec::new();
-            // The other sizes are measured all the same.
-            if let Err(error) = measure(&program(release).await?, size, &mut felt).await {
-                eprintln!("{}, {cluster}: {error}", release.name());
-                rows.push(head(&format!("given up: {error}")));
-                failed += usize::from(release == Release::Today);
+            let mut row = head(fault.described());
+            row.push(felt().count().to_string());
+            for (median, worst) in [
+                spread(felt().map(|felt| felt.concerned)),
+                spread(felt().map(|felt| felt.others)),
+                spread(felt().map(|felt| felt.machine)),
+            ] {
+                row.push(format!("{median:.0} / {worst:.0} ms"));
             }
-            for fault in [Fault::KillsOwner, Fault::KillsLeader, Fault::Joins] {
-                let felt = || felt.iter().filter(|felt| felt.fault == fault);
-                if felt().count() == 0 {
-                    continue;
-                }
-                let mut row = head(fault.described());
-                row.push(felt().count().to_string());
-                for (whose, (median, worst)) in [
-                    ("its shards", spread(felt().map(|felt| felt.concerned))),
-                    ("the other shards", spread(felt().map(|felt| felt.others))),
-                    ("the machine", spread(felt().map(|felt| felt.machine))),
-                ] {
-                    let what = format!("{cluster}, {}: {whose}", fault.described());
-                    bench.figures.note(what, release, median);
-                    row.push(format!("{median:.0} / {worst:.0} ms"));
-                }
-                rows.push(row);
-            }
+            rows.push(row);
         }
     }
     bench.table(Table {
@@ -266,7 +249,7 @@ the program's, `auto`, which gives a busy machine more time. The first kill come
 shards*: how long after the kill the last of the dead node's shards was answered, or how long a request waited at most for a shard that \
 moved to the node that joined. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
 *The machine*: for how long a bare thread was not run meanwhile; 0 means less than 4 ms.",
-        head: &["code", "nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
+        head: &["nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
         rows,
     });
     match failed {

@@ -7,7 +7,6 @@ use tokio::time::sleep;
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
 use crate::processes::{Processes, Usage, own_program, program};
-use crate::targets::Release;
 
 /// Nodes and shards.
 const CLUSTERS: [(usize, u32); 4] = [(5, 10_000), (5, 1_000_000), (20, 10_000), (50, 10_000)];
@@ -62,35 +61,14 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         return Ok(());
     }
     let mut rows = Vec::new();
-    for &release in bench.releases() {
-        let funk = program(release).await?;
-        let count = if bench.is_quick() || release == Release::First {
-            1
-        } else {
-            CLUSTERS.len()
-        };
-        for (nodes, shards) in CLUSTERS.into_iter().take(count) {
-            let what = format!("{nodes} idle nodes, {shards} shards");
-            println!("{}: {what}", release.name());
-            let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
-            let leader = processes.settled().await?;
-            let [leader, follower] = measure(processes, leader, bench.is_quick()).await?;
-            for (whose, figure) in [
-                ("the leader", leader.seconds * 100.0),
-                ("a follower", follower.seconds * 100.0),
-                ("the leader's memory", leader.megabytes),
-            ] {
-                bench
-                    .figures
-                    .note(format!("{what}: {whose}"), release, figure);
-            }
-            rows.push(row(
-                release.name(),
-                nodes,
-                &shards.to_string(),
-                [leader, follower],
-            ));
-        }
+    let funk = program().await?;
+    let count = if bench.is_quick() { 1 } else { CLUSTERS.len() };
+    for (nodes, shards) in CLUSTERS.into_iter().take(count) {
+        println!("{nodes} idle nodes, {shards} shards");
+        let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
+        let leader = processes.settled().await?;
+        let usage = measure(processes, leader, bench.is_quick()).await?;
+        rows.push(row("funk node", nodes, &shards.to_string(), usage));
     }
     let (nodes, shards) = CLUSTERS[0];
     let pingers = Processes::start(&own_program()?, nodes, shards, None)?;
@@ -102,7 +80,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
 Share of one processor over 15 s with the timing `lan`, and memory: the leader's, and the median of the followers. *Pings alone* is the \
 floor: processes with nothing but the transport, one of which sends the others a datagram every 20 ms and gets it back.",
         head: &[
-            "code",
+            "program",
             "nodes",
             "shards",
             "leader",

@@ -10,9 +10,8 @@ use tokio::process::Command;
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::processes::{Processes, program};
-use crate::targets::Release;
 
-pub(crate) const TITLE: &str = "Under load for long";
+pub(crate) const TITLE: &str = "Sustained load";
 const NODES: usize = 3;
 const SHARDS: u32 = 10_000;
 const CALLS_PER_SECOND: u32 = 500;
@@ -42,7 +41,7 @@ fn row(begun: Instant, processes: &Processes, calls: &Calls) -> Result<Vec<Strin
 }
 
 pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> {
-    let funk = program(Release::Today).await?;
+    let funk = program().await?;
     let processes = Processes::start(&funk, NODES, SHARDS, None)?;
     processes.settled().await?;
     let seeds: Vec<_> = processes.seeds().map(|addr| addr.to_string()).collect();

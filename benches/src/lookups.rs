@@ -31,7 +31,7 @@ fn look<T>(threads: usize, look: impl Fn(u32) -> T + Sync) -> Result<Duration, F
 }
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
-    bench.group("A look at the map");
+    bench.group("Lookups and guards");
     if bench.wants("1,000 guards of shards, 1 thread, 2 threads reading an array") {
         let world = World::start().await?;
         let owner = &world.nodes[1];

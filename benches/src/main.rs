@@ -15,7 +15,6 @@ mod departure;
 mod echoes;
 mod encrypted;
 mod failover;
-mod first_release;
 mod folder;
 mod idle;
 mod layer;
@@ -29,7 +28,6 @@ mod page;
 mod pings;
 mod processes;
 mod proposals;
-mod targets;
 mod watcher;
 mod world;
 
@@ -37,9 +35,8 @@ use clap::{Parser, Subcommand, ValueEnum};
 use funk::Signals;
 
 use compare::Bench;
-use targets::Release;
 
-/// Whatever goes wrong.
+/// Any error.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and docs/benchmarks.md is written
@@ -53,17 +50,14 @@ struct Arguments {
     /// Take a few turns of each, to see that everything runs; the page is not written
     #[arg(long)]
     quick: bool,
-    /// Leave out the first release, which takes minutes to build; the page is not written
-    #[arg(long)]
-    today: bool,
-    /// Also put three nodes under load for so long
+    /// Also put three nodes under load for this long
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u64).range(1..))]
     load: Option<u64>,
     #[command(subcommand)]
     role: Option<Role>,
 }
 
-/// What this program starts itself as.
+/// Roles in which this program starts itself as a child process.
 #[derive(Subcommand)]
 enum Role {
     #[command(hide = true)]
@@ -93,12 +87,8 @@ impl Arguments {
             // On a worker, as the tasks of a node are.
             return tokio::spawn(pinger.run()).await?;
         }
-        let releases: &[_] = match self.today {
-            true => &[Release::Today],
-            false => &[Release::Today, Release::First],
-        };
-        let mut bench = Bench::new(self.words.clone(), self.quick, releases);
-        // What fails late must not take along what was measured before.
+        let mut bench = Bench::new(self.words.clone(), self.quick);
+        // A part that fails must not discard the results of earlier ones.
         let mut failed = Vec::new();
         let mut note = |part: Part, result: Result<(), Failure>| {
             if let Err(error) = result {
@@ -142,15 +132,13 @@ impl Arguments {
             let result = load::run(&mut bench, minutes).await;
             note(Part::Load, result);
         }
-        let targets = bench.figures.table();
-        if self.words.is_empty() && !self.quick && !self.today {
+        if self.words.is_empty() && !self.quick {
             match self.only[..] {
-                [] => page::write(&targets, bench.sections())?,
+                [] => page::write(bench.sections())?,
                 [Part::Load] => page::write_load(bench.sections())?,
                 _ => {}
             }
         }
-        bench.table(targets);
         match failed.is_empty() {
             true => Ok(()),
             false => Err(format!("these parts are incomplete: {failed:?}").into()),
@@ -162,7 +150,7 @@ impl Arguments {
 async fn main() -> Result<(), Failure> {
     let arguments = Arguments::parse();
     let mut signals = Signals::new()?;
-    // Whatever was started ends with what is dropped here.
+    // Dropping the future kills the processes that it started.
     tokio::select! {
         biased;
         () = signals.next() => Err("interrupted; nothing is left running".into()),

@@ -14,27 +14,30 @@ const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 const ABOUT: &str = "\
 # Benchmarks
 
-`cargo run --release -p funk-benches` measures all this anew and writes this page. Once it is built, it needs an
-idle machine for fifteen minutes. `--only failover,idle` measures some parts, `--quick` checks that everything runs, `--today` leaves
-out the first release, and
-`--load 60` adds an hour of load.
+This page compares funk with its rivals, and with the least that the same work can cost. [Scale](scale.md) explains what limits these
+figures, and what they mean for larger clusters.
 
-All sides of a comparison are on one machine in one run, and take turns to go first. A time is the
-median of all turns; the factor is the median of the factors of the single turns: above 1 funk is faster. Times depend on the machine,
-factors hardly do. Nothing is written to a disk, unless a line says so. What the figures mean for larger clusters stands in
-[Scale](scale.md).
+## Method
 
-- *tonic over TLS* is gRPC with certificates on both sides, as nodes have them; *QUIC alone* is quinn, which funk uses, with a stream for
-  each call and nothing above.
-- *A plain proxy* is hyper and axum, and keeps its connections. It does not encrypt, and knows where the application is; a node of funk
-  has another one prove that it owns the shard, over mutual TLS. *A proxy that encrypts* has mutual TLS on its way to the application,
-  too.
-- *A client's call* goes to the owner itself. A node that is asked for a shard of another one passes the call on.
-- *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many together as
-  there are in flight, and flush them to the disk.
+`cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs an idle machine for up to
+fifteen minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
+of load.
+
+Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
+fast* is the median of the turns' ratios: above 1, funk is faster. Times depend on the machine, ratios hardly do. Nothing is written to
+a disk unless a row says so.
+
+- *tonic over TLS* is gRPC with mutual TLS, as nodes use it. *QUIC alone* is quinn, which funk uses, with one stream for each call and
+  nothing on top.
+- *A plain proxy* is hyper and axum with persistent connections. It does not encrypt, and it knows where the application is, whereas
+  funk forwards over mutual TLS to a node that checks that it owns the shard. *A proxy that encrypts* also uses mutual TLS to reach the
+  application.
+- *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
+- *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
+  once as there are in flight, and flush them to the disk.
 ";
 
-/// The page as it is, and apart from it the hour of load at its end, which is seldom measured with the rest.
+/// The current page, split before its last section, the hour of load, which is seldom measured with the rest.
 fn read() -> (String, String) {
     let mut page = fs::read_to_string(Path::new(DOCS).join("benchmarks.md")).unwrap_or_default();
     let at = page.find(&format!("\n## {}", load::TITLE));
@@ -43,10 +46,9 @@ fn read() -> (String, String) {
 }
 
 /// Writes the page.
-pub(crate) fn write(targets: &Table, sections: &[Section]) -> Result<(), Failure> {
+pub(crate) fn write(sections: &[Section]) -> Result<(), Failure> {
     let mut page = String::from(ABOUT);
     writeln!(page, "\nMeasured on {}, with {}.", machine(), libraries())?;
-    table(&mut page, targets)?;
     writeln!(
         page,
         "\n![How many times as fast as the rival](benchmarks.svg)"
@@ -125,7 +127,7 @@ fn compare(page: &mut String, group: &Group) -> Result<(), Failure> {
     Ok(())
 }
 
-/// With a comma, as in 12,300; three digits say something.
+/// Three significant digits with a comma, as in 12,300.
 fn thousands(rate: f64) -> String {
     let unit = 10_f64.powi((rate.log10().floor() as i32 - 2).max(0));
     let rate = ((rate / unit).round() * unit) as u64;
@@ -135,7 +137,7 @@ fn thousands(rate: f64) -> String {
     }
 }
 
-/// Three digits that say something.
+/// Three significant digits with a unit.
 fn time(time: Duration) -> String {
     let nanos = time.as_secs_f64() * 1e9;
     let (value, unit) = match nanos {

@@ -11,26 +11,22 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::targets::Release;
-use crate::{Failure, first_release};
+use crate::Failure;
 
 /// A node is told of so many others; the rest it learns from them.
 const SEEDS: usize = 16;
 const FOUNDERS: usize = 3;
 /// Fifty processes on two processors take their time to find each other.
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This program. Building `funk` beside it may have replaced the file that it was started from.
 pub(crate) fn own_program() -> Result<PathBuf, Failure> {
     Ok(std::env::current_exe()?.with_file_name(env!("CARGO_BIN_NAME")))
 }
 
-/// The program of a release. Today's is built as this one is.
-pub(crate) async fn program(release: Release) -> Result<PathBuf, Failure> {
-    if release == Release::First {
-        return Ok(first_release::build().await?.join("funk"));
-    }
+/// Builds the program `funk` with the same profile as this one, and returns its path.
+pub(crate) async fn program() -> Result<PathBuf, Failure> {
     let own = own_program()?;
     let folder = own.parent().and_then(Path::file_name);
     let profile = match folder.and_then(OsStr::to_str) {
@@ -138,7 +134,7 @@ impl Processes {
     pub(crate) async fn settled(&self) -> Result<usize, Failure> {
         let begun = Instant::now();
         let share = u64::from(self.shards) / self.len() as u64;
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < SETTLE_TIMEOUT {
             let mut ask = Command::new(&self.funk);
             ask.args(["status", "--json", "--connect", &self.addrs[0].to_string()]);
             let answer = ask.kill_on_drop(true).output().await?;
@@ -152,7 +148,7 @@ impl Processes {
                     return Ok(leader);
                 }
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err(format!("{} nodes do not share the shards", self.len()).into())
     }
