@@ -162,7 +162,7 @@ impl Cluster {
         };
         // Streams may last for long: they have places of their own, and leave some to calls.
         let share = format!("{name} streams");
-        let permit = node.rpc.enter(&addr, Some(&share)).await;
+        let permit = node.rpc.acquire(&addr, Some(&share)).await;
         let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
         Ok(permit.held_by(opened.await?))
     }

@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 use crate::api::service::ErasedService;
 use crate::engine::membership::Member;
 use crate::engine::{Quorum, Routes};
-use crate::raft::RaftDevice;
+use crate::raft::RaftHandle;
 use crate::runtime::{Environment, Supervisor, Task};
 use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::{History, Phase};
@@ -39,7 +39,7 @@ use crate::types::stall::Standstill;
 use crate::types::tags::Tags;
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
-use crate::wire::{Conversations, Rpc};
+use crate::wire::{Rpc, StreamPool};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
@@ -64,7 +64,7 @@ pub(crate) struct Node {
     pub(crate) gate: ClusterGate,
     pub(crate) rpc: Rpc,
     /// Streams to owners.
-    pub(crate) calls: Conversations,
+    pub(crate) calls: StreamPool,
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) extensions: Extensions,
 
@@ -79,7 +79,7 @@ pub(crate) struct Node {
     /// Counts changes of routes, serving set and lease that a waiting call wants to see.
     pub(crate) changes: watch::Sender<u64>,
     /// The raft member of this node; a non-member has none.
-    pub(crate) raft: ArcSwapOption<RaftDevice>,
+    pub(crate) raft: ArcSwapOption<RaftHandle>,
 
     pub(crate) commands: mpsc::UnboundedSender<Command>,
     pub(crate) events: Mutex<Option<broadcast::Sender<Event>>>,

@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
-use super::rpc::Refusal;
+use super::rpc::Rejection;
 use super::snapshot::Snapshot;
 use super::types::{LogId, TypeConfig, Vote};
-use super::{Device, INSTALL_SNAPSHOT};
+use super::{INSTALL_SNAPSHOT_TIMEOUT, LocalMember};
 use crate::testing::mutants::{Mutant, mutated};
 
 /// How often a write in flight is checked.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-impl Device {
+impl LocalMember {
     /// Passes entries or a heartbeat to openraft.
     pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Refusal> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, Rejection> {
         let _alone = match request.entries.is_empty() {
             true => None,
             false => Some(self.entries.lock().await),
@@ -39,7 +39,7 @@ impl Device {
                 true = self.follows(vote, None) => Ok(AppendEntriesResponse::Success),
             },
         };
-        response.map_err(|_| Refusal::Stopped)
+        response.map_err(|_| Rejection::Stopped)
     }
 
     /// Whether this is a heartbeat whose promise already holds, but which openraft would answer only after other writes.
@@ -56,15 +56,15 @@ impl Device {
 
     /// Installs a snapshot unless the log covers it. Returns this member's vote: if that is the leader's, all that the
     /// snapshot stands for is durable.
-    pub(super) async fn install(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, Refusal> {
+    pub(super) async fn install(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, Rejection> {
         let _alone = self.entries.lock().await;
-        let last = snapshot.meta.last_log_id.ok_or(Refusal::Malformed)?;
+        let last = snapshot.meta.last_log_id.ok_or(Rejection::Malformed)?;
         // Late entries of the same leader may have overtaken the snapshot. By log matching nothing is missing then. Openraft
         // would install it all the same, possibly after it has applied later entries.
         let is_overtaken = self.follows(vote.clone(), Some(last)).await;
         if !is_overtaken || mutated(Mutant::OvertakenSnapshotInstalled) {
             let installed = self.raft.install_full_snapshot(vote.clone(), snapshot);
-            let response = installed.await.map_err(|_| Refusal::Stopped)?;
+            let response = installed.await.map_err(|_| Rejection::Stopped)?;
             if response.vote != vote {
                 return Ok(response.vote);
             }
@@ -74,8 +74,11 @@ impl Device {
                 self.environment.sleep(FLUSH_POLL_INTERVAL).await;
             }
         };
-        let flushed = self.environment.timeout(INSTALL_SNAPSHOT, flushed).await;
-        flushed.map(|()| vote).ok_or(Refusal::Busy)
+        let flushed = self
+            .environment
+            .timeout(INSTALL_SNAPSHOT_TIMEOUT, flushed)
+            .await;
+        flushed.map(|()| vote).ok_or(Rejection::Busy)
     }
 
     /// Whether openraft follows this leader and has accepted the entry. Asks the core, because the stores and the metrics lag

@@ -24,9 +24,9 @@ use crate::types::state::{Applied, NoState, ReplicatedState, SnapshotWriter};
 
 /// How long those who wait for an entry may wait for others to be applied after it: to wake them for each would cost more
 /// than to apply it.
-const TELL_EVERY: Duration = Duration::from_millis(1);
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
 /// What is told once nothing is applied any more.
-const END: u64 = u64::MAX;
+const CLOSED: u64 = u64::MAX;
 
 /// The application's state. It outlives a raft member that is thrown away. Clones are the same state.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(crate) struct SharedState(Arc<Inner>);
 struct Inner {
     state: Mutex<Box<dyn ReplicatedState>>,
     /// As it was at the start.
-    pristine: Bytes,
+    initial: Bytes,
     /// The application has none: it is not worth a thread.
     is_empty: bool,
 }
@@ -45,11 +45,11 @@ impl SharedState {
     pub(crate) fn new(state: Option<Box<dyn ReplicatedState>>) -> io::Result<Self> {
         let is_empty = state.is_none();
         let state = state.unwrap_or_else(|| Box::new(NoState));
-        let pristine = state
+        let initial = state
             .begin_snapshot()
             .write(MAX_STATE_BYTES, MAX_STATE_BYTES)?;
         Ok(Self(Arc::new(Inner {
-            pristine: pristine.into_iter().next().unwrap_or_default(),
+            initial: initial.into_iter().next().unwrap_or_default(),
             state: Mutex::new(state),
             is_empty,
         })))
@@ -61,7 +61,7 @@ impl SharedState {
 
     /// Makes it what it was at the start. Waits for a call that is under way.
     pub(crate) fn reset(&self) {
-        if let Err(error) = self.lock().restore(self.0.pristine.clone()) {
+        if let Err(error) = self.lock().restore(self.0.initial.clone()) {
             tracing::error!(%error, "the application cannot restore its own empty state");
         }
     }
@@ -81,8 +81,8 @@ pub(super) fn guarded<T>(what: &str, call: impl FnOnce() -> T) -> io::Result<T> 
 pub(super) struct Progress {
     /// One more than the index of the latest entry that was applied.
     applied: AtomicU64,
-    /// The same, now and then; [`END`]: no more will be.
-    told: watch::Sender<u64>,
+    /// The same, now and then; [`CLOSED`]: no more will be.
+    published: watch::Sender<u64>,
     /// Bytes of entries that are still to be applied.
     unapplied: AtomicUsize,
     is_closed: AtomicBool,
@@ -91,10 +91,10 @@ pub(super) struct Progress {
 impl Progress {
     fn reach(&self, applied: u64) {
         self.applied.store(applied, Ordering::Release);
-        self.told.send_if_modified(|told| {
-            let is_open = *told != END;
+        self.published.send_if_modified(|published| {
+            let is_open = *published != CLOSED;
             if is_open {
-                *told = applied;
+                *published = applied;
             }
             is_open
         });
@@ -105,10 +105,10 @@ impl Progress {
         if self.applied.load(Ordering::Acquire) > index.0 {
             return Ok(());
         }
-        let mut told = self.told.subscribe();
-        let reached = told.wait_for(|applied| *applied > index.0).await;
+        let mut published = self.published.subscribe();
+        let reached = published.wait_for(|applied| *applied > index.0).await;
         match reached.map(|applied| *applied) {
-            Ok(END) | Err(_) => Err(Stopped),
+            Ok(CLOSED) | Err(_) => Err(Stopped),
             Ok(_) => Ok(()),
         }
     }
@@ -121,7 +121,7 @@ impl Progress {
     /// From now on nothing is applied.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        self.told.send_replace(END);
+        self.published.send_replace(CLOSED);
     }
 
     fn is_closed(&self) -> bool {
@@ -130,7 +130,7 @@ impl Progress {
 }
 
 /// An entry that is the application's to apply: its token was its shard's.
-pub(super) struct Due {
+pub(super) struct AppEntry {
     pub(super) index: LogIndex,
     pub(super) shard: Option<ShardId>,
     pub(super) epoch: Epoch,
@@ -148,11 +148,11 @@ pub(super) struct Application {
 struct Shared {
     state: SharedState,
     progress: Arc<Progress>,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
     failure: Failure,
     environment: Environment,
     /// How many jobs the thread was given, and how many it has done.
-    given: AtomicU64,
+    submitted: AtomicU64,
     done: AtomicU64,
     /// What the engine waits for.
     mark: Mutex<Option<Mark>>,
@@ -171,21 +171,21 @@ impl Application {
     pub(super) fn new(
         state: SharedState,
         progress: Arc<Progress>,
-        facts: mpsc::UnboundedSender<Input>,
+        inputs: mpsc::UnboundedSender<Input>,
         failure: Failure,
     ) -> io::Result<Self> {
         let environment = Environment::current();
         let thread = match state.0.is_empty {
-            true => Worker::at_once(),
+            true => Worker::inline(),
             false => environment.state_worker()?,
         };
         let shared = Shared {
             state,
             progress,
-            facts,
+            inputs,
             failure,
             environment,
-            given: AtomicU64::new(0),
+            submitted: AtomicU64::new(0),
             done: AtomicU64::new(0),
             mark: Mutex::default(),
         };
@@ -196,11 +196,11 @@ impl Application {
     }
 
     /// Queues a job; after an error the node stops. Nothing comes of it if it failed, or if nothing is applied any more.
-    fn give<T: Send + 'static>(
+    fn submit<T: Send + 'static>(
         &mut self,
         job: impl FnOnce(&Shared, &mut dyn ReplicatedState) -> io::Result<T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
-        self.shared.given.fetch_add(1, Ordering::Relaxed);
+        self.shared.submitted.fetch_add(1, Ordering::Relaxed);
         let (sender, done) = oneshot::channel();
         let shared = self.shared.clone();
         let job = move || {
@@ -212,21 +212,21 @@ impl Application {
                 }
             }
             drop(state);
-            shared.note_done();
+            shared.finish_job();
         };
         drop(self.thread.run(job));
         done
     }
 
     /// Applies these entries, after which all before `end` are applied.
-    pub(super) fn apply(&mut self, entries: Vec<Due>, end: u64) {
-        if entries.is_empty() && self.shared.keeps_up() {
+    pub(super) fn apply(&mut self, entries: Vec<AppEntry>, end: u64) {
+        if entries.is_empty() && self.shared.is_idle() {
             return self.shared.progress.reach(end);
         }
-        let bytes: usize = entries.iter().map(|due| due.bytes.len()).sum();
+        let bytes: usize = entries.iter().map(|pending| pending.bytes.len()).sum();
         let unapplied = &self.shared.progress.unapplied;
         unapplied.fetch_add(bytes, Ordering::Relaxed);
-        drop(self.give(move |shared, state| shared.apply(state, entries, end)));
+        drop(self.submit(move |shared, state| shared.apply(state, entries, end)));
     }
 
     /// The maps that the engine is told next are those after the entry at `index`: tells it first, if the application has not
@@ -234,28 +234,28 @@ impl Application {
     /// left to do. It may have come to the map, and still have a long log before it.
     pub(super) fn mark(&mut self, index: LogIndex, is_owner: bool) {
         let mut mark = self.shared.mark();
-        if self.shared.keeps_up() {
+        if self.shared.is_idle() {
             return;
         }
-        let job = self.shared.given.load(Ordering::Relaxed);
+        let job = self.shared.submitted.load(Ordering::Relaxed);
         *mark = Some(Mark {
             index,
             job,
             is_owner,
         });
         // The driver gone: the node is stopping, and nobody asks any more.
-        let _ = self.shared.facts.send(Input::Behind(index));
+        let _ = self.shared.inputs.send(Input::Behind(index));
     }
 
     /// The state as it is after all entries so far.
     pub(super) fn begin_snapshot(&mut self) -> oneshot::Receiver<SnapshotWriter> {
-        self.give(|_, state| guarded("snapshot", || state.begin_snapshot()))
+        self.submit(|_, state| guarded("snapshot", || state.begin_snapshot()))
     }
 
     /// Replaces the state by a snapshot, which holds all entries before `end`; `None`: by what it was at the start.
     pub(super) fn restore(&mut self, snapshot: Option<Bytes>, end: u64) {
-        drop(self.give(move |shared, state| {
-            let snapshot = snapshot.unwrap_or_else(|| shared.state.0.pristine.clone());
+        drop(self.submit(move |shared, state| {
+            let snapshot = snapshot.unwrap_or_else(|| shared.state.0.initial.clone());
             let restored = guarded("restore", || state.restore(snapshot))?;
             restored.map_err(io::Error::other)?;
             shared.progress.reach(end);
@@ -264,8 +264,8 @@ impl Application {
     }
 
     /// Returns when all is done that was given.
-    pub(super) async fn settled(&mut self) -> io::Result<()> {
-        let done = self.give(|_, _| Ok(()));
+    pub(super) async fn wait_idle(&mut self) -> io::Result<()> {
+        let done = self.submit(|_, _| Ok(()));
         done.await.map_err(|_| {
             let reason = self.shared.failure.reason();
             io::Error::other(reason.unwrap_or_else(|| "raft has stopped".to_owned()))
@@ -279,51 +279,51 @@ impl Shared {
     }
 
     /// Whether all is done that was given.
-    fn keeps_up(&self) -> bool {
-        self.done.load(Ordering::Acquire) == self.given.load(Ordering::Relaxed)
+    fn is_idle(&self) -> bool {
+        self.done.load(Ordering::Acquire) == self.submitted.load(Ordering::Relaxed)
     }
 
-    fn note_done(&self) {
+    fn finish_job(&self) {
         let done = self.done.fetch_add(1, Ordering::Release) + 1;
-        let reached = |mark: &mut Mark| done >= mark.job && (mark.is_owner || self.keeps_up());
+        let reached = |mark: &mut Mark| done >= mark.job && (mark.is_owner || self.is_idle());
         if let Some(mark) = self.mark().take_if(reached) {
-            let _ = self.facts.send(Input::CaughtUp(mark.index));
+            let _ = self.inputs.send(Input::CaughtUp(mark.index));
         }
     }
 
     fn fail(&self, error: &io::Error) {
         self.progress.close();
-        self.failure.note(error.to_string());
+        self.failure.record(error.to_string());
     }
 
     fn apply(
         &self,
         state: &mut dyn ReplicatedState,
-        entries: Vec<Due>,
+        entries: Vec<AppEntry>,
         end: u64,
     ) -> io::Result<()> {
-        let mut told_at = self.environment.now();
-        for due in entries {
+        let mut published_at = self.environment.now();
+        for pending in entries {
             if self.progress.is_closed() {
                 return Ok(());
             }
             let entry = Applied {
-                index: due.index,
-                shard: due.shard,
-                epoch: due.epoch,
-                bytes: &due.bytes,
+                index: pending.index,
+                shard: pending.shard,
+                epoch: pending.epoch,
+                bytes: &pending.bytes,
             };
             let answer = guarded("apply", || state.apply(entry))?;
-            let (applied, now) = (due.index.0 + 1, self.environment.now());
-            if now >= told_at + TELL_EVERY {
-                told_at = now;
+            let (applied, now) = (pending.index.0 + 1, self.environment.now());
+            if now >= published_at + NOTIFY_INTERVAL {
+                published_at = now;
                 self.progress.reach(applied);
             } else {
                 self.progress.applied.store(applied, Ordering::Release);
             }
             let unapplied = &self.progress.unapplied;
-            unapplied.fetch_sub(due.bytes.len(), Ordering::Relaxed);
-            if let Some(responder) = due.responder {
+            unapplied.fetch_sub(pending.bytes.len(), Ordering::Relaxed);
+            if let Some(responder) = pending.responder {
                 responder.send(Response::Applied(answer));
             }
         }

@@ -9,7 +9,7 @@ use openraft::raft::Precondition;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use openraft::{ChangeMembers, ServerState};
 
-use super::Device;
+use super::LocalMember;
 use super::types::{MemberAddr, Metrics, StoredMembership};
 use crate::engine::MemberChange;
 use crate::testing::mutants::{Mutant, mutated};
@@ -60,7 +60,7 @@ fn plan(present: &StoredMembership, wanted: &MemberChange) -> Plan {
     }
 }
 
-impl Device {
+impl LocalMember {
     /// Whether the configuration is now the one that was asked for.
     pub(super) async fn change_members(&self, wanted: MemberChange) -> bool {
         if self.changing.swap(true, Ordering::SeqCst) {
@@ -72,7 +72,7 @@ impl Device {
             metrics.membership_config.clone()
         };
         let plan = plan(&present, &wanted);
-        let done = self.carry_out(plan).await;
+        let done = self.execute(plan).await;
         self.changing.store(false, Ordering::SeqCst);
         done
     }
@@ -101,7 +101,7 @@ impl Device {
         self.environment.timeout(timeout, established).await?
     }
 
-    async fn carry_out(&self, plan: Plan) -> bool {
+    async fn execute(&self, plan: Plan) -> bool {
         // Rule R4. An earlier leader may hold an uncommitted configuration whose quorums do not intersect the new one's. An entry
         // of this term, committed under the present configuration, keeps it from being elected.
         let Some(term) = self.established_term().await else {
@@ -153,13 +153,13 @@ impl Device {
             retain: true,
             then_remove: replaced.cloned().collect(),
         };
-        let device = self.clone();
+        let local = self.clone();
         self.environment.spawn(async move {
-            if !device.carry_out(plan).await {
+            if !local.execute(plan).await {
                 // Just elected, or about to be deposed: not at once again.
-                device.environment.sleep(device.heartbeat()).await;
+                local.environment.sleep(local.heartbeat()).await;
             }
-            device.changing.store(false, Ordering::SeqCst);
+            local.changing.store(false, Ordering::SeqCst);
         });
     }
 }

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::Device;
-use super::log_store::{KeptSnapshot, Stores};
-use super::snapshot::SNAPSHOT_RESUME_WITHIN;
+use super::LocalMember;
+use super::log_store::{SavedSnapshot, Stores};
+use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
 use super::types::{LogId, Metrics};
 use crate::runtime::Environment;
 use crate::types::ids::RaftId;
@@ -23,7 +23,7 @@ use crate::types::time::Time;
 pub(super) const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
 /// Bytes of log that are kept for members that need it; or twice as many as the snapshot has, if that is more, since the time
 /// that a member needs grows with the snapshot. Past that it is cheaper to send another one.
-const KEPT_FOR_OTHERS: usize = 128 << 20;
+const LOG_RETENTION_BYTES: usize = 128 << 20;
 /// Snapshots up to this size are taken whenever openraft asks for one: by default after 10,000 entries, which take as much in the
 /// log, however small they are.
 const SMALL_SNAPSHOT_BYTES: u64 = 4 << 20;
@@ -36,7 +36,7 @@ const MAX_BYTES_BETWEEN_SNAPSHOTS: u64 = MAX_LOG_BYTES as u64 / 4;
 pub(super) struct Receivers(Arc<Mutex<BTreeMap<RaftId, Receiver>>>);
 
 struct Receiver {
-    snapshot: KeptSnapshot,
+    snapshot: SavedSnapshot,
     /// When the latest attempt ended; `None`: it is under way.
     ended_at: Option<Time>,
 }
@@ -52,7 +52,7 @@ impl Receivers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn begin(&self, to: &RaftId, snapshot: KeptSnapshot) -> Sending {
+    pub(super) fn begin(&self, to: &RaftId, snapshot: SavedSnapshot) -> Sending {
         let receiver = Receiver {
             snapshot,
             ended_at: None,
@@ -65,7 +65,7 @@ impl Receivers {
     }
 
     /// The newest snapshot that somebody is being sent and the log goes on from, which begins behind `purged`.
-    pub(super) fn snapshot(&self, purged: Option<LogId>) -> Option<KeptSnapshot> {
+    pub(super) fn snapshot(&self, purged: Option<LogId>) -> Option<SavedSnapshot> {
         let receivers = self.lock();
         let snapshots = receivers.values().map(|receiver| &receiver.snapshot);
         let useful = snapshots.filter(|snapshot| snapshot.meta.last_log_id >= purged);
@@ -77,7 +77,7 @@ impl Receivers {
     /// Forgets those who have what they were sent, are no members any more, or were given up.
     fn forget(&self, matched: &BTreeMap<RaftId, Option<u64>>, now: Time) {
         self.lock().retain(|id, receiver| {
-            let waits = |ended_at: Time| now < ended_at + SNAPSHOT_RESUME_WITHIN;
+            let waits = |ended_at: Time| now < ended_at + SNAPSHOT_RESUME_TIMEOUT;
             let has_it = |matched: &Option<u64>| *matched >= receiver.last();
             receiver.ended_at.is_none_or(waits) && matched.get(id).is_some_and(|at| !has_it(at))
         });
@@ -98,9 +98,9 @@ impl Drop for Sending {
     }
 }
 
-impl Device {
+impl LocalMember {
     /// The entry from which on some member needs the log that is being sent a snapshot, or is behind and has answered lately.
-    fn needed(&self, seen: &Metrics) -> Option<u64> {
+    fn oldest_needed(&self, seen: &Metrics) -> Option<u64> {
         let now = self.environment.now();
         let matched = seen.replication.iter().flatten();
         let matched: BTreeMap<RaftId, Option<u64>> = matched
@@ -113,7 +113,7 @@ impl Device {
         let answered = |id: &RaftId| {
             let answers = seen.heartbeat.as_ref().and_then(|answers| answers.get(id));
             let latest = answers.and_then(|answer| answer.as_ref());
-            latest.is_some_and(|at| now < at.into_inner().0 + SNAPSHOT_RESUME_WITHIN)
+            latest.is_some_and(|at| now < at.into_inner().0 + SNAPSHOT_RESUME_TIMEOUT)
         };
         let follows = matched
             .iter()
@@ -125,7 +125,7 @@ impl Device {
 
 /// Bytes of new entries that the next snapshot waits for: as many as the latest has, so that what is written to the disk stays in
 /// proportion to what is proposed, however large the state is.
-fn worth_a_snapshot(stores: &Stores) -> u64 {
+fn snapshot_threshold(stores: &Stores) -> u64 {
     let latest = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
     match latest {
         ..=SMALL_SNAPSHOT_BYTES => 0,
@@ -135,37 +135,37 @@ fn worth_a_snapshot(stores: &Stores) -> u64 {
 
 /// Whether to take a snapshot when openraft asks for it, which counts entries only.
 pub(super) fn is_snapshot_due(stores: &Stores) -> bool {
-    stores.log_bytes().1 >= worth_a_snapshot(stores)
+    stores.log_bytes().1 >= snapshot_threshold(stores)
 }
 
 /// Runs for the life of the device. Of a log that is in a snapshot so many entries are kept for those who are a little behind.
-pub(super) async fn run(device: Arc<Device>, stores: Stores, keep: u64) {
+pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
     // The latest snapshot, and the bytes of new entries when another was asked for.
     let mut latest = (None, 0);
     loop {
-        let again = device.environment.sleep(device.election_max());
+        let again = local.environment.sleep(local.election_max());
         tokio::select! {
             biased;
-            () = device.new_snapshot.notified() => {}
+            () = local.new_snapshot.notified() => {}
             () = again => {}
         }
-        let (applied, snapshot, purged, needed) = {
-            let metrics = device.raft.metrics();
+        let (applied, snapshot, purged, oldest_needed) = {
+            let metrics = local.raft.metrics();
             let seen = metrics.borrow_watched();
             (
                 seen.last_applied,
                 seen.snapshot,
                 seen.purged,
-                device.needed(&seen),
+                local.oldest_needed(&seen),
             )
         };
         let (bytes, new) = stores.log_bytes();
         if latest.0 != snapshot {
             latest = (snapshot, 0);
         }
-        let trigger = device.raft.trigger();
+        let trigger = local.raft.trigger();
         let mut asked = Ok(());
-        let enough = worth_a_snapshot(&stores).max(SNAPSHOT_AFTER_BYTES as u64);
+        let enough = snapshot_threshold(&stores).max(SNAPSHOT_AFTER_BYTES as u64);
         if applied > snapshot && new.saturating_sub(latest.1) > enough {
             latest.1 = new;
             asked = trigger.snapshot().await;
@@ -180,11 +180,11 @@ pub(super) async fn run(device: Arc<Device>, stores: Stores, keep: u64) {
             let size = stores
                 .snapshot()
                 .map_or(0, |snapshot| snapshot.data.len() as usize);
-            let room = (2 * size).clamp(KEPT_FOR_OTHERS, MAX_LOG_BYTES / 2);
-            let upto = covered.min(needed.unwrap_or(covered));
-            let upto = if bytes > room { covered } else { upto };
+            let retention = (2 * size).clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2);
+            let upto = covered.min(oldest_needed.unwrap_or(covered));
+            let upto = if bytes > retention { covered } else { upto };
             if purged.is_none_or(|purged| purged.index < upto) {
-                if needed.is_some_and(|needed| needed < upto) {
+                if oldest_needed.is_some_and(|oldest_needed| oldest_needed < upto) {
                     tracing::warn!(
                         bytes,
                         "a member does not keep up with the log and is sent another snapshot: it needs a faster link or \

@@ -10,18 +10,18 @@ use openraft::EntryPayload;
 use super::format;
 use super::journal::{Journal, Writer, encode};
 use super::log_record::{Head, LogRecord, Replay};
-use super::log_store::{KeptSnapshot, Stores};
+use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::SnapshotData;
 use super::types::{LogEntry, SnapshotMeta, index_of, snapshot_number, term_of};
 use crate::types::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
 use crate::wal::files::Files;
 use crate::wal::identity::{self, IDENTITY_FILE, Identity};
 use crate::wal::inspection::{Inspection, LogInspection, MembershipInspection, SnapshotInspection};
-use crate::wal::segments::{self, Found, Log};
+use crate::wal::segments::{self, Log, Scan};
 use crate::wal::{Fault, StorageError, snapshot_file};
 
 /// The log of a store that was never completed has a checkpoint of nothing, and no more.
-const UNBORN_BYTES: u64 = 128;
+const MAX_INCOMPLETE_LOG_BYTES: u64 = 128;
 
 /// Whose directory it must be.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub(crate) type Opened = Result<(StoreId, Stores), StorageError>;
 pub(super) struct Contents {
     pub(super) identity: Identity,
     pub(super) replay: Replay,
-    pub(super) found: Found,
+    pub(super) found: Scan,
     /// The newest snapshot: its number in the file's name, its description, and bytes of state.
     pub(super) snapshot: Option<(u64, SnapshotMeta, u64)>,
 }
@@ -56,23 +56,23 @@ pub(super) struct Contents {
 /// Opens the store of a directory that is locked by the caller, for this owner; a directory without a log, or with an
 /// empty one, gets a new store with the id `fresh`. Blocks.
 pub(crate) fn open(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Opened {
-    open_files(files, owner, fresh).map_err(|refusal| match refusal {
-        Refusal::Fault(fault) => fault.at(&**files),
-        Refusal::Other(error) => error,
+    open_files(files, owner, fresh).map_err(|error| match error {
+        OpenError::Fault(fault) => fault.at(&**files),
+        OpenError::Other(error) => error,
     })
 }
 
 /// Throws away what is in the directory: a new, empty store with the id `fresh`. Blocks.
-pub(crate) fn begin_anew(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Opened {
-    begin(files, owner, fresh).map_err(|fault| fault.at(&**files))
+pub(crate) fn reset(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Opened {
+    create(files, owner, fresh).map_err(|fault| fault.at(&**files))
 }
 
-enum Refusal {
+enum OpenError {
     Fault(Fault),
     Other(StorageError),
 }
 
-impl From<Fault> for Refusal {
+impl From<Fault> for OpenError {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }
@@ -82,21 +82,21 @@ fn open_files(
     files: &Arc<dyn Files>,
     owner: &Owner,
     fresh: StoreId,
-) -> Result<(StoreId, Stores), Refusal> {
+) -> Result<(StoreId, Stores), OpenError> {
     let Some(identity) = identity::read(&**files)? else {
-        check_unborn(&**files)?;
-        return Ok(begin(files, owner, fresh)?);
+        check_uninitialised(&**files)?;
+        return Ok(create(files, owner, fresh)?);
     };
     let dir = || files.path("");
     if identity.cluster != owner.cluster.as_str() {
-        return Err(Refusal::Other(StorageError::OtherCluster {
+        return Err(OpenError::Other(StorageError::OtherCluster {
             dir: dir(),
             found: identity.cluster,
             expected: owner.cluster.to_string(),
         }));
     }
     if identity.node != owner.node.as_str() {
-        return Err(Refusal::Other(StorageError::OtherNode {
+        return Err(OpenError::Other(StorageError::OtherNode {
             dir: dir(),
             found: identity.node,
             expected: owner.node.to_string(),
@@ -105,7 +105,7 @@ fn open_files(
     let contents = read(&**files, identity)?;
     if contents.replay.head.last.is_none() && contents.snapshot.is_none() {
         // What an earlier run promised under this store's id binds nobody (rule B2).
-        return Ok(begin(files, owner, fresh)?);
+        return Ok(create(files, owner, fresh)?);
     }
     Ok(resume(files, contents)?)
 }
@@ -119,7 +119,7 @@ pub(super) fn read(files: &dyn Files, identity: Identity) -> Result<Contents, Fa
     })?;
     if let Some(what) = replay.hole() {
         let oldest = found.oldest();
-        return Err(Fault::damaged(
+        return Err(Fault::corrupt(
             &segments::segment_name(store, oldest),
             0,
             what,
@@ -135,7 +135,7 @@ pub(super) fn read(files: &dyn Files, identity: Identity) -> Result<Contents, Fa
         let name = snapshot_file::snapshot_name(store, purged.index + 1);
         let what =
             format!("the snapshot that the log goes on from, after entry {purged}, is missing");
-        return Err(Fault::damaged(&name, 0, what));
+        return Err(Fault::corrupt(&name, 0, what));
     }
     Ok(Contents {
         identity,
@@ -153,7 +153,7 @@ fn read_snapshot(
     let snapshot = snapshot_file::open(files, store, number)?;
     let meta = format::decode_meta(&snapshot.description).map_err(|error| {
         let name = snapshot_file::snapshot_name(store, number);
-        Fault::damaged(
+        Fault::corrupt(
             &name,
             0,
             format!("its description cannot be understood: {error}"),
@@ -173,7 +173,7 @@ pub(crate) fn owner(files: &dyn Files) -> Result<Option<NodeId>, StorageError> {
 pub(crate) fn inspect(files: &dyn Files, dir: &Path) -> Result<Inspection, StorageError> {
     let fault = |fault: Fault| fault.at(files);
     let Some(identity) = identity::read(files).map_err(fault)? else {
-        check_unborn(files).map_err(fault)?;
+        check_uninitialised(files).map_err(fault)?;
         let dir = dir.to_owned();
         return Err(StorageError::Empty { dir });
     };
@@ -251,31 +251,33 @@ impl Contents {
 }
 
 /// Without an identity there may be the beginning of a log, from a first start that was interrupted.
-fn check_unborn(files: &dyn Files) -> Result<(), Fault> {
+fn check_uninitialised(files: &dyn Files) -> Result<(), Fault> {
     for name in files.list().map_err(Fault::io("list", ""))? {
         let log = segments::parse_segment_name(&name);
         let snapshot = snapshot_file::parse_snapshot_name(&name);
         let len = || files.open(&name).and_then(|file| file.len());
-        let is_unborn = match (log, snapshot) {
+        let is_harmless = match (log, snapshot) {
             (None, None) => true,
-            (Some((_, 0)), None) => len().map_err(Fault::io("open", &name))? <= UNBORN_BYTES,
+            (Some((_, 0)), None) => {
+                len().map_err(Fault::io("open", &name))? <= MAX_INCOMPLETE_LOG_BYTES
+            }
             _ => false,
         };
-        if !is_unborn {
+        if !is_harmless {
             let what = format!("the file is missing, but {name} is there");
-            return Err(Fault::damaged(IDENTITY_FILE, 0, what));
+            return Err(Fault::corrupt(IDENTITY_FILE, 0, what));
         }
     }
     Ok(())
 }
 
 /// Makes a new store, and then lets go of the one before.
-fn begin(
+fn create(
     files: &Arc<dyn Files>,
     owner: &Owner,
     store: StoreId,
 ) -> Result<(StoreId, Stores), Fault> {
-    let nothing = Whole::default();
+    let nothing = StoreImage::default();
     let writer = write(files, &owner.identity(store), nothing).map_err(Fault::io("write", ""))?;
     let journal = Journal::new(files.clone(), writer);
     Ok((
@@ -286,7 +288,7 @@ fn begin(
 
 /// Everything that a store holds.
 #[derive(Debug, Default)]
-pub(super) struct Whole {
+pub(super) struct StoreImage {
     /// As it is before the entries.
     pub(super) head: Head,
     /// In their order.
@@ -296,13 +298,13 @@ pub(super) struct Whole {
 }
 
 /// Entries that are handed to the operating system at once.
-const WRITTEN_AT_ONCE: usize = 1_000;
+const WRITE_BATCH_ENTRIES: usize = 1_000;
 
 /// Writes a new store. It takes the place of the one before, if there is one, when the identity is replaced.
 pub(super) fn write(
     files: &Arc<dyn Files>,
     identity: &Identity,
-    whole: Whole,
+    whole: StoreImage,
 ) -> io::Result<Writer> {
     let store = identity.store;
     let checkpoint = encode(&LogRecord::Checkpoint(whole.head.clone()))?;
@@ -311,7 +313,7 @@ pub(super) fn write(
     if !whole.entries.is_empty() {
         let mut records = whole.entries.into_iter().map(LogRecord::Entry).peekable();
         while records.peek().is_some() {
-            let some: Vec<_> = records.by_ref().take(WRITTEN_AT_ONCE).collect();
+            let some: Vec<_> = records.by_ref().take(WRITE_BATCH_ENTRIES).collect();
             writer.write(&some)?;
         }
         writer.sync(None)?;
@@ -368,13 +370,13 @@ fn resume(files: &Arc<dyn Files>, contents: Contents) -> Result<(StoreId, Stores
         (Some(meta), Some(number)) => {
             let opened = snapshot_file::open(&**files, store, number)?;
             let data = SnapshotData::stored(files.clone(), opened);
-            Some(KeptSnapshot { meta, data })
+            Some(SavedSnapshot { meta, data })
         }
         _ => None,
     };
     let journal = Journal::new(files.clone(), writer);
     let stores = Stores::durable(journal, store, replay, snapshot);
-    stores.note_torn(torn_bytes);
+    stores.set_torn_bytes(torn_bytes);
     Ok((store, stores))
 }
 

@@ -55,7 +55,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 
-use super::Device;
+use super::LocalMember;
 use super::types::{Fatal, LogId, Metrics, StoredMembership, TypeConfig};
 use crate::engine::{Input, Leadership, RaftMembers};
 use crate::runtime::raft::RaftInstant;
@@ -82,32 +82,32 @@ struct Reported {
 ///
 /// Raft flushes its metrics after every message, mostly to say what it said before: `metrics` is notified each time, its two
 /// parts only when something has changed. They are sent first, so a look may come too early to see what woke it: another look
-/// follows within a heartbeat. [`keep_time`](Device::keep_time) says when time alone may change something.
-pub(super) async fn run(device: Arc<Device>) {
-    let metrics = device.raft.metrics();
-    let (mut data, mut server) = (device.raft.data_metrics(), device.raft.server_metrics());
+/// follows within a heartbeat. [`run_timers`](LocalMember::run_timers) says when time alone may change something.
+pub(super) async fn run(local: Arc<LocalMember>) {
+    let metrics = local.raft.metrics();
+    let (mut data, mut server) = (local.raft.data_metrics(), local.raft.server_metrics());
     let mut reported = Reported::default();
     let sleep_until = |at| TypeConfig::sleep_until(RaftInstant(at));
-    let mut due = device.keep_time().await;
+    let mut due = local.run_timers().await;
     let mut timer = pin!(sleep_until(due));
     loop {
-        let sole = reported.asks_itself(&device, &metrics.borrow_watched());
-        let answer = match sole {
-            Some(term) => sole_voter_now(&device, term).await,
+        let sole = reported.sole_voter_term(&local, &metrics.borrow_watched());
+        let sole_ack = match sole {
+            Some(term) => sole_voter_now(&local, term).await,
             None => None,
         };
-        reported.tell(&device, &metrics.borrow_watched(), answer);
-        let soon = || device.environment.now() + device.heartbeat();
+        reported.report(&local, &metrics.borrow_watched(), sole_ack);
+        let soon = || local.environment.now() + local.heartbeat();
         let next = tokio::select! {
             biased;
             // First, or a busy log would keep heartbeats from being sent.
             () = &mut timer => {
-                due = device.keep_time().await;
+                due = local.run_timers().await;
                 timer.set(sleep_until(due));
                 continue;
             }
             changed = server.changed() => match changed {
-                Ok(()) => device.keep_time().await.min(soon()),
+                Ok(()) => local.run_timers().await.min(soon()),
                 Err(_) => break,
             },
             changed = data.changed() => match changed {
@@ -120,57 +120,57 @@ pub(super) async fn run(device: Arc<Device>) {
         }
     }
     let state = metrics.borrow_watched().running_state.clone();
-    device.note_fatal(&state.err().unwrap_or(Fatal::Panicked));
+    local.record_fatal(&state.err().unwrap_or(Fatal::Panicked));
 }
 
 /// The cluster of the log, and whether it holds nothing but this node's own initialisation; `None`: it is empty.
-pub(super) fn initialised(device: &Device, seen: &Metrics) -> Option<(ClusterId, bool)> {
-    let (last, cluster) = (seen.last_log_index?, device.accepted.cluster()?);
-    let only_own = device.accepted.is_own() && last == 0 && seen.current_leader.is_none();
+pub(super) fn initialised(local: &LocalMember, seen: &Metrics) -> Option<(ClusterId, bool)> {
+    let (last, cluster) = (seen.last_log_index?, local.accepted.cluster()?);
+    let only_own = local.accepted.is_own() && last == 0 && seen.current_leader.is_none();
     Some((cluster, only_own))
 }
 
 impl Reported {
     /// `answer`: what the core has just said, if this node is the only voter.
-    fn tell(&mut self, device: &Arc<Device>, seen: &Metrics, answer: Option<(Term, Time)>) {
-        let now = device.environment.now();
-        self.tell_members(device, seen, now);
-        self.tell_initialised(device, seen);
+    fn report(&mut self, local: &Arc<LocalMember>, seen: &Metrics, sole_ack: Option<(Term, Time)>) {
+        let now = local.environment.now();
+        self.report_members(local, seen, now);
+        self.report_initialised(local, seen);
         if std::mem::replace(&mut self.snapshot, seen.snapshot) != seen.snapshot {
-            device.new_snapshot.notify_one();
+            local.new_snapshot.notify_one();
         }
-        let quorum = self.quorum(device, seen, answer);
-        self.tell_leadership(device, seen, now, quorum);
+        let quorum = self.quorum(local, seen, sole_ack);
+        self.report_leadership(local, seen, now, quorum);
         if let Some((term, sent_at)) = quorum.filter(|quorum| self.quorum < Some(*quorum)) {
             self.quorum = quorum;
-            device.tell(Input::QuorumAck { term, sent_at });
+            local.send_input(Input::QuorumAck { term, sent_at });
         }
-        if leads(device, seen) {
-            device.finish_abandoned_change(seen);
+        if leads(local, seen) {
+            local.finish_abandoned_change(seen);
         }
     }
 
     /// The first entry came, from this node itself or from a leader; or more than the own initialisation.
-    fn tell_initialised(&mut self, device: &Device, seen: &Metrics) {
-        let Some((cluster, only_own)) = initialised(device, seen) else {
+    fn report_initialised(&mut self, local: &LocalMember, seen: &Metrics) {
+        let Some((cluster, only_own)) = initialised(local, seen) else {
             return;
         };
         // Once there is more it never becomes less.
         if self.only_own.is_none() || (self.only_own == Some(true) && !only_own) {
             self.only_own = Some(only_own);
-            device.tell(Input::Initialised { cluster, only_own });
+            local.send_input(Input::Initialised { cluster, only_own });
         }
     }
 
-    fn tell_leadership(
+    fn report_leadership(
         &mut self,
-        device: &Device,
+        local: &LocalMember,
         seen: &Metrics,
         now: Time,
         quorum: Option<(Term, Time)>,
     ) {
         let term = Term(seen.current_term);
-        let is_leader = leads(device, seen);
+        let is_leader = leads(local, seen);
         if !is_leader {
             self.leading_since = None;
         } else if self.leading_since.is_none_or(|(since, _)| since != term) {
@@ -179,16 +179,16 @@ impl Reported {
         let heard_at = match self.leading_since {
             // Rule L6.
             Some((_, since)) => quorum.map_or(since, |(_, sent_at)| sent_at.max(since)),
-            None => device.heard(term),
+            None => local.leader_contact(term),
         };
-        let patience = match is_leader {
-            true => device.election_max(),
-            false => device.patience(seen.state != ServerState::Learner),
+        let timeout = match is_leader {
+            true => local.election_max(),
+            false => local.leader_timeout(seen.state != ServerState::Learner),
         };
         let leader = seen
             .current_leader
             .clone()
-            .filter(|_| now < heard_at + patience);
+            .filter(|_| now < heard_at + timeout);
         let leadership = Leadership {
             term,
             leader,
@@ -196,23 +196,23 @@ impl Reported {
         };
         if self.leadership.as_ref() != Some(&leadership) {
             self.leadership = Some(leadership.clone());
-            device.tell(Input::Leadership(leadership));
+            local.send_input(Input::Leadership(leadership));
         }
     }
 
     /// `q`, if this node leads.
     fn quorum(
         &self,
-        device: &Device,
+        local: &LocalMember,
         seen: &Metrics,
-        answer: Option<(Term, Time)>,
+        sole_ack: Option<(Term, Time)>,
     ) -> Option<(Term, Time)> {
-        if !leads(device, seen) {
+        if !leads(local, seen) {
             return None;
         }
         let term = Term(seen.current_term);
-        if is_sole_voter(&seen.membership_config, &device.me) {
-            return answer.or(self.quorum).filter(|(of, _)| *of == term);
+        if is_sole_voter(&seen.membership_config, &local.me) {
+            return sole_ack.or(self.quorum).filter(|(of, _)| *of == term);
         }
         // It goes back for a moment when a non-voter gets a vote, whose last heartbeat is older than those of the others.
         let latest = seen.last_quorum_acked.map(|at| (term, at.into_inner().0));
@@ -220,35 +220,35 @@ impl Reported {
     }
 
     /// The term in which this node leads as the only voter, if it is time to ask its core for `q`.
-    fn asks_itself(&self, device: &Device, seen: &Metrics) -> Option<Term> {
+    fn sole_voter_term(&self, local: &LocalMember, seen: &Metrics) -> Option<Term> {
         let term = Term(seen.current_term);
         let is_fresh = |(of, at): (Term, Time)| {
-            of == term && device.environment.now() < at + device.heartbeat() / 2
+            of == term && local.environment.now() < at + local.heartbeat() / 2
         };
-        let asks = leads(device, seen)
-            && is_sole_voter(&seen.membership_config, &device.me)
+        let asks = leads(local, seen)
+            && is_sole_voter(&seen.membership_config, &local.me)
             && !self.quorum.is_some_and(is_fresh);
         asks.then_some(term)
     }
 
     /// The configuration when it changes; how far members have come, once a heartbeat.
-    fn tell_members(&mut self, device: &Device, seen: &Metrics, now: Time) {
+    fn report_members(&mut self, local: &LocalMember, seen: &Metrics, now: Time) {
         let is_same = Arc::ptr_eq(&self.membership, &seen.membership_config);
         let changed = !is_same && *self.membership != *seen.membership_config;
         if changed {
             self.membership = seen.membership_config.clone();
             self.members = members_of(&self.membership);
-            device.addresses.replace(&self.members.members);
-            device.non_voters.replace(&self.members);
+            local.addresses.replace(&self.members.members);
+            local.non_voters.replace(&self.members);
         }
-        if !changed && now < self.members_at.next_multiple_of(device.heartbeat()) {
+        if !changed && now < self.members_at.next_multiple_of(local.heartbeat()) {
             return;
         }
         self.members_at = now;
-        let disk = device.stores.takes();
+        let disk = local.stores.sync_latency();
         if disk.abs_diff(self.disk) > self.disk / 8 {
             self.disk = disk;
-            device.tell(Input::DiskTakes(disk));
+            local.send_input(Input::DiskTakes(disk));
         }
         let matched: BTreeMap<RaftId, LogIndex> = seen
             .replication
@@ -262,13 +262,13 @@ impl Reported {
         if changed || moved || matched != self.members.matched {
             self.members.matched = matched;
             self.members.last_index = last_index;
-            device.tell(Input::RaftMembers(self.members.clone()));
+            local.send_input(Input::RaftMembers(self.members.clone()));
         }
     }
 }
 
-fn leads(device: &Device, seen: &Metrics) -> bool {
-    seen.state == ServerState::Leader && seen.current_leader.as_ref() == Some(&device.me)
+fn leads(local: &LocalMember, seen: &Metrics) -> bool {
+    seen.state == ServerState::Leader && seen.current_leader.as_ref() == Some(&local.me)
 }
 
 pub(super) fn is_sole_voter(membership: &StoredMembership, me: &RaftId) -> bool {
@@ -291,9 +291,9 @@ fn members_of(membership: &StoredMembership) -> RaftMembers {
 }
 
 /// The clock's reading at a moment at which this node, the only voter, still leads in `term`.
-async fn sole_voter_now(device: &Device, term: Term) -> Option<(Term, Time)> {
-    let (me, environment) = (device.me.clone(), device.environment.clone());
-    let leads_now = device.raft.with_raft_state(move |state| {
+async fn sole_voter_now(local: &LocalMember, term: Term) -> Option<(Term, Time)> {
+    let (me, environment) = (local.me.clone(), local.environment.clone());
+    let leads_now = local.raft.with_raft_state(move |state| {
         let vote = state.vote_ref();
         let own = vote.committed && vote.leader_id.term == term.0 && vote.leader_id.voted_for == me;
         let sole = is_sole_voter(state.membership_state.effective(), &me);

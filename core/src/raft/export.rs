@@ -4,14 +4,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::RaftDevice;
+use super::RaftHandle;
 use super::durable::{self, Owner};
 use crate::types::ids::ClusterName;
 use crate::wal::disk::{Disk, LOCK_FILE};
 use crate::wal::files::Files;
 use crate::wal::{self, StorageError};
 
-impl RaftDevice {
+impl RaftHandle {
     /// Writes a copy of the store, as if it had always been in this directory. It may be older than the store by the time that
     /// somebody uses it, as any backup.
     pub(crate) async fn save(&self, cluster: &ClusterName, dir: &Path) -> Result<(), StorageError> {
@@ -33,7 +33,7 @@ impl RaftDevice {
             if stores.last().is_none() {
                 return Err(io::Error::other("this node has no log yet"));
             }
-            durable::write(&files, &owner.identity(store), stores.whole()?).map(|_| ())
+            durable::write(&files, &owner.identity(store), stores.image()?).map(|_| ())
         };
         let saved = self.0.environment.blocking(job).await;
         let saved = saved.unwrap_or_else(|| Err(io::Error::other("its writer panicked")));

@@ -30,7 +30,7 @@ pub(super) struct Journal {
     /// Held while a snapshot is written or read.
     pub(super) snapshots: Mutex<()>,
     /// How long it takes to make a batch durable.
-    takes: Mutex<RecentDurations>,
+    sync_latencies: Mutex<RecentDurations>,
 }
 
 /// What is not yet on the disk.
@@ -163,7 +163,7 @@ impl Writer {
 
     /// Writes, without waiting for the disk, that all before is durable: should the last record be damaged one day, it
     /// is not mistaken for a torn one.
-    fn mark(&mut self, committed: Option<Option<LogId>>) -> io::Result<()> {
+    fn mark_durable(&mut self, committed: Option<Option<LogId>>) -> io::Result<()> {
         let committed = committed.unwrap_or(self.head.committed);
         self.write(&[LogRecord::Committed(committed)])
     }
@@ -177,7 +177,7 @@ impl Journal {
             writer: Mutex::new(writer),
             thread: Mutex::default(),
             snapshots: Mutex::default(),
-            takes: Mutex::default(),
+            sync_latencies: Mutex::default(),
         }
     }
 
@@ -218,7 +218,7 @@ impl Journal {
     }
 
     /// Notes how far the log is committed; written with whatever is written next.
-    pub(super) fn note_committed(&self, committed: Option<LogId>) -> io::Result<()> {
+    pub(super) fn set_committed(&self, committed: Option<LogId>) -> io::Result<()> {
         self.open_queue()?.committed = Some(committed);
         Ok(())
     }
@@ -239,7 +239,7 @@ impl Journal {
     }
 
     /// Sees to it that what is queued is written. `landed` is told how many appends are durable, or that none will be.
-    pub(super) fn kick<F>(self: &Arc<Self>, landed: F)
+    pub(super) fn kick<F>(self: &Arc<Self>, on_flushed: F)
     where
         F: Fn(Result<usize, Failure>) + Send + Sync + 'static,
     {
@@ -253,10 +253,10 @@ impl Journal {
         let environment = Environment::current();
         let journal = self.clone();
         let clock = environment.clone();
-        environment.spawn(async move { journal.run(clock, landed).await });
+        environment.spawn(async move { journal.run(clock, on_flushed).await });
     }
 
-    async fn run<F>(self: Arc<Self>, environment: Environment, landed: F)
+    async fn run<F>(self: Arc<Self>, environment: Environment, on_flushed: F)
     where
         F: Fn(Result<usize, Failure>) + Send + Sync + 'static,
     {
@@ -269,10 +269,10 @@ impl Journal {
                 }
             }
             let began = environment.now();
-            let (outcome, written) = self.carry_out(&environment).await;
-            self.spans().note(environment.now().since(began));
+            let (outcome, written) = self.flush_batch(&environment).await;
+            self.sync_latencies().note(environment.now().since(began));
             let result = written.map_err(|error| self.fail(&error));
-            landed(result.clone().map(|()| outcome.appends));
+            on_flushed(result.clone().map(|()| outcome.appends));
             for ack in outcome.acks {
                 let _ = ack.send(result.clone());
             }
@@ -282,13 +282,15 @@ impl Journal {
         }
     }
 
-    fn spans(&self) -> MutexGuard<'_, RecentDurations> {
-        self.takes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sync_latencies(&self) -> MutexGuard<'_, RecentDurations> {
+        self.sync_latencies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How long it takes at present to make a batch durable.
-    pub(super) fn takes(&self) -> Duration {
-        self.spans().typical()
+    pub(super) fn sync_latency(&self) -> Duration {
+        self.sync_latencies().typical()
     }
 
     /// Has the log's thread do a job.
@@ -310,7 +312,7 @@ impl Journal {
     }
 
     /// Writes and synchronises the next batch.
-    async fn carry_out(self: &Arc<Self>, environment: &Environment) -> (Outcome, io::Result<()>) {
+    async fn flush_batch(self: &Arc<Self>, environment: &Environment) -> (Outcome, io::Result<()>) {
         let panicked = || Err(io::Error::other("the writer of the log panicked"));
         let delay = self.files.delay();
         let journal = self.clone();
@@ -374,7 +376,7 @@ impl Journal {
             }
             queue.committed.take()
         };
-        writer.mark(committed)
+        writer.mark_durable(committed)
     }
 
     /// From now on nothing is written.

@@ -16,8 +16,8 @@
 //! | [`network`] | requests to other members |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | their encoding, which are let in, and what is done with them |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
-//! | [`recall`] | what a store has forgotten that is an older copy of itself |
-//! | [`facts`] | openraft's metrics as inputs of the engine |
+//! | [`rollback`] | what a store has forgotten that is an older copy of itself |
+//! | [`inputs`] | openraft's metrics as inputs of the engine |
 //! | [`timers`] | when heartbeats are sent, and when openraft ticks |
 //! | [`change`] | changes of the configuration |
 //! | [`compaction`] | keeps the log small |
@@ -93,7 +93,7 @@ use application::{Application, Progress};
 use compaction::Receivers;
 use network::{Addresses, Network};
 use reversions::Reversions;
-use rollback::Recall;
+use rollback::RollbackGuard;
 use serve::IncomingSnapshot;
 use state_machine::StateMachine;
 use timers::NonVoters;
@@ -106,7 +106,7 @@ const MAX_PROPOSALS: usize = 64;
 /// Ticks, replies and completed writes that may wait for openraft's core.
 const MAX_NOTIFICATIONS: u64 = 1 << 16;
 /// How long a member may take to install a snapshot after its last chunk.
-const INSTALL_SNAPSHOT: Duration = Duration::from_secs(10);
+const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a device is told at its birth.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ pub(crate) struct RaftConfig {
     /// What it may hold.
     pub(crate) bounds: Bounds,
     /// How long it looks for others before it leads alone (rule P6a).
-    pub(crate) looks_for: Duration,
+    pub(crate) discovery_timeout: Duration,
 }
 
 /// Bounds, which only tests make smaller.
@@ -163,7 +163,7 @@ pub(crate) enum RaftStartError {
 pub(crate) enum AppendError {
     /// It is in the log, but its token was stale when it was applied: it had no effect.
     #[error(transparent)]
-    Refused(#[from] StaleEpoch),
+    Rejected(#[from] StaleEpoch),
     /// This node does not lead, or lost its quorum. Certainly not appended.
     #[error("not the leader")]
     NotLeader(Option<NodeId>),
@@ -192,7 +192,7 @@ pub(crate) struct Failure(Arc<watch::Sender<Option<String>>>);
 
 impl Failure {
     /// The first reason stands: others follow from it.
-    fn note(&self, reason: String) {
+    fn record(&self, reason: String) {
         tracing::error!(%reason, "raft stops because of an error");
         self.0.send_if_modified(|known| {
             let is_first = known.is_none();
@@ -208,9 +208,9 @@ impl Failure {
 
 /// Openraft, running. Clones are the same device.
 #[derive(Clone)]
-pub(crate) struct RaftDevice(Arc<Device>);
+pub(crate) struct RaftHandle(Arc<LocalMember>);
 
-struct Device {
+struct LocalMember {
     me: RaftId,
     timing: Arc<Timing>,
     environment: Environment,
@@ -225,25 +225,25 @@ struct Device {
     new_snapshot: Notify,
     /// Unbounded: the state machine must not wait for the driver, nor the driver for raft. It holds one input for
     /// each entry of the protocol and a few for each heartbeat, all of which the driver takes at once.
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
     application: Arc<Progress>,
     bounds: Bounds,
     failure: Failure,
     proposals: Arc<Semaphore>,
     changing: AtomicBool,
     incoming: Mutex<Option<IncomingSnapshot>>,
-    recall: Recall,
-    looks_for: Duration,
+    rollback: RollbackGuard,
+    discovery_timeout: Duration,
     /// Held while a leader's entries or a whole snapshot are taken in: one after the other.
     entries: tokio::sync::Mutex<()>,
     /// Term and time (in nanoseconds) of the last message of a leader.
-    heard: [AtomicU64; 2],
+    leader_contact: [AtomicU64; 2],
     /// The last term whose leader has begun to hand over.
     transferred: AtomicU64,
     tasks: Mutex<Vec<Task<()>>>,
 }
 
-impl RaftDevice {
+impl RaftHandle {
     /// Starts raft on what the stores hold. Must run inside the node's [`Environment`] scope.
     ///
     /// What is applied, found in the store or heard is told through `facts`, from before this returns.
@@ -252,15 +252,15 @@ impl RaftDevice {
         stores: Stores,
         state: SharedState,
         peers: Arc<dyn RaftPeers>,
-        facts: mpsc::UnboundedSender<Input>,
+        inputs: mpsc::UnboundedSender<Input>,
     ) -> Result<Self, RaftStartError> {
         let me = RaftId {
             node: config.instance.node.clone(),
             store: config.store,
         };
         // Rule P6.
-        let asks = stores.last().is_some();
-        let settings = settings(&config, asks).map_err(RaftStartError::Timing)?;
+        let checks_rollback = stores.last().is_some();
+        let settings = settings(&config, checks_rollback).map_err(RaftStartError::Timing)?;
         let timing = Arc::new(config.settings.timing.clone());
         let accepted = AcceptedCluster::new(stores.clone());
         let (addresses, receivers) = (Addresses::default(), Receivers::default());
@@ -277,13 +277,14 @@ impl RaftDevice {
             timing: timing.clone(),
         };
         let (progress, failure) = (Arc::new(Progress::default()), Failure::default());
-        let application = Application::new(state, progress.clone(), facts.clone(), failure.clone())
-            .map_err(|error| RaftStartError::Store(error.to_string()))?;
+        let application =
+            Application::new(state, progress.clone(), inputs.clone(), failure.clone())
+                .map_err(|error| RaftStartError::Store(error.to_string()))?;
         let machine = StateMachine::new(
             &config,
             application,
             stores.clone(),
-            facts.clone(),
+            inputs.clone(),
             receivers.clone(),
         );
         let has_started = machine.has_started();
@@ -298,7 +299,7 @@ impl RaftDevice {
         .map_err(|fatal| RaftStartError::Store(fatal.to_string()))?;
         has_started.store(true, Ordering::Relaxed);
         let environment = Environment::current();
-        let device = Arc::new(Device {
+        let local = Arc::new(LocalMember {
             me,
             timing,
             environment: environment.clone(),
@@ -310,29 +311,29 @@ impl RaftDevice {
             receivers,
             reversions: network.reversions.clone(),
             new_snapshot: Notify::new(),
-            facts,
+            inputs,
             application: progress,
             bounds: config.bounds,
             failure,
             proposals: Arc::new(Semaphore::new(MAX_PROPOSALS)),
             changing: AtomicBool::new(false),
             incoming: Mutex::new(None),
-            recall: Recall::new(asks),
-            looks_for: config.looks_for,
+            rollback: RollbackGuard::new(checks_rollback),
+            discovery_timeout: config.discovery_timeout,
             entries: tokio::sync::Mutex::new(()),
-            heard: [AtomicU64::new(0), AtomicU64::new(0)],
+            leader_contact: [AtomicU64::new(0), AtomicU64::new(0)],
             transferred: AtomicU64::new(0),
             tasks: Mutex::new(Vec::new()),
         });
-        let facts = environment.spawn(events::run(device.clone()));
+        let inputs = environment.spawn(events::run(local.clone()));
         let keep = config.settings.snapshot_every / 2;
-        let compaction = environment.spawn(compaction::run(device.clone(), stores, keep));
-        device.tasks().extend([facts, compaction]);
-        if asks {
-            let recall = environment.spawn(rollback::run(device.clone(), network));
-            device.tasks().push(recall);
+        let compaction = environment.spawn(compaction::run(local.clone(), stores, keep));
+        local.tasks().extend([inputs, compaction]);
+        if checks_rollback {
+            let rollback = environment.spawn(rollback::run(local.clone(), network));
+            local.tasks().push(rollback);
         }
-        Ok(Self(device))
+        Ok(Self(local))
     }
 
     /// What the engine must know before it says anything: the cluster of a log that was found in the store.
@@ -353,9 +354,9 @@ impl RaftDevice {
             tracing::error!(bytes = entry.len(), "a proposal is too large for the log");
             return;
         }
-        let device = self.0.clone();
+        let local = self.0.clone();
         self.0.environment.spawn(async move {
-            if let Err(error) = device.write(Some(term), entry).await {
+            if let Err(error) = local.write(Some(term), entry).await {
                 tracing::debug!(%error, %term, "a proposal was not applied");
             }
             drop(permit);
@@ -396,13 +397,13 @@ impl RaftDevice {
         match self.0.write(term, Entry::new(&message)).await? {
             (index, Response::Applied(answer)) => Ok((index, answer)),
             (index, Response::None) => Ok((index, Bytes::new())),
-            (_, Response::Refused(stale)) => Err(AppendError::Refused(stale)),
+            (_, Response::Rejected(stale)) => Err(AppendError::Rejected(stale)),
         }
     }
 
     /// Appends an entry without any effect, as [`append_in`](Self::append_in) does: all entries before it are decided once it is
     /// applied.
-    pub(crate) async fn append_nothing(&self, term: Option<Term>) -> Result<LogIndex, AppendError> {
+    pub(crate) async fn append_noop(&self, term: Option<Term>) -> Result<LogIndex, AppendError> {
         // No shard ever has epoch 0: every version takes it for an entry that comes too late.
         let message = LogMessage::App {
             shard: Some(ShardId(0)),
@@ -421,9 +422,9 @@ impl RaftDevice {
     /// Begins the log of a new cluster with these voters, of which this node must be one. Answered by
     /// [`Input::Initialised`] once the entry is in the log; not at all if the log is not empty.
     pub(crate) fn initialise(&self, cluster: ClusterId, members: BTreeMap<RaftId, SocketAddr>) {
-        let device = self.0.clone();
+        let local = self.0.clone();
         self.0.environment.spawn(async move {
-            let fixed = device.accepted.accept(cluster) && device.fix_own(cluster);
+            let fixed = local.accepted.accept(cluster) && local.fix_own(cluster);
             if !fixed {
                 tracing::warn!(%cluster, "did not form a new cluster: the log belongs to another one");
                 return;
@@ -432,7 +433,7 @@ impl RaftDevice {
                 .into_iter()
                 .map(|(id, addr)| (id, MemberAddr(addr)))
                 .collect();
-            if let Err(error) = device.raft.initialize(members).await {
+            if let Err(error) = local.raft.initialize(members).await {
                 tracing::warn!(%error, %cluster, "could not form a new cluster");
             }
         });
@@ -447,24 +448,24 @@ impl RaftDevice {
 
     /// Changes the configuration, by one joint change if voters change. Answered by [`Input::MembersChanged`].
     pub(crate) fn change_members(&self, change: MemberChange) {
-        let device = self.0.clone();
+        let local = self.0.clone();
         self.0.environment.spawn(async move {
-            let done = device.change_members(change).await;
+            let done = local.change_members(change).await;
             if !done {
                 // Whoever asks again at once must not spin.
-                device.environment.sleep(device.heartbeat()).await;
+                local.environment.sleep(local.heartbeat()).await;
             }
-            device.tell(Input::MembersChanged { done });
+            local.send_input(Input::MembersChanged { done });
         });
     }
 
     /// Hands leadership to another voter. Without effect if this node does not lead, or `to` is no voter that answered
     /// a heartbeat within the shortest election timeout.
     pub(crate) fn transfer_leadership(&self, to: RaftId) {
-        let device = self.0.clone();
+        let local = self.0.clone();
         self.0
             .environment
-            .spawn(async move { device.transfer_leadership(to).await });
+            .spawn(async move { local.transfer_leadership(to).await });
     }
 
     /// Answers a request of another member: one frame in, one out.
@@ -482,7 +483,7 @@ impl RaftDevice {
         for task in self.0.tasks().drain(..) {
             task.abort();
         }
-        self.0.recall.finish();
+        self.0.rollback.finish();
         // Ends the pauses between heartbeats, whose tasks hold the stores.
         self.0.non_voters.replace(&RaftMembers::default());
         if self.0.raft.shutdown().await.is_err() {
@@ -492,7 +493,7 @@ impl RaftDevice {
     }
 }
 
-impl Device {
+impl LocalMember {
     fn tasks(&self) -> MutexGuard<'_, Vec<Task<()>>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -502,26 +503,26 @@ impl Device {
     }
 
     /// The driver gone: the node is stopping, and nobody asks any more.
-    fn tell(&self, input: Input) {
-        let _ = self.facts.send(input);
+    fn send_input(&self, input: Input) {
+        let _ = self.inputs.send(input);
     }
 
     fn fix_own(&self, cluster: ClusterId) -> bool {
         self.accepted.fix(cluster, true).unwrap_or_else(|error| {
-            self.note_failure(error.to_string());
+            self.record_failure(error.to_string());
             false
         })
     }
 
-    fn note_heard(&self, term: Term) {
+    fn record_leader_contact(&self, term: Term) {
         let now = self.environment.now();
-        self.heard[0].store(term.0, Ordering::Relaxed);
-        self.heard[1].store(now.0, Ordering::Relaxed);
+        self.leader_contact[0].store(term.0, Ordering::Relaxed);
+        self.leader_contact[1].store(now.0, Ordering::Relaxed);
     }
 
     /// When the leader of `term` was last heard of.
-    fn heard(&self, term: Term) -> Time {
-        let [of, at] = &self.heard;
+    fn leader_contact(&self, term: Term) -> Time {
+        let [of, at] = &self.leader_contact;
         if of.load(Ordering::Relaxed) == term.0 {
             Time(at.load(Ordering::Relaxed))
         } else {
@@ -529,14 +530,14 @@ impl Device {
         }
     }
 
-    fn note_fatal(&self, fatal: &Fatal) {
+    fn record_fatal(&self, fatal: &Fatal) {
         if !matches!(fatal, Fatal::Stopped) {
-            self.note_failure(fatal.to_string());
+            self.record_failure(fatal.to_string());
         }
     }
 
-    fn note_failure(&self, reason: String) {
-        self.failure.note(reason);
+    fn record_failure(&self, reason: String) {
+        self.failure.record(reason);
         self.application.close();
     }
 
@@ -560,7 +561,7 @@ impl Device {
         let deadline = self.environment.now() + self.election_max();
         let mut metrics = self.raft.metrics();
         loop {
-            let refused_at = metrics.borrow_and_update().last_quorum_acked;
+            let rejected_at = metrics.borrow_and_update().last_quorum_acked;
             let (responder, outcome) = ProgressResponder::complete_only();
             let mut write = self.raft.write(entry.clone()).responder(responder);
             if let Some(term) = term {
@@ -585,7 +586,7 @@ impl Device {
             let acked = async {
                 while metrics.changed().await.is_ok() {
                     let seen = metrics.borrow_and_update();
-                    if seen.last_quorum_acked != refused_at || seen.state != ServerState::Leader {
+                    if seen.last_quorum_acked != rejected_at || seen.state != ServerState::Leader {
                         return;
                     }
                 }
@@ -600,9 +601,9 @@ impl Device {
             let metrics = metrics.borrow_watched();
             let is_voter = metrics.membership_config.voter_ids().any(|id| id == to);
             let answered = metrics.heartbeat.as_ref().and_then(|acks| *acks.get(&to)?);
-            let lately =
+            let cutoff =
                 self.environment.now() - self.environment.raft_span(self.timing.election_min);
-            is_voter && answered.is_some_and(|at| at.into_inner().0 >= lately)
+            is_voter && answered.is_some_and(|at| at.into_inner().0 >= cutoff)
         };
         // Openraft does not look, and a leader that has begun to hand over never leads again in its term.
         if !fit || to == self.me {
@@ -613,7 +614,7 @@ impl Device {
     }
 }
 
-impl Device {
+impl LocalMember {
     /// The interval of heartbeats at the present pace.
     fn heartbeat(&self) -> Duration {
         self.environment.raft_span(self.timing.heartbeat)
@@ -626,7 +627,7 @@ impl Device {
 }
 
 /// Openraft's configuration. Whoever has to ask first does not campaign yet.
-fn settings(config: &RaftConfig, asks: bool) -> Result<openraft::Config, String> {
+fn settings(config: &RaftConfig, checks_rollback: bool) -> Result<openraft::Config, String> {
     let timing = &config.settings.timing;
     let ms = |span: Duration| span.as_millis() as u64;
     let settings = openraft::Config {
@@ -637,7 +638,7 @@ fn settings(config: &RaftConfig, asks: bool) -> Result<openraft::Config, String>
         quorum_loss_probe_interval: Some(ms(timing.quorum_loss_probe)),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        enable_elect: !asks,
+        enable_elect: !checks_rollback,
         // See `timers`.
         enable_heartbeat: false,
         // Rule P6: what a follower has lost is sent to it again. Until it has that, it gives no votes.
@@ -648,7 +649,7 @@ fn settings(config: &RaftConfig, asks: bool) -> Result<openraft::Config, String>
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: config.settings.snapshot_every * 2,
         notification_channel_size: Some(config.bounds.notifications),
-        install_snapshot_timeout: ms(INSTALL_SNAPSHOT),
+        install_snapshot_timeout: ms(INSTALL_SNAPSHOT_TIMEOUT),
         backoff: format!(
             "{}ms ...{}ms",
             ms(timing.heartbeat),

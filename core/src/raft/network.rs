@@ -3,7 +3,7 @@
 //! AppendEntries go one at a time to each member (openraft's sequential stream) on purpose: with several in
 //! flight `replication/inflight_append_queue.rs::drain_acked` takes an answer to an early request for one to a
 //! later request that ends at the same log id, and reports the later one's sending time. The `q` of rule L3 would
-//! then be later than any heartbeat that was answered. See [`facts`](super::events).
+//! then be later than any heartbeat that was answered. See [`inputs`](super::events).
 
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
@@ -27,9 +27,9 @@ use tokio::sync::Notify;
 
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::Receivers;
-use super::log_store::{KeptSnapshot, Stores};
+use super::log_store::{SavedSnapshot, Stores};
 use super::reversions::{ReversionCount, Reversions};
-use super::rpc::{Call, Knowledge, Reply, Request, RpcDecodeError, SnapshotChunk};
+use super::rpc::{Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
 use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
@@ -41,10 +41,10 @@ use crate::types::ids::{PeerAddr, RaftId};
 use crate::types::timing::Timing;
 
 /// Slowest link that entries and snapshots are sent over without a timeout, in bytes a second.
-const SLOWEST_LINK: u64 = 1 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// To one request after the other.
-type Answers<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RpcError>>;
+type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RpcError>>;
 
 /// Why a request to a raft member got no answer. It may have been executed all the same.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ pub(crate) trait RaftPeers: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Bytes, RpcFailure>>;
 
     /// The nodes that gossip has found alive, whether or not they are members.
-    fn found(&self) -> Vec<PeerAddr>;
+    fn discovered(&self) -> Vec<PeerAddr>;
 }
 
 /// Where members are according to the newest configuration: openraft does not renew a client for a new address.
@@ -148,10 +148,10 @@ pub(super) struct Client {
 }
 
 /// What came of asking a member what it knows.
-pub(super) enum Recalled {
-    Known(Knowledge),
+pub(super) enum RollbackReply {
+    Known(LogStatus),
     /// It will not say more the next time.
-    Refused,
+    Rejected,
     Unreachable,
 }
 
@@ -161,12 +161,14 @@ impl Client {
     }
 
     /// Tells the member what this one knows, and asks for the same.
-    pub(super) async fn recall(&self, own: Knowledge) -> Recalled {
+    pub(super) async fn check_rollback(&self, own: LogStatus) -> RollbackReply {
         let ttl = self.network.timing.election_max;
-        match self.exchange(Call::Recall(own), ttl).await {
-            Ok(Ok(Reply::Recall(knowledge))) if knowledge.is_sound() => Recalled::Known(knowledge),
-            Ok(_) | Err(RpcFailure::TooOld) => Recalled::Refused,
-            Err(RpcFailure::Unreachable(_) | RpcFailure::TimedOut) => Recalled::Unreachable,
+        match self.exchange(Call::RollbackCheck(own), ttl).await {
+            Ok(Ok(Reply::RollbackCheck(status))) if status.is_consistent() => {
+                RollbackReply::Known(status)
+            }
+            Ok(_) | Err(RpcFailure::TooOld) => RollbackReply::Rejected,
+            Err(RpcFailure::Unreachable(_) | RpcFailure::TimedOut) => RollbackReply::Unreachable,
         }
     }
 
@@ -196,7 +198,7 @@ impl Client {
                 Err(RPCError::Network(NetworkError::from_string(reason)))
             }
             // Refused: it will not be better the next moment, so let openraft back off.
-            Ok(Reply::Refused(refusal)) => Err(unreachable(format!("refused: {refusal}"))),
+            Ok(Reply::Rejected(rejection)) => Err(unreachable(format!("refused: {rejection}"))),
             Ok(reply) => Ok(reply),
             Err(error) => Err(unreachable(format!("the answer is no reply: {error:?}"))),
         }
@@ -236,7 +238,8 @@ impl Client {
         };
         let request = request.encode();
         let environment = Environment::current();
-        let sending = Duration::from_micros(request.len() as u64 * 1_000_000 / SLOWEST_LINK);
+        let sending =
+            Duration::from_micros(request.len() as u64 * 1_000_000 / MIN_BYTES_PER_SECOND);
         let ttl = environment.raft_timeout(ttl) + sending;
         let answer = self.network.peers.call(to, request, since, ttl);
         let answer = environment.timeout(ttl, answer).await;
@@ -249,7 +252,7 @@ fn unreachable(reason: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-fn other_reply() -> RpcError {
+fn unexpected_reply() -> RpcError {
     RPCError::Network(NetworkError::from_string(
         "the answer is one to another request",
     ))
@@ -264,20 +267,20 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, RpcError>>
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let stores = self.network.stores.clone();
-        let mut are_gone = false;
-        let goes_on = move |request: &AppendEntriesRequest<TypeConfig>| {
+        let mut are_purged = false;
+        let continues = move |request: &AppendEntriesRequest<TypeConfig>| {
             let is_empty = request.entries.is_empty();
-            let before = are_gone;
+            let before = are_purged;
             // The request itself is a heartbeat like any other.
-            are_gone = is_empty && request.prev_log_id < stores.purged();
+            are_purged = is_empty && request.prev_log_id < stores.purged();
             ready(!before)
         };
-        stream_append_sequential(self, input.take_while(goes_on), option)
+        stream_append_sequential(self, input.take_while(continues), option)
     }
 
     async fn append_entries(
@@ -305,7 +308,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         self.has_timed_out = matches!(reply, Err(RPCError::Timeout(_)));
         match reply? {
             // Nothing can conflict with the start of the log; openraft relies on that.
-            Reply::Append(AppendEntriesResponse::Conflict) if from_start => Err(other_reply()),
+            Reply::Append(AppendEntriesResponse::Conflict) if from_start => Err(unexpected_reply()),
             Reply::Append(AppendEntriesResponse::Conflict) if self.is_for_heartbeats => {
                 // A heartbeat follows the last entry that the member has acknowledged.
                 self.reversions.increment();
@@ -320,7 +323,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 Ok(AppendEntriesResponse::Success)
             }
             Reply::Append(response) => Ok(response),
-            _ => Err(other_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -334,7 +337,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .await?
         {
             Reply::Vote(response) => Ok(response),
-            _ => Err(other_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -354,7 +357,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 response.vote.committed &= mutated(Mutant::DenialEndsPreVote);
                 Ok(response)
             }
-            _ => Err(other_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -366,7 +369,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let kept = KeptSnapshot {
+        let kept = SavedSnapshot {
             meta: snapshot.meta.clone(),
             data: snapshot.snapshot.clone(),
         };
@@ -390,7 +393,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .await?
         {
             Reply::TransferLeader(response) => Ok(response),
-            _ => Err(other_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
@@ -425,14 +428,14 @@ impl Client {
             let ttl = option.soft_ttl();
             let reply = self.call(call, RPCTypes::InstallSnapshot, ttl).await?;
             let Reply::Snapshot { vote: newest, held } = reply else {
-                return Err(other_reply().into());
+                return Err(unexpected_reply().into());
             };
             if newest != vote || held == total {
                 return Ok(SnapshotResponse::new(newest));
             }
             // Each chunk that was sent must have brought it on, or this would never end.
             if held < end || held > total {
-                return Err(other_reply().into());
+                return Err(unexpected_reply().into());
             }
             offset = held;
             let read = data.read(offset).await;

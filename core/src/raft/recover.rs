@@ -12,7 +12,7 @@ use bytes::Bytes;
 use openraft::Membership;
 
 use super::application::guarded;
-use super::durable::{self, Contents, Whole};
+use super::durable::{self, Contents, StoreImage};
 use super::log_record::{Head, Origin};
 use super::snapshot::{self, ApplicationPart, SNAPSHOT_CHUNK_BYTES, SnapshotData, unreadable};
 use super::state_machine::fold;
@@ -80,9 +80,9 @@ pub enum RecoverError {
 }
 
 /// What is recovered from.
-pub(crate) struct Old(Contents);
+pub(crate) struct OldStore(Contents);
 
-impl Old {
+impl OldStore {
     /// Id of the store.
     pub(crate) fn store(&self) -> StoreId {
         self.0.identity.store
@@ -90,24 +90,24 @@ impl Old {
 }
 
 /// Reads and checks the directory.
-pub(crate) fn read(files: &Arc<dyn Files>, dir: &Path) -> Result<Old, RecoverError> {
+pub(crate) fn read(files: &Arc<dyn Files>, dir: &Path) -> Result<OldStore, RecoverError> {
     let fault = |fault: Fault| RecoverError::Storage(fault.at(&**files));
     let Some(identity) = identity::read(&**files).map_err(fault)? else {
         let dir = dir.to_owned();
         return Err(StorageError::Empty { dir }.into());
     };
-    Ok(Old(durable::read(&**files, identity).map_err(fault)?))
+    Ok(OldStore(durable::read(&**files, identity).map_err(fault)?))
 }
 
 /// Replaces the store. Without `state` the application does its part when it starts.
 pub(crate) fn rewrite(
     files: &Arc<dyn Files>,
     dir: &Path,
-    old: Old,
+    old: OldStore,
     state: Option<Box<dyn ReplicatedState>>,
     backup: PathBuf,
 ) -> Result<Recovered, RecoverError> {
-    let Old(contents) = old;
+    let OldStore(contents) = old;
     let fault = |fault: Fault| RecoverError::Storage(fault.at(&**files));
     let dir_of = || dir.to_owned();
     let name = contents.identity.node.clone();
@@ -196,10 +196,10 @@ pub(crate) fn rewrite(
         store: me.store,
         ..contents.identity
     };
-    let whole = Whole {
+    let whole = StoreImage {
         head,
         snapshot: Some((meta, body)),
-        ..Whole::default()
+        ..StoreImage::default()
     };
     durable::write(files, &identity, whole).map_err(|source| {
         RecoverError::Storage(StorageError::Io {

@@ -16,9 +16,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::sync::watch;
 
-use super::Device;
-use super::network::{Client, Network, Recalled};
-use super::rpc::Knowledge;
+use super::LocalMember;
+use super::network::{Client, Network, RollbackReply};
+use super::rpc::LogStatus;
 use super::types::{LogId, MemberAddr, TypeConfig, Vote, index_of};
 use crate::engine::Input;
 use crate::testing::mutants::{Mutant, mutated};
@@ -26,16 +26,16 @@ use crate::types::ids::{RaftId, StoreId};
 use crate::types::time::Time;
 
 /// With times that adapt themselves, a member that starts does not know yet how slow its network is. It knows after this time.
-const UNMEASURED: Duration = Duration::from_secs(1);
+const MIN_ADAPTIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a member was told since it started.
 #[derive(Debug)]
-pub(super) struct Recall {
+pub(super) struct RollbackGuard {
     /// The others have been asked: until then this member says nothing.
-    has_asked: watch::Sender<bool>,
+    is_checked: watch::Sender<bool>,
     reported: Mutex<Reported>,
     /// It was said in the log that a vote was refused for want of an entry that this member lacks as well.
-    has_complained: AtomicBool,
+    has_warned: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -49,13 +49,13 @@ struct Reported {
     longest_since: Option<Time>,
 }
 
-impl Recall {
+impl RollbackGuard {
     /// `asks`: the store holds a log.
-    pub(super) fn new(asks: bool) -> Self {
+    pub(super) fn new(has_log: bool) -> Self {
         Self {
-            has_asked: watch::Sender::new(!asks),
+            is_checked: watch::Sender::new(!has_log),
             reported: Mutex::default(),
-            has_complained: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
         }
     }
 
@@ -65,81 +65,80 @@ impl Recall {
 
     /// Returns once the others have been asked.
     pub(super) async fn finished(&self) {
-        if !*self.has_asked.borrow() {
+        if !*self.is_checked.borrow() {
             // The sender lives as long as this.
-            let _ = self.has_asked.subscribe().wait_for(|asked| *asked).await;
+            let _ = self.is_checked.subscribe().wait_for(|asked| *asked).await;
         }
     }
 
     /// Nobody need wait any longer.
     pub(super) fn finish(&self) {
-        self.has_asked.send_replace(true);
+        self.is_checked.send_replace(true);
     }
 
-    pub(super) fn learn(&self, knowledge: Knowledge) {
+    pub(super) fn record(&self, status: LogStatus) {
         let mut reported = self.reported();
         // Of two votes of one term that of its leader.
         let rank = |vote: &Vote| (vote.leader_id.term, vote.committed);
-        let is_newer = |known: &Vote| rank(known) < rank(&knowledge.vote);
+        let is_newer = |known: &Vote| rank(known) < rank(&status.vote);
         if reported.vote.as_ref().is_none_or(is_newer) {
-            reported.vote = Some(knowledge.vote);
+            reported.vote = Some(status.vote);
         }
-        reported.committed = reported.committed.max(knowledge.committed);
-        reported.acknowledged = reported.acknowledged.max(knowledge.acknowledged);
-        reported.longest = reported.longest.max(knowledge.last);
+        reported.committed = reported.committed.max(status.committed);
+        reported.acknowledged = reported.acknowledged.max(status.acknowledged);
+        reported.longest = reported.longest.max(status.last);
     }
 
     /// The entry without which nobody gets this member's vote. The end of the longest log counts if that was told less than this
     /// span ago.
-    fn needed(&self, now: Time, longest_within: Duration) -> Option<LogId> {
+    fn needed(&self, now: Time, longest_ttl: Duration) -> Option<LogId> {
         if mutated(Mutant::ForgottenEntriesIgnored) {
             return None;
         }
         let reported = self.reported();
         let since = reported.longest_since;
-        let counts = since.is_some_and(|since| now < since + longest_within);
+        let counts = since.is_some_and(|since| now < since + longest_ttl);
         let longest = reported.longest.filter(|_| counts);
         reported.committed.max(reported.acknowledged).max(longest)
     }
 }
 
-impl Device {
+impl LocalMember {
     /// What this member knows, for one that may have forgotten it.
-    pub(super) fn knowledge(&self, of: &RaftId) -> Knowledge {
+    pub(super) fn log_status(&self, of: &RaftId) -> LogStatus {
         let metrics = self.raft.metrics();
         let seen = metrics.borrow_watched();
         let progress = seen.replication.as_ref();
         // The metrics are empty at first.
         let (vote, committed) = self.stores.vote_and_committed();
         let committed = committed.max(seen.cluster_committed);
-        Knowledge {
+        LogStatus {
             vote: vote.unwrap_or_else(|| seen.vote.clone()),
-            committed: committed.max(self.recall.reported().committed),
+            committed: committed.max(self.rollback.reported().committed),
             last: self.stores.last(),
             acknowledged: progress.and_then(|progress| *progress.get(of)?),
         }
     }
 
-    fn recalled_entry(&self) -> Option<LogId> {
+    fn required_entry(&self) -> Option<LogId> {
         // Until somebody who has it can have been elected, at the pace of the others, which may be slower than this member
         // thought when it started.
-        let longest_within = patience(self) * 4;
-        self.recall.needed(self.environment.now(), longest_within)
+        let longest_ttl = query_timeout(self) * 4;
+        self.rollback.needed(self.environment.now(), longest_ttl)
     }
 
     /// The refusal of a vote for a log that lacks what this member was told of.
-    pub(super) fn refuse_forgetful(
+    pub(super) fn reject_incomplete_candidate(
         &self,
         candidate: &RaftId,
         request: &VoteRequest<TypeConfig>,
     ) -> Option<VoteResponse<TypeConfig>> {
-        let needed = self.recalled_entry();
+        let needed = self.required_entry();
         if request.last_log_id >= needed {
             return None;
         }
         // Usually this member has the entry itself, and would refuse anyway.
-        if self.stores.last() < needed && !self.recall.has_complained.swap(true, Ordering::Relaxed)
-        {
+        if self.stores.last() < needed && !self.rollback.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 member = %self.me, %candidate, entry = needed.map_or(0, |needed| needed.index),
                 "a vote is refused: the log of the candidate ends before an entry that another member knows, and this \
@@ -153,42 +152,42 @@ impl Device {
 }
 
 /// Asks the other members, once after the start on a store that holds a log. Then the member may speak.
-pub(super) async fn run(device: Arc<Device>, network: Network) {
-    let members = device.raft.with_raft_state(|state| {
+pub(super) async fn run(local: Arc<LocalMember>, network: Network) {
+    let members = local.raft.with_raft_state(|state| {
         let membership = state.membership_state.effective().membership();
         let members = membership.nodes().map(|(id, node)| (id.clone(), *node));
         let voters: Vec<_> = membership.voter_ids().collect();
         (members.collect::<Vec<_>>(), voters)
     });
     let (members, voters) = members.await.unwrap_or_default();
-    let is_me = |id: &RaftId| id.node == device.me.node;
+    let is_me = |id: &RaftId| id.node == local.me.node;
     let others = members.into_iter().filter(|(id, _)| !is_me(id));
     let clients: Vec<Client> = others.map(|(id, node)| network.client(id, &node)).collect();
-    let mut is_known = false;
+    let mut has_report = false;
     if !mutated(Mutant::ForgottenEntriesIgnored) {
-        let asked = join_all(clients.iter().map(|client| ask(&device, client)));
+        let asked = join_all(clients.iter().map(|client| query(&local, client)));
         tokio::select! {
-            answered = asked => is_known = answered.contains(&true),
-            () = patience_ends(&device) => {}
+            answered = asked => has_report = answered.contains(&true),
+            () = query_timed_out(&local) => {}
         }
     }
-    if !is_known && voters.iter().all(is_me) && !mutated(Mutant::OnlyVoterLooksForNobody) {
-        look_for_others(&device, &network).await;
+    if !has_report && voters.iter().all(is_me) && !mutated(Mutant::OnlyVoterLooksForNobody) {
+        query_discovered_peers(&local, &network).await;
     }
-    device.take_to_heart().await;
-    device.recall.finish();
-    device.campaign_once_complete().await;
+    local.apply_reports().await;
+    local.rollback.finish();
+    local.campaign_once_complete().await;
 }
 
 /// Asks the nodes that gossip finds, which the log need not know yet (rule P6a). Returns as soon as somebody has told what it knows, and
 /// nobody who was found still has to.
-async fn look_for_others(device: &Device, network: &Network) {
-    let until = device.environment.now() + device.looks_for;
+async fn query_discovered_peers(local: &LocalMember, network: &Network) {
+    let until = local.environment.now() + local.discovery_timeout;
     let (mut found, mut asked) = (BTreeSet::new(), FuturesUnordered::new());
-    let mut is_known = false;
+    let mut has_report = false;
     loop {
-        for peer in network.peers.found() {
-            let Some(node) = peer.node.filter(|node| *node != device.me.node) else {
+        for peer in network.peers.discovered() {
+            let Some(node) = peer.node.filter(|node| *node != local.me.node) else {
                 continue;
             };
             if found.insert(node.clone()) {
@@ -198,69 +197,69 @@ async fn look_for_others(device: &Device, network: &Network) {
                     store: StoreId(0),
                 };
                 let client = network.client(id, &MemberAddr(peer.addr));
-                asked.push(async move { ask(device, &client).await });
+                asked.push(async move { query(local, &client).await });
             }
         }
-        let left = until.since(device.environment.now());
-        if left.is_zero() || is_known && asked.is_empty() {
+        let left = until.since(local.environment.now());
+        if left.is_zero() || has_report && asked.is_empty() {
             return;
         }
-        let step = left.min(device.timing.heartbeat);
+        let step = left.min(local.timing.heartbeat);
         if asked.is_empty() {
-            device.environment.sleep(step).await;
-        } else if let Some(answer) = device.environment.timeout(step, asked.next()).await {
-            is_known |= answer == Some(true);
+            local.environment.sleep(step).await;
+        } else if let Some(answer) = local.environment.timeout(step, asked.next()).await {
+            has_report |= answer == Some(true);
         }
     }
 }
 
 /// Returns when the others have had enough time to answer. Without a leader nobody campaigns much earlier.
-async fn patience_ends(device: &Device) {
-    let begun = device.environment.now();
+async fn query_timed_out(local: &LocalMember) {
+    let begun = local.environment.now();
     loop {
         // The pace may change while it is waited.
-        let left = (begun + patience(device)).since(device.environment.now());
+        let left = (begun + query_timeout(local)).since(local.environment.now());
         if left.is_zero() {
             return;
         }
-        device.environment.sleep(left).await;
+        local.environment.sleep(left).await;
     }
 }
 
-fn patience(device: &Device) -> Duration {
-    let least = match device.timing.adaptive {
-        true => UNMEASURED,
+fn query_timeout(local: &LocalMember) -> Duration {
+    let least = match local.timing.adaptive {
+        true => MIN_ADAPTIVE_TIMEOUT,
         false => Duration::ZERO,
     };
-    least.max(device.election_max() * 2)
+    least.max(local.election_max() * 2)
 }
 
 /// Whether the member has said what it knows. Asks until it answers.
-async fn ask(device: &Device, client: &Client) -> bool {
+async fn query(local: &LocalMember, client: &Client) -> bool {
     loop {
-        let own = device.knowledge(client.target());
-        match client.recall(own).await {
-            Recalled::Known(knowledge) => {
-                device.recall.learn(knowledge);
+        let own = local.log_status(client.target());
+        match client.check_rollback(own).await {
+            RollbackReply::Known(status) => {
+                local.rollback.record(status);
                 return true;
             }
-            Recalled::Refused => return false,
-            Recalled::Unreachable => device.environment.sleep(device.heartbeat()).await,
+            RollbackReply::Rejected => return false,
+            RollbackReply::Unreachable => local.environment.sleep(local.heartbeat()).await,
         }
     }
 }
 
-impl Device {
+impl LocalMember {
     /// What was heard counts from now on, as if it had not been forgotten.
-    pub(super) async fn take_to_heart(&self) {
+    pub(super) async fn apply_reports(&self) {
         let last = self.stores.last();
         let (vote, acknowledged) = {
-            let mut reported = self.recall.reported();
+            let mut reported = self.rollback.reported();
             reported.longest_since = Some(self.environment.now());
             (reported.vote.clone(), reported.acknowledged)
         };
         if let Some(acknowledged) = acknowledged.filter(|_| last < acknowledged) {
-            self.tell(Input::StoreIsOlder {
+            self.send_input(Input::StoreIsOlder {
                 acknowledged: index_of(&acknowledged),
                 found: last.as_ref().map(index_of).unwrap_or_default(),
             });
@@ -278,7 +277,7 @@ impl Device {
 
     /// Lets the member campaign as soon as its log has all that it would miss in others.
     async fn campaign_once_complete(&self) {
-        while self.stores.last() < self.recalled_entry() {
+        while self.stores.last() < self.required_entry() {
             self.environment.sleep(self.heartbeat()).await;
         }
         self.raft.runtime_config().elect(true);

@@ -36,12 +36,12 @@ pub(super) enum Call {
     TransferLeader(#[serde(with = "format")] TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     /// What the sender knows; the answer is what the receiver does (rule P6). Since version 2.
-    Recall(Knowledge),
+    RollbackCheck(LogStatus),
 }
 
 /// What a member knows that another one may have forgotten.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Knowledge {
+pub(super) struct LogStatus {
     /// The newest vote that it has seen.
     #[serde(with = "format")]
     pub(super) vote: Vote,
@@ -56,9 +56,9 @@ pub(super) struct Knowledge {
     pub(super) acknowledged: Option<LogId>,
 }
 
-impl Knowledge {
+impl LogStatus {
     /// No member knows an entry that is newer than the newest vote it has seen.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_consistent(&self) -> bool {
         let newest = self.committed.max(self.last).max(self.acknowledged);
         newest.is_none_or(|newest| newest.leader_id.term <= self.vote.leader_id.term)
     }
@@ -68,7 +68,7 @@ impl Call {
     /// The version of the protocol that first knew it.
     pub(super) fn version(&self) -> u8 {
         match self {
-            Self::Recall(_) => 2,
+            Self::RollbackCheck(_) => 2,
             _ => FIRST,
         }
     }
@@ -106,13 +106,13 @@ pub(super) enum Reply {
         /// Bytes of this snapshot that are there, counted from its start; all of them: it is installed.
         held: u64,
     },
-    Refused(Refusal),
-    Recall(Knowledge),
+    Rejected(Rejection),
+    RollbackCheck(LogStatus),
 }
 
 /// Why a request was not even looked at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum Rejection {
     #[error("it cannot be read, or is no request that a correct member sends")]
     Malformed,
     #[error("another version of the encoding")]
@@ -134,12 +134,12 @@ pub(super) enum Refusal {
     Busy,
 }
 
-impl Refusal {
+impl Rejection {
     /// The same for a peer that speaks this version.
-    pub(super) fn told_in(self, version: u8) -> Self {
+    pub(super) fn for_version(self, version: u8) -> Self {
         match self {
             Self::Busy if version < 2 => Self::Stopped,
-            refusal => refusal,
+            rejection => rejection,
         }
     }
 }

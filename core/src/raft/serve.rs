@@ -7,9 +7,11 @@ use bytes::BytesMut;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
-use super::Device;
-use super::rpc::{Call, Refusal, Reply, Request, RpcDecodeError, SnapshotChunk};
-use super::snapshot::{MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_WITHIN, Snapshot};
+use super::LocalMember;
+use super::rpc::{Call, Rejection, Reply, Request, RpcDecodeError, SnapshotChunk};
+use super::snapshot::{
+    MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_TIMEOUT, Snapshot,
+};
 use super::types::{SnapshotMeta, TypeConfig, Vote, index_of, term_of};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::Peer;
@@ -17,7 +19,7 @@ use crate::types::ids::{RaftId, Term};
 use crate::types::time::Time;
 
 /// A snapshot that is arriving. What is there survives a lost connection: the sender asks how much that is, and goes on from
-/// there. It is given up for another snapshot, for another leader, and after [`SNAPSHOT_RESUME_WITHIN`].
+/// there. It is given up for another snapshot, for another leader, and after [`SNAPSHOT_RESUME_TIMEOUT`].
 pub(super) struct IncomingSnapshot {
     from: RaftId,
     vote: Vote,
@@ -38,94 +40,94 @@ impl IncomingSnapshot {
     }
 }
 
-impl Device {
+impl LocalMember {
     /// Answers a request. Whatever the bytes are, the answer is a reply.
     pub(super) async fn serve(&self, from: &Peer, request: &[u8]) -> Reply {
         let request = match Request::decode(request) {
             Ok(request) => request,
-            Err(RpcDecodeError::Malformed) => return Reply::Refused(Refusal::Malformed),
-            Err(RpcDecodeError::OtherVersion) => return Reply::Refused(Refusal::OtherVersion),
+            Err(RpcDecodeError::Malformed) => return Reply::Rejected(Rejection::Malformed),
+            Err(RpcDecodeError::OtherVersion) => return Reply::Rejected(Rejection::OtherVersion),
         };
         let served = match self.check(from, &request) {
             Ok(()) => self.dispatch(request).await,
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
-        served.unwrap_or_else(|refusal| Reply::Refused(refusal.told_in(from.version)))
+        served.unwrap_or_else(|rejection| Reply::Rejected(rejection.for_version(from.version)))
     }
 
-    fn check(&self, from: &Peer, request: &Request) -> Result<(), Refusal> {
+    fn check(&self, from: &Peer, request: &Request) -> Result<(), Rejection> {
         if request.from.node != from.instance.node {
-            return Err(Refusal::OtherSender);
+            return Err(Rejection::OtherSender);
         }
         if self.accepted.cluster() != Some(request.cluster) {
-            return Err(Refusal::OtherCluster);
+            return Err(Rejection::OtherCluster);
         }
         // What a node knows it knows with any store.
-        if request.to != self.me && !matches!(request.call, Call::Recall(_)) {
-            return Err(Refusal::OtherStore);
+        if request.to != self.me && !matches!(request.call, Call::RollbackCheck(_)) {
+            return Err(Rejection::OtherStore);
         }
         let (vote, committed) = match &request.call {
-            Call::Recall(knowledge) if knowledge.is_sound() => return Ok(()),
-            Call::Recall(_) => return Err(Refusal::Malformed),
+            Call::RollbackCheck(status) if status.is_consistent() => return Ok(()),
+            Call::RollbackCheck(_) => return Err(Rejection::Malformed),
             Call::Append(append) => (&append.vote, true),
             Call::Vote(vote) | Call::PreVote(vote) => (&vote.vote, false),
             Call::TransferLeader(transfer) => (transfer.from_leader(), true),
             Call::Snapshot(chunk) => (&chunk.vote, true),
         };
         if vote.committed != committed || vote.leader_id.voted_for != request.from {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         Ok(())
     }
 
-    async fn dispatch(&self, request: Request) -> Result<Reply, Refusal> {
-        let stopped = |_| Refusal::Stopped;
-        if !matches!(request.call, Call::Recall(_)) {
-            self.recall.finished().await;
+    async fn dispatch(&self, request: Request) -> Result<Reply, Rejection> {
+        let stopped = |_| Rejection::Stopped;
+        if !matches!(request.call, Call::RollbackCheck(_)) {
+            self.rollback.finished().await;
         }
         match request.call {
-            Call::Recall(knowledge) => {
+            Call::RollbackCheck(status) => {
                 // Rule R2: it has restarted, and is told only of the acknowledgements that have arrived.
                 self.reversions.of(&request.from).increment();
-                self.recall.learn(knowledge);
-                Ok(Reply::Recall(self.knowledge(&request.from)))
+                self.rollback.record(status);
+                Ok(Reply::RollbackCheck(self.log_status(&request.from)))
             }
             Call::Append(append) => {
                 check_append(&append)?;
                 if !append.entries.is_empty() {
                     if self.application.unapplied() > self.bounds.unapplied {
-                        return Err(Refusal::Busy);
+                        return Err(Rejection::Busy);
                     }
                     self.fix(&request.cluster)?;
                 }
                 let term = Term(append.vote.leader_id.term);
                 let response = self.append(append).await?;
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.note_heard(term);
-                    self.forget_older_snapshot(term);
+                    self.record_leader_contact(term);
+                    self.drop_stale_snapshot(term);
                 }
                 Ok(Reply::Append(response))
             }
             Call::Vote(vote) => {
-                if let Some(refusal) = self.refuse_forgetful(&request.from, &vote) {
-                    return Ok(Reply::Vote(refusal));
+                if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
+                    return Ok(Reply::Vote(rejection));
                 }
-                let response = self.raft.vote(vote).await.map_err(|_| Refusal::Stopped)?;
+                let response = self.raft.vote(vote).await.map_err(|_| Rejection::Stopped)?;
                 Ok(Reply::Vote(response))
             }
             Call::PreVote(vote) => {
-                if let Some(refusal) = self.refuse_forgetful(&request.from, &vote) {
-                    return Ok(Reply::Vote(refusal));
+                if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
+                    return Ok(Reply::Vote(rejection));
                 }
                 let response = self
                     .raft
                     .pre_vote(vote)
                     .await
-                    .map_err(|_| Refusal::Stopped)?;
+                    .map_err(|_| Rejection::Stopped)?;
                 Ok(Reply::Vote(response))
             }
             Call::TransferLeader(transfer) => {
-                self.note_transfer(Term(transfer.from_leader().leader_id.term));
+                self.record_transfer(Term(transfer.from_leader().leader_id.term));
                 let response = self
                     .raft
                     .handle_transfer_leader(transfer)
@@ -141,15 +143,15 @@ impl Device {
                     // Only the answer to its last chunk was lost.
                     return Ok(Reply::Snapshot { vote, held: total });
                 }
-                let snapshot = match self.take_chunk(request.from, chunk)? {
-                    Progress::Held(held) => return Ok(Reply::Snapshot { vote, held }),
-                    Progress::Whole(snapshot) => snapshot,
+                let snapshot = match self.receive_chunk(request.from, chunk)? {
+                    ChunkOutcome::Partial(held) => return Ok(Reply::Snapshot { vote, held }),
+                    ChunkOutcome::Complete(snapshot) => snapshot,
                 };
                 self.fix(&request.cluster)?;
                 let term = Term(vote.leader_id.term);
                 let own = self.install(vote.clone(), snapshot).await?;
                 if own == vote {
-                    self.note_heard(term);
+                    self.record_leader_contact(term);
                 }
                 Ok(Reply::Snapshot {
                     vote: own,
@@ -159,23 +161,23 @@ impl Device {
         }
     }
 
-    fn fix(&self, cluster: &crate::types::ids::ClusterId) -> Result<(), Refusal> {
+    fn fix(&self, cluster: &crate::types::ids::ClusterId) -> Result<(), Rejection> {
         match self.accepted.fix(*cluster, false) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Refusal::OtherCluster),
+            Ok(false) => Err(Rejection::OtherCluster),
             Err(error) => {
-                self.note_failure(error.to_string());
-                Err(Refusal::Stopped)
+                self.record_failure(error.to_string());
+                Err(Rejection::Stopped)
             }
         }
     }
 
     /// The transfer of a leader that was deposed will not go on, nor will one that stands still for long.
-    fn forget_older_snapshot(&self, term: Term) {
+    fn drop_stale_snapshot(&self, term: Term) {
         let now = self.environment.now();
         let mut incoming = self.incoming();
         if incoming.as_ref().is_some_and(|held| {
-            held.vote.leader_id.term < term.0 || now >= held.since + SNAPSHOT_RESUME_WITHIN
+            held.vote.leader_id.term < term.0 || now >= held.since + SNAPSHOT_RESUME_TIMEOUT
         }) {
             *incoming = None;
         }
@@ -191,9 +193,9 @@ impl Device {
             && metrics.last_applied >= metrics.snapshot
     }
 
-    fn check_chunk(&self, chunk: &SnapshotChunk) -> Result<(), Refusal> {
+    fn check_chunk(&self, chunk: &SnapshotChunk) -> Result<(), Rejection> {
         if chunk.total > MAX_SNAPSHOT_BYTES {
-            return Err(Refusal::TooLarge);
+            return Err(Rejection::TooLarge);
         }
         let end = chunk.offset.saturating_add(chunk.bytes.len() as u64);
         let asks = chunk.bytes.is_empty() && chunk.offset == 0;
@@ -208,7 +210,7 @@ impl Device {
             || chunk.bytes.len() > SNAPSHOT_CHUNK_BYTES
             || !of_the_vote
         {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         // What is committed here cannot be contradicted by a leader.
         let metrics = self.raft.metrics();
@@ -220,21 +222,21 @@ impl Device {
                 .is_some_and(|last| last > *committed && last.index <= committed.index)
         };
         if metrics.local_committed.as_ref().is_some_and(contradicts) {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         Ok(())
     }
 
     /// The whole snapshot, once its last chunk is there. One arrives at a time: the start of another one ends it.
-    fn take_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Result<Progress, Refusal> {
+    fn receive_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Result<ChunkOutcome, Rejection> {
         let now = self.environment.now();
         let mut incoming = self.incoming();
-        let goes_on = |held: &IncomingSnapshot| {
-            held.is_of(&from, &chunk) && now < held.since + SNAPSHOT_RESUME_WITHIN
+        let continues = |held: &IncomingSnapshot| {
+            held.is_of(&from, &chunk) && now < held.since + SNAPSHOT_RESUME_TIMEOUT
         };
-        if !incoming.as_ref().is_some_and(goes_on) {
+        if !incoming.as_ref().is_some_and(continues) {
             if chunk.offset != 0 {
-                return Err(Refusal::OutOfOrder);
+                return Err(Rejection::OutOfOrder);
             }
             *incoming = Some(IncomingSnapshot {
                 from,
@@ -246,11 +248,11 @@ impl Device {
             });
         }
         let Some(held) = incoming.as_mut() else {
-            return Err(Refusal::OutOfOrder);
+            return Err(Rejection::OutOfOrder);
         };
         let have = held.bytes.len() as u64;
         if chunk.offset > have {
-            return Err(Refusal::OutOfOrder);
+            return Err(Rejection::OutOfOrder);
         }
         if chunk.offset == have {
             held.bytes.extend_from_slice(&chunk.bytes);
@@ -258,12 +260,12 @@ impl Device {
         }
         // Otherwise it was sent twice, and the sender learns how far it is.
         if held.bytes.len() as u64 != held.total {
-            self.note_heard(Term(chunk.vote.leader_id.term));
-            return Ok(Progress::Held(held.bytes.len() as u64));
+            self.record_leader_contact(Term(chunk.vote.leader_id.term));
+            return Ok(ChunkOutcome::Partial(held.bytes.len() as u64));
         }
         let whole = incoming.take();
-        whole.map_or(Err(Refusal::OutOfOrder), |held| {
-            Ok(Progress::Whole(Snapshot {
+        whole.map_or(Err(Rejection::OutOfOrder), |held| {
+            Ok(ChunkOutcome::Complete(Snapshot {
                 meta: held.meta,
                 snapshot: held.bytes.freeze().into(),
             }))
@@ -272,14 +274,14 @@ impl Device {
 }
 
 /// What a chunk made of the snapshot that arrives.
-enum Progress {
+enum ChunkOutcome {
     /// So many bytes of it are there.
-    Held(u64),
-    Whole(Snapshot),
+    Partial(u64),
+    Complete(Snapshot),
 }
 
 /// Entries follow each other and the entry before them, and none is newer than the leader that sends it.
-fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal> {
+fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejection> {
     let mut previous = append.prev_log_id;
     for entry in &append.entries {
         let follows = match &previous {
@@ -290,18 +292,18 @@ fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal
             }
         };
         if !follows {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         previous = Some(entry.log_id);
     }
     let leader = Term(append.vote.leader_id.term);
     if previous.is_some_and(|last| term_of(&last) > leader) {
-        return Err(Refusal::Malformed);
+        return Err(Rejection::Malformed);
     }
     // Rule R5: a later leader may have overwritten this one's entries before it committed.
     let is_later = |committed| term_of(&committed) > leader;
     if append.leader_commit.is_some_and(is_later) && !mutated(Mutant::CommitOfLaterTermAccepted) {
-        return Err(Refusal::Malformed);
+        return Err(Rejection::Malformed);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::application::Due;
+use super::application::AppEntry;
 use super::format;
 use super::types::{StoredMembership, TypeConfig};
 use crate::engine::log::entry::LogMessageError;
@@ -22,7 +22,7 @@ pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Largest snapshot that is accepted; it is held in memory once more while it arrives, and one at a time.
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = 1 << 30;
 /// How long the beginning of a snapshot is kept for the rest to follow: longer than connections take to come back.
-pub(super) const SNAPSHOT_RESUME_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const SNAPSHOT_RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -46,7 +46,7 @@ pub(super) struct ApplicationPart {
     /// What the application wrote. `None`: nothing yet, its state is that of the start.
     pub(super) written: Option<Bytes>,
     /// What it has to apply to this; empty unless somebody took the snapshot who does not know the application.
-    pub(super) entries: Vec<Due>,
+    pub(super) entries: Vec<AppEntry>,
 }
 
 impl ApplicationPart {
@@ -56,7 +56,7 @@ impl ApplicationPart {
     }
 }
 
-/// As [`Due`] is stored.
+/// As [`AppEntry`] is stored.
 type Unapplied = (LogIndex, Option<ShardId>, Epoch, Bytes);
 
 /// A snapshot's bytes: the version that the cluster had reached, the head, and the application's part after its length.
@@ -209,7 +209,7 @@ pub(super) fn decode(
         let (has_written, rest) = postcard::take_from_bytes::<bool>(rest).map_err(unreadable)?;
         let (entries, written) =
             postcard::take_from_bytes::<Vec<Unapplied>>(rest).map_err(unreadable)?;
-        let due = |(index, shard, epoch, bytes)| Due {
+        let due = |(index, shard, epoch, bytes)| AppEntry {
             index,
             shard,
             epoch,
@@ -282,7 +282,7 @@ mod tests {
         ] {
             let part = ApplicationPart {
                 written: written.map(Bytes::from),
-                entries: vec![Due {
+                entries: vec![AppEntry {
                     index: LogIndex(9),
                     shard: Some(ShardId(2)),
                     epoch: Epoch(3),

@@ -11,9 +11,9 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::{mpsc, oneshot};
 
 use super::RaftConfig;
-use super::application::{Application, Due};
+use super::application::{AppEntry, Application};
 use super::compaction::{Receivers, is_snapshot_due};
-use super::log_store::{KeptSnapshot, Stores};
+use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::{
     ApplicationPart, Head, SNAPSHOT_CHUNK_BYTES, Snapshot, SnapshotData, decode, unreadable,
 };
@@ -37,14 +37,14 @@ pub(crate) struct StateMachine {
     replicated: Replicated,
     application: Application,
     stores: Stores,
-    facts: mpsc::UnboundedSender<Input>,
+    inputs: mpsc::UnboundedSender<Input>,
     /// What is of no later version can be applied.
     versions: VersionRange,
     /// Until then the application is waited for: a node does not start with a state that it cannot restore.
     has_started: Arc<AtomicBool>,
     receivers: Receivers,
     /// Bytes that a snapshot of the application's state may have.
-    most: usize,
+    max_state_bytes: usize,
 }
 
 impl StateMachine {
@@ -52,7 +52,7 @@ impl StateMachine {
         config: &RaftConfig,
         application: Application,
         stores: Stores,
-        facts: mpsc::UnboundedSender<Input>,
+        inputs: mpsc::UnboundedSender<Input>,
         receivers: Receivers,
     ) -> Self {
         Self {
@@ -62,11 +62,11 @@ impl StateMachine {
             replicated: Replicated::default(),
             application,
             stores,
-            facts,
+            inputs,
             versions: config.settings.versions,
             has_started: Arc::default(),
             receivers,
-            most: config.bounds.state,
+            max_state_bytes: config.bounds.state,
         }
     }
 
@@ -76,17 +76,17 @@ impl StateMachine {
     }
 
     /// Applies what concerns the protocol; the application's entries are collected.
-    async fn apply_all<S>(&mut self, mut entries: S, due: &mut Vec<Due>) -> io::Result<()>
+    async fn apply_all<S>(&mut self, mut entries: S, due: &mut Vec<AppEntry>) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let id = entry.log_id;
             match entry.payload {
-                EntryPayload::Blank => answer(responder, Response::None),
+                EntryPayload::Blank => respond(responder, Response::None),
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(id), membership);
-                    answer(responder, Response::None);
+                    respond(responder, Response::None);
                 }
                 EntryPayload::Normal(entry) => self.apply_normal(&id, &entry, responder, due)?,
             }
@@ -101,7 +101,7 @@ impl StateMachine {
         id: &LogId,
         entry: &Entry,
         responder: Option<ApplyResponder<TypeConfig>>,
-        due: &mut Vec<Due>,
+        due: &mut Vec<AppEntry>,
     ) -> io::Result<()> {
         let message = entry.message(self.versions).map_err(|error| {
             io::Error::new(
@@ -118,7 +118,7 @@ impl StateMachine {
                     epoch,
                     bytes,
                 },
-            ) => due.push(Due {
+            ) => due.push(AppEntry {
                 index,
                 shard,
                 epoch,
@@ -126,8 +126,8 @@ impl StateMachine {
                 responder,
             }),
             (Change::App(passed), _) => {
-                let refused = passed.err().map(Response::Refused);
-                answer(responder, refused.unwrap_or(Response::None));
+                let rejected = passed.err().map(Response::Rejected);
+                respond(responder, rejected.unwrap_or(Response::None));
             }
             (change, _) => {
                 if matches!(change, Change::Committed { .. }) {
@@ -135,12 +135,12 @@ impl StateMachine {
                     self.mark(index);
                 }
                 // The driver gone: the node is stopping, and nobody asks any more.
-                let _ = self.facts.send(Input::Applied {
+                let _ = self.inputs.send(Input::Applied {
                     index,
                     term,
                     change,
                 });
-                answer(responder, Response::None);
+                respond(responder, Response::None);
             }
         }
         Ok(())
@@ -153,15 +153,15 @@ impl StateMachine {
         self.application.mark(index, is_owner);
     }
 
-    async fn settle(&mut self) -> io::Result<()> {
+    async fn wait_if_starting(&mut self) -> io::Result<()> {
         match self.has_started.load(Ordering::Relaxed) {
             true => Ok(()),
-            false => self.application.settled().await,
+            false => self.application.wait_idle().await,
         }
     }
 }
 
-fn answer(responder: Option<ApplyResponder<TypeConfig>>, response: Response) {
+fn respond(responder: Option<ApplyResponder<TypeConfig>>, response: Response) {
     if let Some(responder) = responder {
         responder.send(response);
     }
@@ -196,7 +196,7 @@ pub(super) fn fold(
             },
         ) = (change, message)
         {
-            application.entries.push(Due {
+            application.entries.push(AppEntry {
                 index,
                 shard,
                 epoch,
@@ -227,7 +227,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let end = self.last_applied.map_or(0, |last| last.index + 1);
         self.application.apply(due, end);
         applied?;
-        self.settle().await
+        self.wait_if_starting().await
     }
 
     /// Openraft asks every so many entries, and again after as many if it gets none.
@@ -255,7 +255,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             },
             version: self.replicated.version,
             application: Some(self.application.begin_snapshot()),
-            most: self.most,
+            max_state_bytes: self.max_state_bytes,
             stores: self.stores.clone(),
             replaces: false,
         }
@@ -281,7 +281,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 "it holds a map that is newer than its last entry",
             ));
         }
-        let kept = KeptSnapshot {
+        let kept = SavedSnapshot {
             meta: meta.clone(),
             data: snapshot,
         };
@@ -297,7 +297,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !due.is_empty() {
             self.application.apply(due, end);
         }
-        self.settle().await?;
+        self.wait_if_starting().await?;
         if is_unfinished {
             // Others may need it, and earlier releases cannot read it.
             let mut builder = self.get_snapshot_builder().await;
@@ -305,19 +305,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             builder.build_snapshot().await?;
         }
         self.mark(last);
-        let _ = self.facts.send(Input::Installed(replicated));
+        let _ = self.inputs.send(Input::Installed(replicated));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshot = self.receivers.snapshot(self.stores.purged());
         let snapshot = snapshot.or_else(|| self.stores.snapshot());
-        Ok(snapshot.map(KeptSnapshot::into))
+        Ok(snapshot.map(SavedSnapshot::into))
     }
 }
 
-impl From<KeptSnapshot> for Snapshot {
-    fn from(kept: KeptSnapshot) -> Self {
+impl From<SavedSnapshot> for Snapshot {
+    fn from(kept: SavedSnapshot) -> Self {
         Self {
             meta: kept.meta,
             snapshot: kept.data,
@@ -334,7 +334,7 @@ pub(crate) struct Builder {
     /// The application's part, once it has come so far.
     application: Option<oneshot::Receiver<SnapshotWriter>>,
     /// Bytes that it may have.
-    most: usize,
+    max_state_bytes: usize,
     stores: Stores,
     /// Whether it takes the place of one that ends with the same entry.
     replaces: bool,
@@ -347,7 +347,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let gone = || io::Error::other("the application's state is not there any more");
         let begun = self.application.take().ok_or_else(gone)?;
         let begun = begun.await.map_err(|_| gone())?;
-        let most = self.most;
+        let most = self.max_state_bytes;
         let write = move || begun.write(SNAPSHOT_CHUNK_BYTES, most);
         let written = Environment::current().blocking(write).await;
         let written = written.unwrap_or_else(|| Err(io::Error::other("its writer panicked")));
@@ -363,7 +363,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 "the application's state is almost too large for a snapshot: make it smaller, or split it"
             );
         }
-        let kept = KeptSnapshot {
+        let kept = SavedSnapshot {
             meta: self.meta.clone(),
             data: SnapshotData::new(&self.head, self.version, application)?,
         };
@@ -381,7 +381,7 @@ impl Builder {
     fn keep_previous(&self, error: &io::Error) -> Snapshot {
         tracing::error!(
             %error,
-            most = self.most,
+            most = self.max_state_bytes,
             "no snapshot of the application's state could be taken, so the log since the previous one is kept. If the state is \
              too large, make it smaller: proposals are refused once the log is full"
         );
@@ -409,7 +409,7 @@ mod tests {
         pub(in crate::raft) fn alone(
             state: SharedState,
             stores: Stores,
-            facts: mpsc::UnboundedSender<Input>,
+            inputs: mpsc::UnboundedSender<Input>,
         ) -> Self {
             let config = RaftConfig {
                 instance: Instance {
@@ -422,15 +422,15 @@ mod tests {
                     ..Default::default()
                 },
                 bounds: Default::default(),
-                looks_for: Default::default(),
+                discovery_timeout: Default::default(),
             };
             let application =
-                Application::new(state, Arc::default(), facts.clone(), Failure::default());
+                Application::new(state, Arc::default(), inputs.clone(), Failure::default());
             Self::new(
                 &config,
                 application.unwrap(),
                 stores,
-                facts,
+                inputs,
                 Receivers::default(),
             )
         }
@@ -467,9 +467,9 @@ mod tests {
         };
         let snapshot = SnapshotData::new(&head, FIRST, Vec::new()).unwrap();
         for (last, fits) in [(2, false), (3, true)] {
-            let (facts, mut told) = mpsc::unbounded_channel();
+            let (inputs, mut told) = mpsc::unbounded_channel();
             let state = SharedState::new(None).unwrap();
-            let mut machine = StateMachine::alone(state, Stores::in_memory(), facts);
+            let mut machine = StateMachine::alone(state, Stores::in_memory(), inputs);
             let meta = SnapshotMeta {
                 last_log_id: Some(openraft::LogId {
                     leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(1),

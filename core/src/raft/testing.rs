@@ -24,7 +24,7 @@ use crate::types::settings::Settings;
 use crate::types::state::{Applied, ReplicatedState, RestoreError};
 
 /// How long anything may take before a test fails, by the simulated clock.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const CLUSTER: ClusterId = ClusterId(77);
 
 /// Runs a test on a clock that stands still while anything is left to do.
@@ -42,7 +42,7 @@ fn run(test: Pin<&mut dyn Future<Output = ()>>) {
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(b"funk"));
     let runtime = builder.enable_time().start_paused(true).build().unwrap();
     let guarded = async {
-        tokio::time::timeout(3 * PATIENCE, test)
+        tokio::time::timeout(3 * TEST_TIMEOUT, test)
             .await
             .expect("the test takes too long")
     };
@@ -92,7 +92,7 @@ impl Journal {
     }
 }
 
-type Route = (RaftDevice, Environment, Instance);
+type Route = (RaftHandle, Environment, Instance);
 
 /// Connections that break while a snapshot passes over them.
 #[derive(Debug)]
@@ -220,11 +220,11 @@ struct Link {
 }
 
 /// How long the only voter looks for others.
-const LOOKS_FOR: Duration = Duration::from_secs(1);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const LATENCY: Duration = Duration::from_micros(700);
 
 impl RaftPeers for Link {
-    fn found(&self) -> Vec<PeerAddr> {
+    fn discovered(&self) -> Vec<PeerAddr> {
         let routes = self.hub.routes.lock().unwrap();
         let others = routes.iter().map(|(&addr, (_, _, instance))| PeerAddr {
             node: Some(instance.node.clone()),
@@ -260,7 +260,7 @@ impl RaftPeers for Link {
                 return Err(broke());
             }
             environment.sleep(self.hub.latency()).await;
-            let Some((device, theirs, _)) = self.hub.route(&to) else {
+            let Some((handle, theirs, _)) = self.hub.route(&to) else {
                 return Err(RpcFailure::Unreachable("nobody there".into()));
             };
             if self.hub.is_cut(&self.instance.node, &target) {
@@ -280,7 +280,7 @@ impl RaftPeers for Link {
                 kind: crate::transport::PeerKind::Node,
                 addr: self.addr,
             };
-            let answer = theirs.spawn(async move { device.handle_rpc(&from, request).await });
+            let answer = theirs.spawn(async move { handle.handle_rpc(&from, request).await });
             let answer = answer
                 .await
                 .map_err(|error| RpcFailure::Unreachable(error.to_string()))?;
@@ -309,10 +309,10 @@ pub(super) struct Node {
     pub(super) id: RaftId,
     pub(super) instance: Instance,
     pub(super) environment: Environment,
-    pub(super) device: RaftDevice,
+    pub(super) handle: RaftHandle,
     pub(super) stores: Stores,
     pub(super) journal: Journal,
-    facts: mpsc::UnboundedReceiver<Input>,
+    inputs: mpsc::UnboundedReceiver<Input>,
     /// Everything that the engine would have been told.
     pub(super) told: Vec<Input>,
     pub(super) leadership: Leadership,
@@ -326,7 +326,7 @@ pub(super) struct Node {
 
 impl Node {
     fn drain(&mut self) {
-        while let Ok(input) = self.facts.try_recv() {
+        while let Ok(input) = self.inputs.try_recv() {
             match input.clone() {
                 Input::Leadership(leadership) => self.leadership = leadership,
                 Input::RaftMembers(members) => self.members = members,
@@ -391,7 +391,7 @@ impl Cluster {
             .into_iter()
             .map(|n| (self.nodes[&n].id.clone(), addr(n)))
             .collect();
-        self.nodes[&1].device.initialise(CLUSTER, members);
+        self.nodes[&1].handle.initialise(CLUSTER, members);
     }
 
     pub(super) async fn start(&mut self, n: u64) {
@@ -430,7 +430,7 @@ impl Cluster {
             instance: instance.clone(),
             addr: addr(n),
         };
-        let (sender, facts) = mpsc::unbounded_channel();
+        let (sender, inputs) = mpsc::unbounded_channel();
         let config = RaftConfig {
             instance: instance.clone(),
             store,
@@ -439,13 +439,13 @@ impl Cluster {
                 ..Settings::default()
             },
             bounds: self.bounds,
-            looks_for: LOOKS_FOR,
+            discovery_timeout: DISCOVERY_TIMEOUT,
         };
         let state = SharedState::new(Some(state)).unwrap();
-        let start = RaftDevice::start(config, stores.clone(), state, Arc::new(link), sender);
-        let device = environment.scope(start).await.unwrap();
-        device.accept(CLUSTER);
-        let route = (device.clone(), environment.clone(), instance.clone());
+        let start = RaftHandle::start(config, stores.clone(), state, Arc::new(link), sender);
+        let handle = environment.scope(start).await.unwrap();
+        handle.accept(CLUSTER);
+        let route = (handle.clone(), environment.clone(), instance.clone());
         self.hub.routes.lock().unwrap().insert(addr(n), route);
         let node = Node {
             id: RaftId {
@@ -454,10 +454,10 @@ impl Cluster {
             },
             instance,
             environment,
-            device,
+            handle,
             stores,
             journal,
-            facts,
+            inputs,
             told: Vec::new(),
             leadership: Leadership::default(),
             members: RaftMembers::default(),
@@ -474,9 +474,9 @@ impl Cluster {
     pub(super) async fn stop(&mut self, n: u64) -> Stores {
         let node = self.nodes.remove(&n).unwrap();
         self.hub.routes.lock().unwrap().remove(&addr(n));
-        let device = node.device.clone();
+        let handle = node.handle.clone();
         node.environment
-            .scope(async move { device.shutdown().await })
+            .scope(async move { handle.shutdown().await })
             .await;
         node.stores
     }
@@ -513,7 +513,7 @@ impl Cluster {
             if is(self) {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "waited too long for {what}");
+            assert!(begun.elapsed() < TEST_TIMEOUT, "waited too long for {what}");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -548,7 +548,7 @@ impl Cluster {
         text: &str,
     ) -> Result<(LogIndex, Bytes), AppendError> {
         let bytes = Bytes::copy_from_slice(text.as_bytes());
-        self.nodes[&n].device.append(None, Epoch(0), bytes).await
+        self.nodes[&n].handle.append(None, Epoch(0), bytes).await
     }
 
     pub(super) fn members(&self, members: &[u64]) -> BTreeMap<RaftId, SocketAddr> {
@@ -571,7 +571,7 @@ impl Cluster {
         let leader = self.leader().unwrap();
         let before = self.nodes[&leader].members_changed.len();
         self.nodes[&leader]
-            .device
+            .handle
             .change_members(MemberChange { voters, members });
         self.until("the change", |c| {
             c.nodes[&leader].members_changed.len() > before

@@ -11,7 +11,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use super::Device;
+use super::LocalMember;
 use crate::engine::RaftMembers;
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
@@ -22,18 +22,18 @@ use crate::types::timing::Timing;
 
 /// No pause makes a silence longer than this, however slow the leader's own times are: a non-voter with the times of `lan` takes its
 /// leader for lost after twice as long, and those of the first release do not follow the pace.
-const LONGEST_SILENCE: Duration = Duration::from_millis(120);
+const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(120);
 
-impl Device {
+impl LocalMember {
     /// The leader of this term hands over. Should that fail, voters campaign without waiting for its lease.
-    pub(super) fn note_transfer(&self, term: Term) {
+    pub(super) fn record_transfer(&self, term: Term) {
         self.transferred.store(term.0, Ordering::Relaxed);
         self.raft.runtime_config().tick(true);
     }
 
     /// Sends a heartbeat if this member leads, and switches openraft's ticks on or off. Returns when to do so again, unless the
     /// member's role changes earlier.
-    pub(super) async fn keep_time(&self) -> Time {
+    pub(super) async fn run_timers(&self) -> Time {
         let (leads, may_campaign, term) = {
             let server = self.raft.server_metrics();
             let seen = server.borrow_watched();
@@ -55,8 +55,8 @@ impl Device {
         }
         let quiet_until = match may_campaign {
             // Openraft waits this long for the leader's lease, and an election timeout after that.
-            true => self.heard(term) + self.election_max(),
-            false => self.heard(term) + self.patience(false),
+            true => self.leader_contact(term) + self.election_max(),
+            false => self.leader_contact(term) + self.leader_timeout(false),
         };
         let is_quiet = now < quiet_until && self.transferred.load(Ordering::Relaxed) != term.0;
         // A blocked core takes no ticks. Once they have filled its queue it would wait for ever to send to that queue itself.
@@ -70,7 +70,7 @@ impl Device {
     }
 
     /// After how long a silence a member takes its leader for lost. Voters have begun to campaign by then.
-    pub(super) fn patience(&self, is_voter: bool) -> Duration {
+    pub(super) fn leader_timeout(&self, is_voter: bool) -> Duration {
         let pause = match is_voter {
             true => Duration::ZERO,
             false => pause(&self.environment, &self.timing),
@@ -84,7 +84,7 @@ impl Device {
 fn pause(environment: &Environment, timing: &Timing) -> Duration {
     let longest = environment.raft_span(timing.election_max.min(timing.ack_timeout / 2));
     let heartbeat = environment.raft_span(timing.heartbeat);
-    longest.min(LONGEST_SILENCE).saturating_sub(heartbeat)
+    longest.min(MAX_HEARTBEAT_GAP).saturating_sub(heartbeat)
 }
 
 /// The members without a vote, who need few heartbeats. Clones share the list.

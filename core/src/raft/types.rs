@@ -67,7 +67,7 @@ pub(crate) enum Response {
     /// What the application answered.
     Applied(Bytes),
     /// The entry's token is not the shard's epoch.
-    Refused(StaleEpoch),
+    Rejected(StaleEpoch),
 }
 
 /// Where a raft member is reached.

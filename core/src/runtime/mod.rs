@@ -40,7 +40,7 @@ mod worker;
 
 pub(crate) use essential::Supervisor;
 use essential::{TaskGroup, panic_message};
-pub(crate) use spawn_on_drop::GoesOn;
+pub(crate) use spawn_on_drop::SpawnOnDrop;
 #[doc(hidden)]
 pub use standby::{is_on_standby, on_local_reactor};
 #[doc(hidden)]

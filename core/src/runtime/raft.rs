@@ -20,7 +20,7 @@ use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
 /// What openraft runs on: the node's environment, with every random number drawn from the task's seed.
-pub(crate) type Runtime = DeterministicRng<Seam>;
+pub(crate) type Runtime = DeterministicRng<NodeRuntime>;
 
 /// Runs the future with a seed of its own; tasks that openraft spawns within derive theirs from it.
 pub(super) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> + use<F> {
@@ -34,33 +34,33 @@ pub(super) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F:
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct RaftInstant(pub(crate) Time);
 
-fn stretched(span: Duration) -> Duration {
-    Environment::with_current(|current| current.raft_span(span))
+fn stretched(duration: Duration) -> Duration {
+    Environment::with_current(|current| current.raft_span(duration))
 }
 
 impl Add<Duration> for RaftInstant {
     type Output = Self;
-    fn add(self, span: Duration) -> Self {
-        Self(self.0 + stretched(span))
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + stretched(duration))
     }
 }
 
 impl AddAssign<Duration> for RaftInstant {
-    fn add_assign(&mut self, span: Duration) {
-        *self = *self + span;
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
     }
 }
 
 impl Sub<Duration> for RaftInstant {
     type Output = Self;
-    fn sub(self, span: Duration) -> Self {
-        Self(self.0 - stretched(span))
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0 - stretched(duration))
     }
 }
 
 impl SubAssign<Duration> for RaftInstant {
-    fn sub_assign(&mut self, span: Duration) {
-        *self = *self - span;
+    fn sub_assign(&mut self, duration: Duration) {
+        *self = *self - duration;
     }
 }
 
@@ -80,12 +80,12 @@ impl Instant for RaftInstant {
 
 /// While the pace is slower than given, a sleep goes in steps of this length: if the pace becomes faster meanwhile, so does its rest.
 /// Otherwise a leader's next heartbeat would come when its followers have long missed it.
-const STEP: Duration = Duration::from_millis(20);
+const SLEEP_STEP: Duration = Duration::from_millis(20);
 
 pin_project! {
     /// A sleep for a time of openraft's configuration, at whatever pace there is.
     #[derive(Debug)]
-    pub(crate) struct PacedSleep {
+    pub(crate) struct ScaledSleep {
         #[pin]
         step: Timer,
         // As it is given, after this step.
@@ -93,9 +93,9 @@ pin_project! {
     }
 }
 
-impl PacedSleep {
-    fn new(span: Duration) -> Self {
-        let (step, left) = next_step(span);
+impl ScaledSleep {
+    fn new(duration: Duration) -> Self {
+        let (step, left) = next_step(duration);
         Self {
             step: Timer::new(Environment::with_current(|current| current.sleep(step))),
             left,
@@ -104,16 +104,16 @@ impl PacedSleep {
 }
 
 /// How long to sleep next, and the rest of the given span after that.
-fn next_step(span: Duration) -> (Duration, Duration) {
+fn next_step(duration: Duration) -> (Duration, Duration) {
     let pace = Environment::with_current(Environment::raft_pace);
     let step = match pace > TimeoutScale::GIVEN {
-        true => span.min(pace.shrink(STEP)),
-        false => span,
+        true => duration.min(pace.shrink(SLEEP_STEP)),
+        false => duration,
     };
-    (pace.stretch(step), span - step)
+    (pace.stretch(step), duration - step)
 }
 
-impl Future for PacedSleep {
+impl Future for ScaledSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -171,14 +171,14 @@ impl<F: Future> Future for Timeout<F> {
 
 /// Implements openraft's runtime by the environment of the running task.
 #[derive(Debug)]
-pub(crate) struct Seam;
+pub(crate) struct NodeRuntime;
 
 #[allow(clippy::disallowed_methods, reason = "the seam itself")]
-impl AsyncRuntime for Seam {
+impl AsyncRuntime for NodeRuntime {
     type JoinError = oneshot::error::RecvError;
     // Not tokio's handle: that completes only when the application's runtime gets to the task, even if the standby has run it.
     type JoinHandle<T: OptionalSend + 'static> = oneshot::Receiver<T>;
-    type Sleep = PacedSleep;
+    type Sleep = ScaledSleep;
     type Instant = RaftInstant;
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
@@ -202,21 +202,21 @@ impl AsyncRuntime for Seam {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        PacedSleep::new(duration)
+        ScaledSleep::new(duration)
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         // A hair later rather than earlier: whoever wakes finds the deadline reached.
-        PacedSleep::new(deadline - RaftInstant::now() + Duration::from_nanos(1))
+        ScaledSleep::new(deadline - RaftInstant::now() + Duration::from_nanos(1))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        let span = |current: &Environment| current.true_span(current.raft_timeout(duration));
+        let duration = |current: &Environment| current.true_span(current.raft_timeout(duration));
         let timed =
-            on_local_reactor(|| tokio::time::timeout(Environment::with_current(span), future));
+            on_local_reactor(|| tokio::time::timeout(Environment::with_current(duration), future));
         Timeout { timed }
     }
 
@@ -280,8 +280,8 @@ mod tests {
         ] {
             node.set_raft_time(before, Duration::ZERO);
             let begun = tokio::time::Instant::now();
-            let tick =
-                node.spawn(async move { Seam::sleep_until(RaftInstant::now() + ms(20)).await });
+            let tick = node
+                .spawn(async move { NodeRuntime::sleep_until(RaftInstant::now() + ms(20)).await });
             tokio::time::sleep(ms(90)).await;
             node.set_raft_time(after, Duration::ZERO);
             tick.await.unwrap();

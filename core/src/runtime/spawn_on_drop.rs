@@ -11,13 +11,13 @@ use super::Environment;
 
 /// Runs in the task that waits for it, which spares the way to another thread and back. If that one gives up, the rest runs in a task of
 /// its own.
-pub(crate) struct GoesOn<T: Send + 'static> {
+pub(crate) struct SpawnOnDrop<T: Send + 'static> {
     /// `None`: it has ended.
     work: Option<BoxFuture<'static, T>>,
     environment: Environment,
 }
 
-impl<T: Send + 'static> GoesOn<T> {
+impl<T: Send + 'static> SpawnOnDrop<T> {
     pub(crate) fn new(
         environment: Environment,
         work: impl Future<Output = T> + Send + 'static,
@@ -27,7 +27,7 @@ impl<T: Send + 'static> GoesOn<T> {
     }
 }
 
-impl<T: Send + 'static> Future for GoesOn<T> {
+impl<T: Send + 'static> Future for SpawnOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
@@ -38,7 +38,7 @@ impl<T: Send + 'static> Future for GoesOn<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for GoesOn<T> {
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         let Some(work) = self.work.take() else { return };
         // Without a runtime the whole node ends. After a panic nothing of the work may be touched.
@@ -61,7 +61,7 @@ mod tests {
         let environment = Environment::simulated(1, 1.0, Duration::ZERO);
         let (sender, done) = oneshot::channel();
         let clock = environment.clone();
-        let work = GoesOn::new(environment.clone(), async move {
+        let work = SpawnOnDrop::new(environment.clone(), async move {
             clock.sleep(Duration::from_millis(50)).await;
             sender.send("done")
         });

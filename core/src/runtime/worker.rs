@@ -21,16 +21,16 @@ type Job = Box<dyn FnOnce() + Send>;
 pub(crate) struct Worker(Kind);
 
 enum Kind {
-    AtOnce,
+    Inline,
     Thread(mpsc::Sender<Job>),
-    Paced(Paced),
+    Delayed(Delayed),
 }
 
 /// A simulated thread that may be busy.
-struct Paced {
+struct Delayed {
     environment: Environment,
     queued: Arc<AtomicUsize>,
-    late: OnceLock<UnboundedSender<(Option<Duration>, Job)>>,
+    backlog: OnceLock<UnboundedSender<(Option<Duration>, Job)>>,
 }
 
 impl fmt::Debug for Worker {
@@ -41,14 +41,14 @@ impl fmt::Debug for Worker {
 
 impl Worker {
     /// No thread: for jobs that are too small for one.
-    pub(crate) fn at_once() -> Self {
-        Self(Kind::AtOnce)
+    pub(crate) fn inline() -> Self {
+        Self(Kind::Inline)
     }
 
     /// Within the runtime of the caller, if there is one: what a job spawns runs there.
     pub(super) fn new(environment: &Environment, name: &str) -> io::Result<Self> {
         if environment.is_simulated() {
-            return Ok(Self::at_once());
+            return Ok(Self::inline());
         }
         let (jobs, due) = mpsc::channel::<Job>();
         let (group, what) = (environment.1.clone(), format!("thread {name}"));
@@ -68,10 +68,10 @@ impl Worker {
         if !environment.is_simulated() {
             return Self::new(environment, name);
         }
-        Ok(Self(Kind::Paced(Paced {
+        Ok(Self(Kind::Delayed(Delayed {
             environment: environment.clone(),
             queued: Arc::default(),
-            late: OnceLock::new(),
+            backlog: OnceLock::new(),
         })))
     }
 
@@ -84,41 +84,41 @@ impl Worker {
         let (sender, done) = oneshot::channel();
         let job = move || drop(sender.send(job()));
         match &self.0 {
-            Kind::AtOnce => job(),
+            Kind::Inline => job(),
             // The thread ends with the sender, no earlier.
             Kind::Thread(jobs) => drop(jobs.send(Box::new(job))),
-            Kind::Paced(paced) => paced.run(Box::new(job)),
+            Kind::Delayed(paced) => paced.run(Box::new(job)),
         }
         async { done.await.ok() }
     }
 }
 
-impl Paced {
+impl Delayed {
     fn run(&self, job: Job) {
         let is_idle = self.queued.load(Ordering::Relaxed) == 0;
-        let takes = is_idle.then(|| self.environment.pace());
-        if takes == Some(Duration::ZERO) {
+        let delay = is_idle.then(|| self.environment.pace());
+        if delay == Some(Duration::ZERO) {
             return job();
         }
         self.queued.fetch_add(1, Ordering::Relaxed);
-        let late = self.late.get_or_init(|| {
-            let (late, mut due) = unbounded_channel::<(Option<Duration>, Job)>();
+        let backlog = self.backlog.get_or_init(|| {
+            let (backlog, mut due) = unbounded_channel::<(Option<Duration>, Job)>();
             let (environment, queued) = (self.environment.clone(), self.queued.clone());
             self.environment.spawn(async move {
-                while let Some((takes, job)) = due.recv().await {
+                while let Some((delay, job)) = due.recv().await {
                     // For what had to wait it is asked now: the application may have become quick again.
-                    let takes = takes.unwrap_or_else(|| environment.pace());
-                    if !takes.is_zero() {
-                        environment.sleep(takes).await;
+                    let delay = delay.unwrap_or_else(|| environment.pace());
+                    if !delay.is_zero() {
+                        environment.sleep(delay).await;
                     }
                     job();
                     queued.fetch_sub(1, Ordering::Relaxed);
                 }
             });
-            late
+            backlog
         });
         // The task ends with the sender, or with the node.
-        let _ = late.send((takes, job));
+        let _ = backlog.send((delay, job));
     }
 }
 

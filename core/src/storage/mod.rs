@@ -117,7 +117,7 @@ impl Storage {
     pub fn look(&self) -> Vec<(LogIndex, Term)> {
         let slot = self.slot();
         slot.as_ref()
-            .map_or_else(Vec::new, |open| open.stores.look())
+            .map_or_else(Vec::new, |open| open.stores.take_new_entries())
     }
 
     /// Whether the log holds this entry, or held it before a snapshot took its place.
@@ -194,7 +194,7 @@ impl Storage {
         let location = location.clone();
         let job = move || {
             let files = location.open()?;
-            let noted = wal::incarnation::note(&*files, run.0);
+            let noted = wal::incarnation::record(&*files, run.0);
             noted.map_err(StorageError::io("write", &files.path("")))
         };
         if let Some(Err(error)) = environment.blocking(job).await {
@@ -241,7 +241,7 @@ impl Storage {
         if let Medium::Memory = self.medium {
             *self.slot() = None;
         }
-        self.prepare(environment, cluster, node, durable::begin_anew)
+        self.prepare(environment, cluster, node, durable::reset)
             .await
     }
 

@@ -106,12 +106,12 @@ impl StorageError {
 pub(crate) enum Fault {
     Io(&'static str, String, io::Error),
     Version(String, u32),
-    Damaged(String, u64, String),
+    Corrupt(String, u64, String),
 }
 
 impl Fault {
-    pub(crate) fn damaged(file: &str, offset: u64, what: impl ToString) -> Self {
-        Self::Damaged(file.to_owned(), offset, what.to_string())
+    pub(crate) fn corrupt(file: &str, offset: u64, what: impl ToString) -> Self {
+        Self::Corrupt(file.to_owned(), offset, what.to_string())
     }
 
     /// Names what was attempted on a file whose operation failed.
@@ -133,7 +133,7 @@ impl Fault {
                 found,
                 supported: super::FORMAT_VERSION,
             },
-            Self::Damaged(file, offset, what) => StorageError::Damaged {
+            Self::Corrupt(file, offset, what) => StorageError::Damaged {
                 file: files.path(&file),
                 offset,
                 what,

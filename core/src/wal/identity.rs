@@ -38,11 +38,11 @@ pub(crate) fn read(files: &dyn Files) -> Result<Option<Identity>, Fault> {
     let failed = Fault::io("read", IDENTITY_FILE);
     let file = files.open(IDENTITY_FILE).map_err(&failed)?;
     let bytes = file.read(0, MAX_BYTES).map_err(&failed)?;
-    let damaged = |offset| Fault::damaged(IDENTITY_FILE, offset, "it is not what was written");
-    let body = bytes.get(HEADER..).ok_or_else(|| damaged(0))?;
+    let corrupt = |offset| Fault::corrupt(IDENTITY_FILE, offset, "it is not what was written");
+    let body = bytes.get(HEADER..).ok_or_else(|| corrupt(0))?;
     let crc = checksum(&[&bytes[..12], body]);
     if &bytes[..8] != MAGIC || u32_at(&bytes, 12) != Some(crc) {
-        return Err(damaged(0));
+        return Err(corrupt(0));
     }
     match u32_at(&bytes, 8) {
         Some(FORMAT_VERSION) => {}
@@ -55,7 +55,7 @@ pub(crate) fn read(files: &dyn Files) -> Result<Option<Identity>, Fault> {
     }
     match postcard::take_from_bytes(body) {
         Ok((identity, [])) => Ok(Some(identity)),
-        _ => Err(damaged(HEADER as u64)),
+        _ => Err(corrupt(HEADER as u64)),
     }
 }
 

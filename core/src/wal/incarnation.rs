@@ -8,7 +8,7 @@ use std::io;
 use super::files::Files;
 use super::small_file;
 
-const RUN_FILE: &str = "run";
+const INCARNATION_FILE: &str = "run";
 
 /// The number for a run that begins: `clock`, or one more than the latest, whichever is larger. Changes nothing.
 pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
@@ -16,12 +16,12 @@ pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
 }
 
 /// Notes the number of the run that uses the directory now; durable on return.
-pub(crate) fn note(files: &dyn Files, run: u64) -> io::Result<()> {
-    small_file::write(files, RUN_FILE, &run.to_le_bytes())
+pub(crate) fn record(files: &dyn Files, incarnation: u64) -> io::Result<()> {
+    small_file::write(files, INCARNATION_FILE, &incarnation.to_le_bytes())
 }
 
 fn read(files: &dyn Files) -> Option<u64> {
-    small_file::read(files, RUN_FILE).map(u64::from_le_bytes)
+    small_file::read(files, INCARNATION_FILE).map(u64::from_le_bytes)
 }
 
 #[cfg(test)]
@@ -33,12 +33,15 @@ mod tests {
     fn runs_are_numbered_upwards_though_the_clock_goes_back() {
         let disk = SimDisk::new();
         let mut begin = |clock| {
-            let run = next(&disk, clock);
-            note(&disk, run).unwrap();
-            run
+            let incarnation = next(&disk, clock);
+            record(&disk, incarnation).unwrap();
+            incarnation
         };
         assert_eq!([500, 200, 900].map(&mut begin), [500, 501, 900]);
-        disk.create(RUN_FILE).unwrap().append(&[7; 12]).unwrap();
+        disk.create(INCARNATION_FILE)
+            .unwrap()
+            .append(&[7; 12])
+            .unwrap();
         assert_eq!(next(&disk, 300), 300, "damaged: the clock decides");
     }
 }

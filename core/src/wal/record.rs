@@ -20,7 +20,7 @@ pub(crate) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
 /// Where records stand: what is in their checksum beside themselves.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct SegmentId {
     pub(crate) store: StoreId,
     pub(crate) segment: u64,
 }
@@ -41,10 +41,10 @@ pub(crate) fn checksum(parts: &[&[u8]]) -> u32 {
         .fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-fn record_checksum(place: Place, offset: u64, body: &[u8]) -> u32 {
+fn record_checksum(id: SegmentId, offset: u64, body: &[u8]) -> u32 {
     checksum(&[
-        &place.store.0.to_le_bytes(),
-        &place.segment.to_le_bytes(),
+        &id.store.0.to_le_bytes(),
+        &id.segment.to_le_bytes(),
         &offset.to_le_bytes(),
         body,
     ])
@@ -53,7 +53,7 @@ fn record_checksum(place: Place, offset: u64, body: &[u8]) -> u32 {
 /// Appends a record, which will stand at `offset`, to `bytes`; `payload` writes its payload.
 pub(crate) fn write_record(
     bytes: &mut Vec<u8>,
-    place: Place,
+    id: SegmentId,
     offset: u64,
     sequence: u64,
     synced: u64,
@@ -65,7 +65,7 @@ pub(crate) fn write_record(
     bytes.extend_from_slice(&sequence.to_le_bytes());
     bytes.extend_from_slice(&synced.to_le_bytes());
     bytes.extend_from_slice(payload);
-    let crc = record_checksum(place, offset, &bytes[begin + 4..]);
+    let crc = record_checksum(id, offset, &bytes[begin + 4..]);
     bytes[begin..begin + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 /// The record at `offset` of a segment's bytes, if a whole one stands there.
-pub(crate) fn read_record(bytes: &[u8], place: Place, offset: usize) -> Option<Record<'_>> {
+pub(crate) fn read_record(bytes: &[u8], id: SegmentId, offset: usize) -> Option<Record<'_>> {
     let crc = u32_at(bytes, offset)?;
     let len = u32_at(bytes, offset + 4)? as usize;
     if len > MAX_PAYLOAD_BYTES {
@@ -88,8 +88,8 @@ pub(crate) fn read_record(bytes: &[u8], place: Place, offset: usize) -> Option<R
     }
     let end = offset.checked_add(RECORD_HEADER + len)?;
     let body = bytes.get(offset + 4..end)?;
-    let whole = super::ignores_checksums() || record_checksum(place, offset as u64, body) == crc;
-    whole.then_some(Record {
+    let is_intact = super::ignores_checksums() || record_checksum(id, offset as u64, body) == crc;
+    is_intact.then_some(Record {
         sequence: u64_at(body, 4)?,
         payload: &body[RECORD_HEADER - 4..],
         end,
@@ -98,7 +98,7 @@ pub(crate) fn read_record(bytes: &[u8], place: Place, offset: usize) -> Option<R
 
 /// Whether a whole record at or after `from` says that the record with this number was durable. Then that one is not
 /// the torn end of a write.
-pub(crate) fn proves_durable(bytes: &[u8], place: Place, from: usize, sequence: u64) -> bool {
+pub(crate) fn proves_durable(bytes: &[u8], id: SegmentId, from: usize, sequence: u64) -> bool {
     // What is plausible is checked before the checksum, which would be computed at every offset otherwise.
     let most = sequence.saturating_add((bytes.len() / RECORD_HEADER) as u64);
     (from..bytes.len().saturating_sub(RECORD_HEADER - 1)).any(|offset| {
@@ -106,7 +106,7 @@ pub(crate) fn proves_durable(bytes: &[u8], place: Place, from: usize, sequence: 
         let synced = u64_at(bytes, offset + 16);
         let plausible = number.is_some_and(|number| (sequence + 1..=most).contains(&number))
             && synced.is_some_and(|synced| synced > sequence && synced <= most);
-        plausible && read_record(bytes, place, offset).is_some()
+        plausible && read_record(bytes, id, offset).is_some()
     })
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn proves_durable(bytes: &[u8], place: Place, from: usize, sequence: 
 mod tests {
     use super::*;
 
-    const PLACE: Place = Place {
+    const PLACE: SegmentId = SegmentId {
         store: StoreId(7),
         segment: 3,
     };
@@ -167,7 +167,7 @@ mod tests {
         assert!(read_record(moved, PLACE, ends[0] - 1).is_none());
         for (store, segment) in [(8, 3), (7, 4)] {
             let store = StoreId(store);
-            assert!(read_record(&bytes, Place { store, segment }, ends[0]).is_none());
+            assert!(read_record(&bytes, SegmentId { store, segment }, ends[0]).is_none());
         }
     }
 }

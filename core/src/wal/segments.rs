@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use super::files::{File, Files};
 use super::record::{
-    Place, RECORD_HEADER, checksum, proves_durable, read_record, u32_at, u64_at, write_record,
+    RECORD_HEADER, SegmentId, checksum, proves_durable, read_record, u32_at, u64_at, write_record,
 };
 use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
 
@@ -52,12 +52,12 @@ pub(crate) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
 }
 
-fn write_header(place: Place, first: u64) -> Vec<u8> {
+fn write_header(id: SegmentId, first: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(SEGMENT_HEADER);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
-    for word in [place.store.0, place.segment, first] {
+    for word in [id.store.0, id.segment, first] {
         bytes.extend_from_slice(&word.to_le_bytes());
     }
     let crc = checksum(&[&bytes[..12], &bytes[16..]]);
@@ -66,7 +66,7 @@ fn write_header(place: Place, first: u64) -> Vec<u8> {
 }
 
 /// The sequence number of the first record; `None`: no whole header.
-fn read_header(bytes: &[u8], place: Place, name: &str) -> Result<Option<u64>, Fault> {
+fn read_header(bytes: &[u8], id: SegmentId, name: &str) -> Result<Option<u64>, Fault> {
     let Some(header) = bytes.get(..SEGMENT_HEADER) else {
         return Ok(None);
     };
@@ -79,8 +79,8 @@ fn read_header(bytes: &[u8], place: Place, name: &str) -> Result<Option<u64>, Fa
         other => return Err(Fault::Version(name.to_owned(), other.unwrap_or_default())),
     }
     let words = [16, 24, 32].map(|at| u64_at(header, at));
-    if words[..2] != [Some(place.store.0), Some(place.segment)] {
-        return Err(Fault::damaged(
+    if words[..2] != [Some(id.store.0), Some(id.segment)] {
+        return Err(Fault::corrupt(
             name,
             16,
             "the file was renamed, or is a copy of another",
@@ -99,8 +99,8 @@ struct Sealed {
 
 /// What stands in the segment files.
 #[derive(Debug)]
-pub(crate) struct Found {
-    place: Place,
+pub(crate) struct Scan {
+    id: SegmentId,
     sealed: VecDeque<Sealed>,
     highest: Option<u64>,
     /// Length of the last segment, without a torn tail.
@@ -108,11 +108,11 @@ pub(crate) struct Found {
     /// Bytes of the torn tail.
     pub(crate) torn_bytes: u64,
     /// A segment whose beginning was interrupted: it holds nothing.
-    unborn: Option<String>,
+    incomplete: Option<String>,
     next: u64,
 }
 
-impl Found {
+impl Scan {
     /// How many records there are, and have been.
     pub(crate) fn records(&self) -> u64 {
         self.next
@@ -122,7 +122,7 @@ impl Found {
     pub(crate) fn oldest(&self) -> u64 {
         self.sealed
             .front()
-            .map_or(self.place.segment, |oldest| oldest.number)
+            .map_or(self.id.segment, |oldest| oldest.number)
     }
 
     /// How many segment files hold them.
@@ -145,14 +145,14 @@ fn read_file(files: &dyn Files, name: &str) -> Result<Vec<u8>, Fault> {
 ///
 /// A torn tail is what follows the last whole record of the last segment, if no record behind it proves that it had
 /// been durable. Whatever else is not as it was written is a fault with its place.
-pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Result<Found, Fault> {
+pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Result<Scan, Fault> {
     let names = files.list().map_err(Fault::io("list", ""))?;
     let mut numbers: Vec<u64> = names
         .iter()
         .filter_map(|name| parse_segment_name(name))
         .filter_map(|(of, number)| (of == store).then_some(number))
         .collect();
-    let missing = |number| Fault::damaged(&segment_name(store, number), 0, "the file is missing");
+    let missing = |number| Fault::corrupt(&segment_name(store, number), 0, "the file is missing");
     let (Some(&first), Some(&newest)) = (numbers.first(), numbers.last()) else {
         return Err(missing(0));
     };
@@ -160,26 +160,26 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
         return Err(missing(gap));
     }
     // A segment without a header that is the last one may never have been begun.
-    let newest_place = Place {
+    let newest_id = SegmentId {
         store,
         segment: newest,
     };
     let newest_name = segment_name(store, newest);
     let newest_bytes = read_file(files, &newest_name)?;
-    let header = read_header(&newest_bytes, newest_place, &newest_name)?;
+    let header = read_header(&newest_bytes, newest_id, &newest_name)?;
     let has_records =
-        header.is_some() && read_record(&newest_bytes, newest_place, SEGMENT_HEADER).is_some();
-    let unborn = (!has_records && numbers.len() > 1)
+        header.is_some() && read_record(&newest_bytes, newest_id, SEGMENT_HEADER).is_some();
+    let incomplete = (!has_records && numbers.len() > 1)
         .then(|| numbers.pop())
         .flatten();
     let mut reader = Reader {
-        found: Found {
-            place: newest_place,
+        found: Scan {
+            id: newest_id,
             sealed: VecDeque::new(),
             highest: None,
             len: 0,
             torn_bytes: 0,
-            unborn: unborn.map(|_| newest_name.clone()),
+            incomplete: incomplete.map(|_| newest_name.clone()),
             next: 0,
         },
         expected: None,
@@ -191,14 +191,14 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
             true => newest_bytes.clone(),
             false => read_file(files, &name)?,
         };
-        let place = Place {
+        let id = SegmentId {
             store,
             segment: *number,
         };
-        reader.read_segment(&bytes, place, &name, is_last, visit)?;
+        reader.read_segment(&bytes, id, &name, is_last, visit)?;
     }
-    if unborn.is_some() && proves_durable(&newest_bytes, newest_place, 0, reader.found.next) {
-        return Err(Fault::damaged(
+    if incomplete.is_some() && proves_durable(&newest_bytes, newest_id, 0, reader.found.next) {
+        return Err(Fault::corrupt(
             &newest_name,
             0,
             "its beginning is not what was written",
@@ -208,7 +208,7 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
 }
 
 struct Reader {
-    found: Found,
+    found: Scan,
     expected: Option<u64>,
 }
 
@@ -216,45 +216,45 @@ impl Reader {
     fn read_segment(
         &mut self,
         bytes: &[u8],
-        place: Place,
+        id: SegmentId,
         name: &str,
         is_last: bool,
         visit: Visit<'_>,
     ) -> Result<(), Fault> {
-        let first = read_header(bytes, place, name)?
-            .ok_or_else(|| Fault::damaged(name, 0, "its beginning is not what was written"))?;
+        let first = read_header(bytes, id, name)?
+            .ok_or_else(|| Fault::corrupt(name, 0, "its beginning is not what was written"))?;
         let expected = *self.expected.get_or_insert(first);
         if first != expected {
             let what = format!("it begins with record {first}, not with {expected}");
-            return Err(Fault::damaged(name, 32, what));
+            return Err(Fault::corrupt(name, 32, what));
         }
         let mut sequence = first;
         let mut highest = None;
         let mut offset = SEGMENT_HEADER;
         while offset < bytes.len() {
-            let Some(record) = read_record(bytes, place, offset) else {
+            let Some(record) = read_record(bytes, id, offset) else {
                 let torn = is_last
                     && offset > SEGMENT_HEADER
-                    && !proves_durable(bytes, place, offset + 1, sequence);
+                    && !proves_durable(bytes, id, offset + 1, sequence);
                 if torn {
                     self.found.torn_bytes = (bytes.len() - offset) as u64;
                     break;
                 }
                 let what = format!("record {sequence} is not what was written");
-                return Err(Fault::damaged(name, offset as u64, what));
+                return Err(Fault::corrupt(name, offset as u64, what));
             };
             if record.sequence != sequence {
                 let what = format!("record {} stands where {sequence} should", record.sequence);
-                return Err(Fault::damaged(name, offset as u64, what));
+                return Err(Fault::corrupt(name, offset as u64, what));
             }
             let index = visit(offset == SEGMENT_HEADER, record.payload)
-                .map_err(|what| Fault::damaged(name, offset as u64, what))?;
+                .map_err(|what| Fault::corrupt(name, offset as u64, what))?;
             highest = highest.max(index);
             sequence += 1;
             offset = record.end;
         }
         if offset == SEGMENT_HEADER {
-            return Err(Fault::damaged(
+            return Err(Fault::corrupt(
                 name,
                 offset as u64,
                 "its records are missing",
@@ -263,11 +263,11 @@ impl Reader {
         self.expected = Some(sequence);
         self.found.next = sequence;
         if is_last {
-            self.found.place = place;
+            self.found.id = id;
             self.found.len = offset as u64;
             self.found.highest = highest;
         } else {
-            let number = place.segment;
+            let number = id.segment;
             self.found.sealed.push_back(Sealed { number, highest });
         }
         Ok(())
@@ -278,7 +278,7 @@ impl Reader {
 #[derive(Debug)]
 pub(crate) struct Log {
     files: Arc<dyn Files>,
-    place: Place,
+    id: SegmentId,
     file: Box<dyn File>,
     /// Length of the last segment, with what is in `buffer`.
     len: u64,
@@ -298,11 +298,11 @@ impl Log {
         store: StoreId,
         checkpoint: &[u8],
     ) -> io::Result<Self> {
-        let place = Place { store, segment: 0 };
-        let (file, len) = begin_segment(&*files, place, 0, checkpoint)?;
+        let id = SegmentId { store, segment: 0 };
+        let (file, len) = begin_segment(&*files, id, 0, checkpoint)?;
         Ok(Self {
             files,
-            place,
+            id,
             file,
             len,
             highest: None,
@@ -320,11 +320,11 @@ impl Log {
     /// The last segment is written anew and replaced whole. What can be read of it may be in the cache only, from a process
     /// that was killed or stopped; and where that one's fsync had failed, the cache takes it for written, so that another
     /// fsync would do nothing.
-    pub(crate) fn resume(files: Arc<dyn Files>, found: Found) -> io::Result<Self> {
-        if let Some(unborn) = &found.unborn {
-            files.remove(unborn)?;
+    pub(crate) fn resume(files: Arc<dyn Files>, found: Scan) -> io::Result<Self> {
+        if let Some(incomplete) = &found.incomplete {
+            files.remove(incomplete)?;
         }
-        let name = segment_name(found.place.store, found.place.segment);
+        let name = segment_name(found.id.store, found.id.segment);
         let len = usize::try_from(found.len).unwrap_or(usize::MAX);
         let whole = files.open(&name)?.read(0, len)?;
         let temporary = format!("{}{TEMPORARY}", name.trim_end_matches(SUFFIX));
@@ -335,7 +335,7 @@ impl Log {
         sync_dir(&*files)?;
         Ok(Self {
             files,
-            place: found.place,
+            id: found.id,
             file,
             len: found.len,
             highest: found.highest,
@@ -363,7 +363,7 @@ impl Log {
         let before = self.buffer.len();
         write_record(
             &mut self.buffer,
-            self.place,
+            self.id,
             self.len,
             self.next,
             self.synced,
@@ -397,16 +397,16 @@ impl Log {
     pub(crate) fn roll(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.write()?;
         self.sync()?;
-        let place = Place {
-            segment: self.place.segment + 1,
-            ..self.place
+        let id = SegmentId {
+            segment: self.id.segment + 1,
+            ..self.id
         };
-        let (file, len) = begin_segment(&*self.files, place, self.next, checkpoint)?;
+        let (file, len) = begin_segment(&*self.files, id, self.next, checkpoint)?;
         self.sealed.push_back(Sealed {
-            number: self.place.segment,
+            number: self.id.segment,
             highest: self.highest,
         });
-        self.place = place;
+        self.id = id;
         self.file = file;
         self.len = len;
         self.highest = None;
@@ -422,7 +422,7 @@ impl Log {
             if oldest.highest.is_some_and(|highest| highest > index) {
                 break;
             }
-            let name = segment_name(self.place.store, oldest.number);
+            let name = segment_name(self.id.store, oldest.number);
             self.files.remove(&name)?;
             // One after the other: a gap would be taken for damage.
             sync_dir(&*self.files)?;
@@ -434,16 +434,16 @@ impl Log {
 
 fn begin_segment(
     files: &dyn Files,
-    place: Place,
+    id: SegmentId,
     first: u64,
     checkpoint: &[u8],
 ) -> io::Result<(Box<dyn File>, u64)> {
-    let mut bytes = write_header(place, first);
+    let mut bytes = write_header(id, first);
     debug_assert_eq!(bytes.len(), SEGMENT_HEADER);
     let offset = bytes.len() as u64;
-    write_record(&mut bytes, place, offset, first, first, checkpoint);
+    write_record(&mut bytes, id, offset, first, first, checkpoint);
     debug_assert!(bytes.len() >= SEGMENT_HEADER + RECORD_HEADER);
-    let mut file = files.create(&segment_name(place.store, place.segment))?;
+    let mut file = files.create(&segment_name(id.store, id.segment))?;
     file.append(&bytes)?;
     file.sync()?;
     sync_dir(files)?;

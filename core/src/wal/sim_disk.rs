@@ -47,7 +47,7 @@ enum Change {
 }
 
 #[derive(Clone, Debug)]
-enum Naming {
+enum DirectoryChange {
     Create {
         name: String,
         file: FileId,
@@ -78,7 +78,7 @@ struct State {
     files: BTreeMap<FileId, Contents>,
     names: BTreeMap<String, FileId>,
     durable_names: BTreeMap<String, FileId>,
-    unsynced_names: Vec<Naming>,
+    unsynced_names: Vec<DirectoryChange>,
     next_file: FileId,
     /// Counts cuts of power: what was opened before one cannot be used after it.
     boot: u64,
@@ -266,8 +266,8 @@ impl SimDisk {
             unsynced_names,
             ..
         } = &mut *state;
-        for naming in unsynced_names.drain(..).filter(|_| chance.keeps()) {
-            apply_naming(durable_names, naming);
+        for change in unsynced_names.drain(..).filter(|_| chance.keeps()) {
+            apply_directory_change(durable_names, change);
         }
         *names = durable_names.clone();
         let kept: Vec<FileId> = names.values().copied().collect();
@@ -311,16 +311,16 @@ impl Chance {
     }
 }
 
-fn apply_naming(names: &mut BTreeMap<String, FileId>, naming: Naming) {
-    match naming {
-        Naming::Create { name, file } => {
+fn apply_directory_change(names: &mut BTreeMap<String, FileId>, change: DirectoryChange) {
+    match change {
+        DirectoryChange::Create { name, file } => {
             names.insert(name, file);
         }
-        Naming::Rename { from, to, file } => {
+        DirectoryChange::Rename { from, to, file } => {
             names.remove(&from);
             names.insert(to, file);
         }
-        Naming::Remove { name } => {
+        DirectoryChange::Remove { name } => {
             names.remove(&name);
         }
     }
@@ -446,7 +446,9 @@ impl Files for SimDisk {
         let (file, name) = (state.next_file, name.to_owned());
         state.files.insert(file, Contents::default());
         state.names.insert(name.clone(), file);
-        state.unsynced_names.push(Naming::Create { name, file });
+        state
+            .unsynced_names
+            .push(DirectoryChange::Create { name, file });
         let boot = state.boot;
         Ok(Box::new(SimFile {
             disk: self.clone(),
@@ -476,7 +478,7 @@ impl Files for SimDisk {
         let file = state.names.remove(from);
         let file = file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         state.names.insert(to.to_owned(), file);
-        state.unsynced_names.push(Naming::Rename {
+        state.unsynced_names.push(DirectoryChange::Rename {
             from: from.to_owned(),
             to: to.to_owned(),
             file,
@@ -490,7 +492,7 @@ impl Files for SimDisk {
         let removed = state.names.remove(name);
         removed.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let name = name.to_owned();
-        state.unsynced_names.push(Naming::Remove { name });
+        state.unsynced_names.push(DirectoryChange::Remove { name });
         Ok(())
     }
 
@@ -571,8 +573,8 @@ impl File for SimFile {
         let mut state = self.disk.state();
         state.contents(self.file, self.boot)?;
         state.operate()?;
-        let room = state.capacity.map(|most| most.saturating_sub(state.used()));
-        let fits = bytes.len().min(room.unwrap_or(usize::MAX));
+        let free = state.capacity.map(|most| most.saturating_sub(state.used()));
+        let fits = bytes.len().min(free.unwrap_or(usize::MAX));
         let contents = state.contents(self.file, self.boot)?;
         let offset = contents.bytes.len();
         contents.bytes.extend_from_slice(&bytes[..fits]);

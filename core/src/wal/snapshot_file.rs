@@ -123,17 +123,17 @@ pub(crate) struct Snapshot {
 pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snapshot, Fault> {
     let name = snapshot_name(store, index);
     let failed = Fault::io("read", &name);
-    let damaged = |offset, what: &str| Fault::damaged(&name, offset, what);
+    let corrupt = |offset, what: &str| Fault::corrupt(&name, offset, what);
     let file = files.open(&name).map_err(&failed)?;
     let mut head = file.read(0, HEADER).map_err(&failed)?;
     if head.len() < HEADER || &head[..8] != MAGIC {
-        return Err(damaged(0, "its beginning is not what was written"));
+        return Err(corrupt(0, "its beginning is not what was written"));
     }
     let word = |at| u64_at(&head, at).unwrap_or_default();
     let (state_bytes, description_bytes) = (word(32), word(40));
     let named = (word(16), word(24)) == (store.0, index);
     if description_bytes > MAX_DESCRIPTION_BYTES {
-        return Err(damaged(40, "its beginning is not what was written"));
+        return Err(corrupt(40, "its beginning is not what was written"));
     }
     let description = file
         .read(HEADER as u64, description_bytes as usize)
@@ -141,14 +141,14 @@ pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snap
     head.extend_from_slice(&description);
     let whole = description.len() as u64 == description_bytes;
     if !whole || u32_at(&head, 12) != Some(checksum(&[&head[..12], &head[16..]])) {
-        return Err(damaged(0, "its beginning is not what was written"));
+        return Err(corrupt(0, "its beginning is not what was written"));
     }
     match u32_at(&head, 8) {
         Some(FORMAT_VERSION) => {}
         found => return Err(Fault::Version(name, found.unwrap_or_default())),
     }
     if !named {
-        return Err(damaged(16, "the file was renamed, or is a copy of another"));
+        return Err(corrupt(16, "the file was renamed, or is a copy of another"));
     }
     let chunks = state_bytes.div_ceil(CHUNK_BYTES as u64);
     let begin = head.len() as u64;
@@ -156,7 +156,7 @@ pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snap
     let len = file.len().map_err(&failed)?;
     if len != expected {
         let what = format!("it has {len} bytes, not {expected}");
-        return Err(Fault::damaged(&name, len.min(expected), what));
+        return Err(Fault::corrupt(&name, len.min(expected), what));
     }
     Ok(Snapshot {
         name,
@@ -191,17 +191,17 @@ impl Snapshot {
         let whole = super::ignores_checksums() || u32_at(&chunk, 0) == Some(checksum(&[body]));
         if body.len() != len || !whole {
             let what = "the state is not what was written";
-            return Err(Fault::damaged(&self.name, at, what));
+            return Err(Fault::corrupt(&self.name, at, what));
         }
         Ok(chunk.slice(4 + (offset - begin) as usize..))
     }
 
     /// Reads the state chunk by chunk, and shows each that is whole.
-    pub(crate) fn read_chunks(&self, mut show: impl FnMut(&[u8])) -> Result<(), Fault> {
+    pub(crate) fn read_chunks(&self, mut visit: impl FnMut(&[u8])) -> Result<(), Fault> {
         let mut offset = 0;
         while offset < self.state_bytes {
             let chunk = self.read(offset)?;
-            show(&chunk);
+            visit(&chunk);
             offset += chunk.len() as u64;
         }
         Ok(())

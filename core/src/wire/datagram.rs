@@ -50,10 +50,14 @@ pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
             bytes.extend_from_slice(packet);
             bytes
         }
-        Message::Ping(ping) => with_span(body(PING, version, ping), version, Duration::ZERO),
-        Message::PacedPing(ping, span) => with_span(body(PING, version, ping), version, *span),
-        Message::Pong(pong) => with_span(body(PONG, version, pong), version, Duration::ZERO),
-        Message::PacedPong(pong, span) => with_span(body(PONG, version, pong), version, *span),
+        Message::Ping(ping) => with_duration(body(PING, version, ping), version, Duration::ZERO),
+        Message::PacedPing(ping, duration) => {
+            with_duration(body(PING, version, ping), version, *duration)
+        }
+        Message::Pong(pong) => with_duration(body(PONG, version, pong), version, Duration::ZERO),
+        Message::PacedPong(pong, duration) => {
+            with_duration(body(PONG, version, pong), version, *duration)
+        }
         Message::Bootstrap(message) => body(BOOTSTRAP, version, message),
     };
     debug_assert!(
@@ -65,10 +69,10 @@ pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
 }
 
 /// Room for a ping or a pong, so that the buffer does not grow five times for each.
-const USUAL_BYTES: usize = 128;
+const INITIAL_CAPACITY: usize = 128;
 
 fn header(kind: u8, version: u8) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.extend([kind, version]);
     bytes
 }
@@ -78,22 +82,22 @@ fn body(kind: u8, version: u8, body: &impl Serialize) -> Vec<u8> {
 }
 
 /// From this version on pings and pongs end with a time by which others set theirs (rule L7), in nanoseconds.
-const SAYS_ITS_TIME: u8 = 2;
+const DURATION_SINCE_VERSION: u8 = 2;
 
-fn with_span(mut message: Vec<u8>, version: u8, span: Duration) -> Vec<u8> {
-    if version >= SAYS_ITS_TIME {
-        let nanos = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+fn with_duration(mut message: Vec<u8>, version: u8, duration: Duration) -> Vec<u8> {
+    if version >= DURATION_SINCE_VERSION {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         message.extend_from_slice(&nanos.to_le_bytes());
     }
     message
 }
 
 /// A message, and the time behind it; zero if there is none in this version.
-fn parse_with_span<'a, T: Deserialize<'a>>(
+fn parse_with_duration<'a, T: Deserialize<'a>>(
     content: &'a [u8],
     version: u8,
 ) -> Result<(T, Duration), WireError> {
-    if version < SAYS_ITS_TIME {
+    if version < DURATION_SINCE_VERSION {
         return Ok((parse(content)?, Duration::ZERO));
     }
     let Some((content, nanos)) = content.split_last_chunk() else {
@@ -101,8 +105,8 @@ fn parse_with_span<'a, T: Deserialize<'a>>(
             "the time at its end is missing".to_owned(),
         ));
     };
-    let span = Duration::from_nanos(u64::from_le_bytes(*nanos));
-    Ok((parse(content)?, span))
+    let duration = Duration::from_nanos(u64::from_le_bytes(*nanos));
+    Ok((parse(content)?, duration))
 }
 
 /// Reads what a peer sent in one of the versions that this node speaks. Never panics; every byte must belong to the message.
@@ -119,11 +123,11 @@ pub fn decode_datagram(bytes: &[u8], versions: VersionRange) -> Result<Message, 
     match kind {
         GOSSIP => Ok(Message::Gossip(Bytes::copy_from_slice(content))),
         PING => {
-            let (ping, heartbeat) = parse_with_span(content, version)?;
+            let (ping, heartbeat) = parse_with_duration(content, version)?;
             Ok(Message::ping(ping, heartbeat))
         }
         PONG => {
-            let (pong, slowness) = parse_with_span(content, version)?;
+            let (pong, slowness) = parse_with_duration(content, version)?;
             Ok(Message::pong(pong, slowness))
         }
         BOOTSTRAP => parse(content).map(Message::Bootstrap),
@@ -278,7 +282,7 @@ mod tests {
             let lease = Duration::from_nanos(boot);
             let grant = stamp.map(|stamp| Grant { stamp: Time(stamp), map: LogIndex(map), lease });
             let (cluster, term, boot) = (ClusterId(cluster), Term(term), BootId(boot));
-            let span = Duration::from_nanos(nanos);
+            let duration = Duration::from_nanos(nanos);
             let ping = Ping { cluster, term, boot, grant, dismissed };
             let pong = Pong {
                 cluster,
@@ -290,7 +294,7 @@ mod tests {
                 served: LogIndex(map),
                 unacquirable: shards.into_iter().map(ShardId).collect(),
             };
-            for message in [Message::ping(ping, span), Message::pong(pong, span)] {
+            for message in [Message::ping(ping, duration), Message::pong(pong, duration)] {
                 prop_assert_eq!(decode_datagram(&encode(&message, NEWEST)), Ok(message));
             }
         }

@@ -13,7 +13,7 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 const FIRST_ALLOCATION: usize = 64 << 10;
 
 /// Frames up to this size leave in one write together with their header; larger ones are not copied.
-const ONE_WRITE: usize = 4 << 10;
+const MAX_COALESCED_BYTES: usize = 4 << 10;
 
 /// Why no frame was read or written.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ where
         len: content.len(),
         max: u32::MAX as usize,
     })?;
-    let together = if content.len() <= ONE_WRITE {
+    let together = if content.len() <= MAX_COALESCED_BYTES {
         content.len()
     } else {
         0
@@ -197,8 +197,8 @@ mod tests {
     #[tokio::test]
     async fn large_frames_grow_through_every_step() {
         for len in [
-            ONE_WRITE,
-            ONE_WRITE + 1,
+            MAX_COALESCED_BYTES,
+            MAX_COALESCED_BYTES + 1,
             FIRST_ALLOCATION - 1,
             FIRST_ALLOCATION,
             FIRST_ALLOCATION + 1,
@@ -217,9 +217,9 @@ mod tests {
     }
 
     /// Claims a frame of almost 16 MiB, ends there, and says how much room the reader had made for it.
-    struct Room(usize);
+    struct CallLimits(usize);
 
-    impl AsyncRead for Room {
+    impl AsyncRead for CallLimits {
         fn poll_read(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -236,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_length_alone_does_not_allocate() {
-        let mut room = Room(0);
+        let mut room = CallLimits(0);
         let cut = read_frame(&mut room, usize::MAX).await;
         assert_eq!(cut, Err(FrameError::CutOff));
         assert!(room.0 <= FIRST_ALLOCATION, "{} bytes were offered", room.0);

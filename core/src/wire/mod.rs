@@ -22,11 +22,11 @@ pub mod stream;
 pub(crate) use body::{decode, decode_shared, encode, shared};
 pub use datagram::{WireError, decode_datagram, encode_datagram};
 pub use frame::{FrameError, read_frame, write_frame};
-pub(crate) use permits::Place;
-pub use pool::{Conversations, serve_all};
-pub(crate) use pool::{Line, is_last};
+pub(crate) use permits::Permit;
+pub(crate) use pool::{PooledStream, is_last};
+pub use pool::{StreamPool, serve_all};
 pub use rpc::{
-    Lost, NotSent, Rpc, RpcError, ask, is_given_up, read_request, respond, respond_on, serve,
+    Lost, NotSent, Rpc, RpcError, ask, is_abandoned, read_request, respond, respond_on, serve,
 };
 pub(crate) use stream::open_with;
 pub use stream::{AcceptError, StreamKind, accept};

@@ -16,7 +16,7 @@ use crate::types::limits::{MAX_CALLS_TO_PEER, MAX_CALLS_TO_SERVICE};
 
 /// Cheap to clone; clones share the room.
 #[derive(Clone, Default)]
-pub(super) struct Room(Arc<Mutex<BTreeMap<SocketAddr, Peer>>>);
+pub(super) struct CallLimits(Arc<Mutex<BTreeMap<SocketAddr, Peer>>>);
 
 struct Peer {
     all: Arc<Semaphore>,
@@ -39,18 +39,18 @@ fn new_share() -> Arc<Semaphore> {
 }
 
 /// One call's place.
-pub(crate) struct Place {
+pub(crate) struct Permit {
     _of_service: OwnedSemaphorePermit,
     _of_peer: OwnedSemaphorePermit,
 }
 
-impl Place {
+impl Permit {
     /// Keeps the place until the stream's sending half is dropped.
     pub(crate) fn held_by(self, stream: Stream) -> Stream {
         Stream {
-            send: Box::new(Held {
+            send: Box::new(WithPermit {
                 inner: stream.send,
-                _place: self,
+                _permit: self,
             }),
             recv: stream.recv,
         }
@@ -58,12 +58,12 @@ impl Place {
 }
 
 /// A stream's sending half with its place among those to the peer.
-struct Held {
+struct WithPermit {
     inner: Box<dyn AsyncWrite + Send + Unpin>,
-    _place: Place,
+    _permit: Permit,
 }
 
-impl AsyncWrite for Held {
+impl AsyncWrite for WithPermit {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -81,22 +81,26 @@ impl AsyncWrite for Held {
     }
 }
 
-impl Room {
+impl CallLimits {
     /// Waits for a place among the calls to this service of the peer.
-    pub(super) async fn enter(&self, to: SocketAddr, service: Option<&str>) -> Place {
-        let (of_service, of_peer) = self.places(to, service);
+    pub(super) async fn acquire(&self, to: SocketAddr, service: Option<&str>) -> Permit {
+        let (of_service, of_peer) = self.semaphores(to, service);
         // First that of the service: who waits for it takes nobody else's place.
         let closed = "nobody closes it";
-        Place {
+        Permit {
             _of_service: of_service.acquire_owned().await.expect(closed),
             _of_peer: of_peer.acquire_owned().await.expect(closed),
         }
     }
 
-    fn places(&self, to: SocketAddr, service: Option<&str>) -> (Arc<Semaphore>, Arc<Semaphore>) {
+    fn semaphores(
+        &self,
+        to: SocketAddr,
+        service: Option<&str>,
+    ) -> (Arc<Semaphore>, Arc<Semaphore>) {
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Permits and whoever waits for one hold their semaphore.
-        let in_use = |places: &Arc<Semaphore>| Arc::strong_count(places) > 1;
+        let in_use = |semaphores: &Arc<Semaphore>| Arc::strong_count(semaphores) > 1;
         if !peers.contains_key(&to) {
             peers.retain(|_, peer| in_use(&peer.all));
         }
@@ -107,7 +111,7 @@ impl Room {
         if let Some(of_service) = peer.services.get(service) {
             return (of_service.clone(), peer.all.clone());
         }
-        peer.services.retain(|_, places| in_use(places));
+        peer.services.retain(|_, semaphores| in_use(semaphores));
         let of_service = new_share();
         peer.services.insert(service.to_owned(), of_service.clone());
         (of_service, peer.all.clone())
@@ -122,30 +126,30 @@ mod tests {
 
     #[test]
     fn a_service_that_hangs_leaves_room_for_others_and_for_proposals() {
-        let room = Room::default();
+        let limits = CallLimits::default();
         let (peer, other) = (([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
-        let enter = |to, service| room.enter(to, service).now_or_never();
+        let acquire = |to, service| limits.acquire(to, service).now_or_never();
         let mut hanging: Vec<_> = (0..MAX_CALLS_TO_SERVICE)
-            .map(|_| enter(peer, Some("hangs")).expect("a place"))
+            .map(|_| acquire(peer, Some("hangs")).expect("a place"))
             .collect();
-        assert!(enter(peer, Some("hangs")).is_none(), "it has its share");
+        assert!(acquire(peer, Some("hangs")).is_none(), "it has its share");
         let free = MAX_CALLS_TO_PEER - MAX_CALLS_TO_SERVICE;
         let healthy: Vec<_> = (0..free)
-            .map(|n| enter(peer, (n % 2 == 0).then_some("healthy")).expect("a place"))
+            .map(|n| acquire(peer, (n % 2 == 0).then_some("healthy")).expect("a place"))
             .collect();
-        assert!(enter(peer, None).is_none(), "all places are taken");
+        assert!(acquire(peer, None).is_none(), "all places are taken");
         assert!(
-            enter(other, Some("hangs")).is_some(),
+            acquire(other, Some("hangs")).is_some(),
             "each peer has its own"
         );
         hanging.pop();
-        assert!(enter(peer, None).is_some());
+        assert!(acquire(peer, None).is_some());
         drop((hanging, healthy));
-        drop(enter(other, None));
-        assert_eq!(room.0.lock().unwrap().len(), 2);
-        drop(enter(([127, 0, 0, 1], 3).into(), None));
+        drop(acquire(other, None));
+        assert_eq!(limits.0.lock().unwrap().len(), 2);
+        drop(acquire(([127, 0, 0, 1], 3).into(), None));
         assert_eq!(
-            room.0.lock().unwrap().len(),
+            limits.0.lock().unwrap().len(),
             1,
             "what is not used is forgotten"
         );

@@ -21,20 +21,20 @@ use crate::types::time::Time;
 
 /// How long a stream is used. Bounded so that streams move to a better connection when there is one, and so that
 /// those to peers that are asked no more go away.
-pub const STREAM_LIFE: Duration = Duration::from_secs(5);
-/// How long the answering side waits for another request: longer than [`STREAM_LIFE`], so that the asking side is the
+pub const STREAM_LIFETIME: Duration = Duration::from_secs(5);
+/// How long the answering side waits for another request: longer than [`STREAM_LIFETIME`], so that the asking side is the
 /// one that ends a stream.
-pub const NEXT_REQUEST_WITHIN: Duration = Duration::from_secs(10);
+pub const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Streams to one peer that are kept for the next request.
 const MAX_IDLE: usize = 64;
 /// A call with a message of this size is the last one on its stream, for both sides: transports limit how many large messages
 /// of calls are on their way, and count one until its stream has ended.
-const LARGE: usize = 64 << 10;
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Asks peers over streams of one kind, which are used again after each complete exchange. Cheap to clone; clones
 /// share the streams.
 #[derive(Clone)]
-pub struct Conversations {
+pub struct StreamPool {
     rpc: Rpc,
     environment: Environment,
     kind: StreamKind,
@@ -45,13 +45,13 @@ pub struct Conversations {
 /// Streams on which nothing is under way.
 #[derive(Default)]
 struct Idle {
-    lines: BTreeMap<PeerAddr, Vec<Line>>,
+    streams: BTreeMap<PeerAddr, Vec<PooledStream>>,
     /// Whether somebody ends those that grow old.
     is_swept: bool,
 }
 
 /// A stream for one exchange after another.
-pub(crate) struct Line {
+pub(crate) struct PooledStream {
     pub(crate) peer: Peer,
     kind: StreamKind,
     stream: Stream,
@@ -64,13 +64,13 @@ pub(crate) struct Line {
     is_last: bool,
 }
 
-impl fmt::Debug for Conversations {
+impl fmt::Debug for StreamPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Conversations({:?})", self.kind)
+        write!(f, "StreamPool({:?})", self.kind)
     }
 }
 
-impl Conversations {
+impl StreamPool {
     /// No streams yet.
     pub fn new(rpc: Rpc, environment: Environment, kind: StreamKind) -> Self {
         Self {
@@ -101,14 +101,14 @@ impl Conversations {
         let mut is_sent = false;
         let exchange = async {
             loop {
-                let mut line = self.line(to).await?;
-                let is_new = line.is_new;
-                match line.ask(request, max_response, &mut is_sent).await {
+                let mut pooled = self.checkout(to).await?;
+                let is_new = pooled.is_new;
+                match pooled.ask(request, max_response, &mut is_sent).await {
                     // It broke while nothing was under way.
                     Err(_) if !is_new => {}
                     Err(error) => return Err(error),
                     Ok(response) => {
-                        self.keep(to, line);
+                        self.checkin(to, pooled);
                         return Ok(response);
                     }
                 }
@@ -123,39 +123,39 @@ impl Conversations {
 
     /// The version in which the peer and this node speak.
     pub async fn version(&self, to: &PeerAddr, deadline: Duration) -> Result<u8, RpcError> {
-        let line = self.environment.timeout(deadline, self.line(to)).await;
-        let line = line.unwrap_or(Err(NotSent::Deadline))?;
-        let version = line.peer.version;
-        self.keep(to, line);
+        let pooled = self.environment.timeout(deadline, self.checkout(to)).await;
+        let pooled = pooled.unwrap_or(Err(NotSent::Deadline))?;
+        let version = pooled.peer.version;
+        self.checkin(to, pooled);
         Ok(version)
     }
 
     /// A stream to the peer, to be [kept](Self::keep) after a complete exchange. Waits as long as the transport does.
-    pub(crate) async fn line(&self, to: &PeerAddr) -> Result<Line, NotSent> {
-        if let Some(line) = self.kept(to, None) {
-            return Ok(line);
+    pub(crate) async fn checkout(&self, to: &PeerAddr) -> Result<PooledStream, NotSent> {
+        if let Some(pooled) = self.take_idle(to, None) {
+            return Ok(pooled);
         }
         let (peer, stream) = match self.kind {
             StreamKind::Raft => self.rpc.connect(to).await?,
             _ => self.rpc.connect_as_call(to).await?,
         };
-        Ok(self.new_line(peer, stream, None))
+        Ok(self.wrap(peer, stream, None))
     }
 
     /// An idle stream to the peer by this route. Those by other routes are dropped.
-    pub(crate) fn kept(&self, to: &PeerAddr, via: Option<&PeerAddr>) -> Option<Line> {
+    pub(crate) fn take_idle(&self, to: &PeerAddr, via: Option<&PeerAddr>) -> Option<PooledStream> {
         let now = self.environment.now();
         loop {
-            let line = self.idle().lines.get_mut(to)?.pop()?;
-            if line.is_young(now) && line.via.as_ref() == via {
-                return Some(line);
+            let pooled = self.idle().streams.get_mut(to)?.pop()?;
+            if pooled.is_fresh(now) && pooled.via.as_ref() == via {
+                return Some(pooled);
             }
         }
     }
 
     /// Takes a stream that was just opened, directly or through a relay.
-    pub(crate) fn new_line(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> Line {
-        Line {
+    pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
+        PooledStream {
             peer,
             kind: self.kind,
             stream,
@@ -168,17 +168,17 @@ impl Conversations {
     }
 
     /// Keeps a stream for the next request.
-    pub(crate) fn keep(&self, to: &PeerAddr, line: Line) {
-        let is_over = line.is_last && line.is_used();
-        if is_over || !line.is_young(self.environment.now()) {
+    pub(crate) fn checkin(&self, to: &PeerAddr, pooled: PooledStream) {
+        let is_over = pooled.is_last && pooled.is_used();
+        if is_over || !pooled.is_fresh(self.environment.now()) {
             return;
         }
         let mut idle = self.idle();
-        match idle.lines.get_mut(to) {
-            Some(lines) if lines.len() < MAX_IDLE => lines.push(line),
+        match idle.streams.get_mut(to) {
+            Some(streams) if streams.len() < MAX_IDLE => streams.push(pooled),
             Some(_) => {}
             None => {
-                idle.lines.insert(to.clone(), vec![line]);
+                idle.streams.insert(to.clone(), vec![pooled]);
             }
         }
         if !std::mem::replace(&mut idle.is_swept, true) {
@@ -192,15 +192,15 @@ impl Conversations {
         let (idle, environment) = (Arc::downgrade(&self.idle), self.environment.clone());
         self.environment.spawn(async move {
             loop {
-                environment.sleep(STREAM_LIFE).await;
+                environment.sleep(STREAM_LIFETIME).await;
                 let Some(idle) = idle.upgrade() else { return };
                 let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
                 let now = environment.now();
-                idle.lines.retain(|_, lines| {
-                    lines.retain(|line| line.is_young(now));
-                    !lines.is_empty()
+                idle.streams.retain(|_, streams| {
+                    streams.retain(|pooled| pooled.is_fresh(now));
+                    !streams.is_empty()
                 });
-                if idle.lines.is_empty() {
+                if idle.streams.is_empty() {
                     idle.is_swept = false;
                     return;
                 }
@@ -213,9 +213,9 @@ impl Conversations {
     }
 }
 
-impl Line {
-    fn is_young(&self, now: Time) -> bool {
-        now < self.opened + STREAM_LIFE
+impl PooledStream {
+    fn is_fresh(&self, now: Time) -> bool {
+        now < self.opened + STREAM_LIFETIME
     }
 
     /// Whether the peer may have ended it, or lost it, without a word. It is of no use after an error, and then says nothing of
@@ -260,10 +260,10 @@ impl Line {
 
 /// Whether no further exchange follows on the stream after one with this request or response.
 pub(crate) fn is_last(kind: StreamKind, message: &[u8]) -> bool {
-    kind != StreamKind::Raft && message.len() >= LARGE
+    kind != StreamKind::Raft && message.len() >= LARGE_MESSAGE_BYTES
 }
 
-/// Serves the requests of one stream until the peer ends it, or is silent for [`NEXT_REQUEST_WITHIN`]; `deadline` is for
+/// Serves the requests of one stream until the peer ends it, or is silent for [`NEXT_REQUEST_TIMEOUT`]; `deadline` is for
 /// each transfer. The handler's `None` ends the stream without a response.
 pub async fn serve_all<H, F>(
     environment: &Environment,
@@ -278,7 +278,7 @@ where
 {
     loop {
         let request = read_frame(&mut *stream.recv, max_request);
-        let request = match environment.timeout(NEXT_REQUEST_WITHIN, request).await {
+        let request = match environment.timeout(NEXT_REQUEST_TIMEOUT, request).await {
             None | Some(Err(FrameError::Ended)) => return Ok(()),
             Some(request) => request?,
         };
@@ -343,7 +343,14 @@ mod tests {
                     left = left.saturating_sub(1);
                     async move { goes_on.then_some(request) }
                 };
-                serve_all(&environment, stream, 2 * LARGE, PATIENCE, echo).await
+                serve_all(
+                    &environment,
+                    stream,
+                    2 * LARGE_MESSAGE_BYTES,
+                    PATIENCE,
+                    echo,
+                )
+                .await
             });
             let peer = Peer {
                 version: crate::types::versions::NEWEST,
@@ -368,7 +375,7 @@ mod tests {
         }
     }
 
-    fn echo(answers: usize) -> (Conversations, Arc<AtomicUsize>, PeerAddr) {
+    fn echo(answers: usize) -> (StreamPool, Arc<AtomicUsize>, PeerAddr) {
         echo_of(StreamKind::Raft, false, answers)
     }
 
@@ -376,7 +383,7 @@ mod tests {
         kind: StreamKind,
         opens_unheard: bool,
         answers: usize,
-    ) -> (Conversations, Arc<AtomicUsize>, PeerAddr) {
+    ) -> (StreamPool, Arc<AtomicUsize>, PeerAddr) {
         let opened = Arc::new(AtomicUsize::new(0));
         let transport = Arc::new(Echo {
             opens_unheard,
@@ -389,15 +396,15 @@ mod tests {
             node: None,
             addr: ([127, 0, 0, 1], 2).into(),
         };
-        let conversations = Conversations::new(rpc, environment, kind);
-        (conversations, opened, to)
+        let pool = StreamPool::new(rpc, environment, kind);
+        (pool, opened, to)
     }
 
     #[tokio::test]
     async fn one_stream_carries_one_exchange_after_the_other() {
-        let (conversations, opened, to) = echo(usize::MAX);
+        let (pool, opened, to) = echo(usize::MAX);
         for text in ["a", "bb", ""] {
-            let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+            let answer = pool.call(&to, text.as_bytes(), 100, PATIENCE);
             assert_eq!(answer.await.unwrap(), text);
         }
         assert_eq!(opened.load(Ordering::SeqCst), 1);
@@ -406,9 +413,9 @@ mod tests {
     #[tokio::test]
     async fn calls_have_streams_of_their_own_where_these_show_that_the_peer_is_there() {
         for (opens_unheard, streams) in [(true, 1), (false, 3)] {
-            let (conversations, opened, to) = echo_of(StreamKind::Call, opens_unheard, usize::MAX);
+            let (pool, opened, to) = echo_of(StreamKind::Call, opens_unheard, usize::MAX);
             for text in ["a", "b", "c"] {
-                let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+                let answer = pool.call(&to, text.as_bytes(), 100, PATIENCE);
                 assert_eq!(answer.await.unwrap(), text);
             }
             assert_eq!(opened.load(Ordering::SeqCst), streams);
@@ -417,10 +424,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_message_of_a_call_is_the_last_one_on_its_stream() {
-        let (conversations, opened, to) = echo_of(StreamKind::Call, true, usize::MAX);
-        for (bytes, streams) in [(LARGE - 1, 1), (LARGE, 1), (1, 2)] {
+        let (pool, opened, to) = echo_of(StreamKind::Call, true, usize::MAX);
+        for (bytes, streams) in [
+            (LARGE_MESSAGE_BYTES - 1, 1),
+            (LARGE_MESSAGE_BYTES, 1),
+            (1, 2),
+        ] {
             let request = vec![7; bytes];
-            let answer = conversations.call(&to, &request, LARGE, PATIENCE);
+            let answer = pool.call(&to, &request, LARGE_MESSAGE_BYTES, PATIENCE);
             assert_eq!(answer.await.unwrap(), request);
             assert_eq!(opened.load(Ordering::SeqCst), streams);
         }
@@ -428,10 +439,10 @@ mod tests {
 
     #[tokio::test]
     async fn two_at_once_need_two_streams() {
-        let (conversations, opened, to) = echo(usize::MAX);
+        let (pool, opened, to) = echo(usize::MAX);
         let calls = tokio::join!(
-            conversations.call(&to, b"a", 100, PATIENCE),
-            conversations.call(&to, b"b", 100, PATIENCE)
+            pool.call(&to, b"a", 100, PATIENCE),
+            pool.call(&to, b"b", 100, PATIENCE)
         );
         assert_eq!(
             (calls.0.unwrap(), calls.1.unwrap()),
@@ -442,14 +453,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_that_ended_while_it_was_idle_is_replaced() {
-        let (conversations, opened, to) = echo(1);
+        let (pool, opened, to) = echo(1);
         for text in ["a", "b", "c"] {
-            let answer = conversations.call(&to, text.as_bytes(), 100, PATIENCE);
+            let answer = pool.call(&to, text.as_bytes(), 100, PATIENCE);
             assert_eq!(answer.await.unwrap(), text);
         }
         assert_eq!(opened.load(Ordering::SeqCst), 3);
-        let (conversations, _, to) = echo(0);
-        let never = conversations.call(&to, b"a", 100, PATIENCE).await;
+        let (pool, _, to) = echo(0);
+        let never = pool.call(&to, b"a", 100, PATIENCE).await;
         assert!(matches!(never, Err(RpcError::Lost(Lost::Broken(_)))));
     }
 
@@ -459,11 +470,11 @@ mod tests {
         let environment = Environment::simulated(1, 1.0, Duration::ZERO);
         environment
             .scope(async {
-                let (conversations, opened, to) = echo(usize::MAX);
+                let (pool, opened, to) = echo(usize::MAX);
                 let environment = Environment::current();
                 for _ in 0..4 {
-                    conversations.call(&to, b"a", 100, PATIENCE).await.unwrap();
-                    environment.sleep(STREAM_LIFE / 2).await;
+                    pool.call(&to, b"a", 100, PATIENCE).await.unwrap();
+                    environment.sleep(STREAM_LIFETIME / 2).await;
                 }
                 assert_eq!(opened.load(Ordering::SeqCst), 2);
             })

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 
 use super::frame::{FrameError, read_frame, write_frame, write_frame_after};
-use super::permits::{Place, Room};
+use super::permits::{CallLimits, Permit};
 use super::stream::{self, StreamKind};
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
@@ -60,11 +60,11 @@ pub enum Lost {
 
 impl NotSent {
     /// As people are told it of an address that had `within` to answer.
-    pub(crate) fn in_words(&self, addr: SocketAddr, within: Duration) -> String {
+    pub(crate) fn describe(&self, addr: SocketAddr, timeout: Duration) -> String {
         match self {
             // It names the address itself.
             Self::Transport(error) => error.to_string(),
-            Self::Deadline => format!("{addr} does not answer within {within:?}"),
+            Self::Deadline => format!("{addr} does not answer within {timeout:?}"),
             other => format!("{addr}: {other}"),
         }
     }
@@ -75,7 +75,7 @@ impl NotSent {
 pub struct Rpc {
     transport: Arc<dyn Transport>,
     environment: Environment,
-    room: Room,
+    limits: CallLimits,
 }
 
 impl fmt::Debug for Rpc {
@@ -90,7 +90,7 @@ impl Rpc {
         Self {
             transport,
             environment,
-            room: Room::default(),
+            limits: CallLimits::default(),
         }
     }
 
@@ -144,8 +144,8 @@ impl Rpc {
 
     /// A place for a call to a service, or for a proposal if none is named. Waits while so many are under way that the peer would
     /// have no streams left for others. To be held as long as the stream is in use.
-    pub(crate) async fn enter(&self, to: &PeerAddr, service: Option<&str>) -> Place {
-        self.room.enter(to.addr, service).await
+    pub(crate) async fn acquire(&self, to: &PeerAddr, service: Option<&str>) -> Permit {
+        self.limits.acquire(to.addr, service).await
     }
 }
 
@@ -186,7 +186,7 @@ pub async fn read_request(
 }
 
 /// Whether nobody waits for the response any more, as far as is known here.
-pub fn is_given_up(stream: &mut Stream) -> bool {
+pub fn is_abandoned(stream: &mut Stream) -> bool {
     // To write nothing fails like any other write.
     matches!(stream.send.write(&[]).now_or_never(), Some(Err(_)))
 }
@@ -449,9 +449,9 @@ mod tests {
         let (rpc, mut theirs) = caller(100);
         let mut waits = pin!(call(&rpc, b"x"));
         assert!(waits.as_mut().now_or_never().is_none());
-        assert!(!is_given_up(&mut theirs));
+        assert!(!is_abandoned(&mut theirs));
         waits.set(call(&rpc, b"another"));
-        assert!(is_given_up(&mut theirs));
+        assert!(is_abandoned(&mut theirs));
     }
 
     #[tokio::test(start_paused = true)]

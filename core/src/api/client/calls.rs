@@ -28,7 +28,9 @@ use crate::types::ids::{ClusterId, Epoch, PeerAddr};
 use crate::types::key::shard_of;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
-use crate::wire::{self, FrameError, Line, NotSent, Place, RpcError, StreamKind, decode, encode};
+use crate::wire::{
+    self, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
+};
 
 /// Shortest and longest time in which an attempt must come to something before another node is asked.
 const SLICE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_millis(500));
@@ -84,10 +86,10 @@ struct Delivery<'a> {
 
 /// A stream on which the call can be sent, and what to send.
 struct Prepared {
-    line: Line,
+    line: PooledStream,
     message: Bytes,
     aim: Option<Aim>,
-    _place: Place,
+    _place: Permit,
 }
 
 /// Why an attempt ended before anything was sent.
@@ -272,7 +274,7 @@ impl Shared {
         }
         let reasons = obstacles.iter();
         let reasons: Vec<_> = reasons
-            .map(|(&addr, (reason, had))| reason.in_words(addr, *had))
+            .map(|(&addr, (reason, had))| reason.describe(addr, *had))
             .collect();
         Err(match (delivery.perhaps, waited_for) {
             (Some(perhaps), _) => CallError::Ambiguous(format!(
@@ -391,9 +393,9 @@ impl Shared {
         slice: Duration,
     ) -> Result<Prepared, Unprepared> {
         let request = delivery.request;
-        let place = self.rpc.enter(to, Some(&request.service)).await;
+        let place = self.rpc.acquire(to, Some(&request.service)).await;
         loop {
-            let line = self.calls.line(to).await?;
+            let line = self.calls.checkout(to).await?;
             let (version, now) = (line.peer.version, self.environment.now());
             if version < EXACT_CALLS_VERSION {
                 self.check(delivery, None)?;
@@ -412,7 +414,7 @@ impl Shared {
             let Some(cluster) = known.cluster.filter(|_| !delivery.is_map_old) else {
                 self.learn_map(to, &known).await?;
                 delivery.is_map_old = false;
-                self.calls.keep(to, line);
+                self.calls.checkin(to, line);
                 continue;
             };
             let instance = &line.peer.instance;
@@ -427,7 +429,7 @@ impl Shared {
                     .store(longest.as_micros() as u64, Ordering::Relaxed);
                 // Otherwise it leads to a run that has gone.
                 if line.peer.instance == peer.instance {
-                    self.calls.keep(to, line);
+                    self.calls.checkin(to, line);
                 }
                 continue;
             };
@@ -516,7 +518,7 @@ impl Shared {
             wire::decode_shared(&response).map(|(reading, response): TimedResponse| {
                 let heard = self.environment.now();
                 self.clocks.record(&line.peer.instance, reading, heard);
-                self.calls.keep(to, line);
+                self.calls.checkin(to, line);
                 response
             })
         };

@@ -35,7 +35,7 @@ use crate::types::orders::{Order, OrderError};
 use crate::types::shard_map::ShardMap;
 use crate::types::timing::Timing;
 use crate::types::versions::VersionRange;
-use crate::wire::{Conversations, Rpc, StreamKind, decode};
+use crate::wire::{Rpc, StreamKind, StreamPool, decode};
 use servers::Servers;
 
 /// Maximum number of node addresses that a client can be given.
@@ -63,7 +63,7 @@ struct Shared {
     transport: Arc<dyn Transport>,
     rpc: Rpc,
     /// Streams for calls.
-    calls: Conversations,
+    calls: StreamPool,
     servers: Mutex<Servers>,
     /// Who answered the latest search for a node that does.
     found: watch::Sender<Option<SocketAddr>>,
@@ -136,7 +136,7 @@ impl Client {
         let rpc = Rpc::new(transport.clone(), environment.clone());
         Ok(Self(Arc::new(Shared {
             name,
-            calls: Conversations::new(rpc.clone(), environment.clone(), StreamKind::ClientCall),
+            calls: StreamPool::new(rpc.clone(), environment.clone(), StreamKind::ClientCall),
             rpc,
             caller: CallIds::new(&environment),
             clocks: Clocks::new(Timing::default().clock_error),
@@ -163,7 +163,7 @@ impl Client {
                 let shared = shared.upgrade()?;
                 Some(shared.servers().misses_somebody())
             };
-            let followed = dns::follow(&environment, names, misses, |addresses| {
+            let followed = dns::watch_hostnames(&environment, names, misses, |addresses| {
                 if let Some(shared) = shared.upgrade() {
                     shared.servers().are_behind_names(addresses);
                 }

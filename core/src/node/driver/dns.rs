@@ -16,7 +16,7 @@ pub(super) async fn follow(
     inputs: mpsc::UnboundedSender<Input>,
 ) {
     let peer_missing = || (!node.is_stopped()).then(|| is_peer_missing(&node));
-    let followed = dns::follow(&node.environment, names, peer_missing, |addresses| {
+    let followed = dns::watch_hostnames(&node.environment, names, peer_missing, |addresses| {
         // Nobody hears it any more: then the node is stopping.
         let _ = inputs.send(Input::LookedUp(addresses.iter().copied().collect()));
     });

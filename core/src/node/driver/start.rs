@@ -19,7 +19,7 @@ use crate::node::rpc::proposals::OpenWrites;
 use crate::node::rpc::{load, observe};
 use crate::node::{Node, OpenCalls, SharedCounters, Status, Traffic, Unacquired, WaitingCalls};
 use crate::raft::{
-    Bounds, RaftConfig, RaftDevice, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
+    Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
 };
 use crate::runtime::{Environment, Supervisor};
 use crate::storage::Storage;
@@ -35,7 +35,7 @@ use crate::types::limits::{
 };
 use crate::types::settings::Balance;
 use crate::types::versions::FIRST;
-use crate::wire::{Conversations, Lost, NotSent, Rpc, RpcError, StreamKind};
+use crate::wire::{Lost, NotSent, Rpc, RpcError, StreamKind, StreamPool};
 
 /// Starts the node in the environment of the running task.
 // Not an async function: those are compiled into the crates that await them, and with this one the driver and all of raft.
@@ -116,7 +116,7 @@ async fn start_node(
                 store,
                 settings: settings.clone(),
                 bounds: Bounds::default(),
-                looks_for: settings
+                discovery_timeout: settings
                     .timing
                     .discovery_duration(settings.has_seeds(), transport.has_new_address()),
             };
@@ -141,7 +141,7 @@ async fn start_node(
         instance,
         transport,
         gate,
-        calls: Conversations::new(rpc.clone(), environment.clone(), StreamKind::Call),
+        calls: StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Call),
         rpc,
         services: parts.services,
         extensions: Extensions::default(),
@@ -263,7 +263,7 @@ fn spawn_listeners(
 
 /// The raft member of this node, with what it takes to make another one.
 pub(super) struct RaftMember {
-    pub(super) device: RaftDevice,
+    pub(super) device: RaftHandle,
     config: RaftConfig,
     cluster: ClusterName,
     storage: Storage,
@@ -282,12 +282,12 @@ impl RaftMember {
         inputs: mpsc::UnboundedSender<Input>,
         environment: &Environment,
     ) -> Result<Self, StartError> {
-        let conversations = Conversations::new(rpc.clone(), environment.clone(), StreamKind::Raft);
+        let conversations = StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Raft);
         let peers: Arc<dyn RaftPeers> = Arc::new(PeersOverStreams {
             conversations,
             routes,
         });
-        let started = RaftDevice::start(
+        let started = RaftHandle::start(
             config.clone(),
             stores,
             state.clone(),
@@ -362,7 +362,7 @@ impl RaftMember {
         };
         let (store, stores) = opened.map_err(|error| RaftStartError::Store(error.to_string()))?;
         self.config.store = store;
-        self.device = RaftDevice::start(
+        self.device = RaftHandle::start(
             self.config.clone(),
             stores,
             self.state.clone(),
@@ -376,7 +376,7 @@ impl RaftMember {
 
 /// Raft's messages over the node's transport.
 struct PeersOverStreams {
-    conversations: Conversations,
+    conversations: StreamPool,
     routes: Arc<ArcSwap<Routes>>,
 }
 
@@ -421,7 +421,7 @@ impl RaftPeers for PeersOverStreams {
         })
     }
 
-    fn found(&self) -> Vec<PeerAddr> {
+    fn discovered(&self) -> Vec<PeerAddr> {
         let routes = self.routes.load();
         let reachable = routes
             .addrs

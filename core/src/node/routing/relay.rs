@@ -104,8 +104,8 @@ async fn open(
     // Separate shares: long-lived streams must not use up those of calls.
     let permit = match purpose {
         Purpose::Probe => None,
-        Purpose::Call => Some(node.rpc.enter(to, Some("relayed calls")).await),
-        Purpose::Extension => Some(node.rpc.enter(to, Some("relayed streams")).await),
+        Purpose::Call => Some(node.rpc.acquire(to, Some("relayed calls")).await),
+        Purpose::Extension => Some(node.rpc.acquire(to, Some("relayed streams")).await),
     };
     let connected = node.rpc.connect_as_call(to).await;
     let (peer, mut stream) = connected.map_err(|error| error.to_string())?;

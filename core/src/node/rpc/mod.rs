@@ -174,7 +174,7 @@ async fn respond(
         if let Some(response) = environment.timeout(CANCEL_POLL_INTERVAL, &mut served).await {
             break response;
         }
-        if wire::is_given_up(&mut stream) {
+        if wire::is_abandoned(&mut stream) {
             if kind == StreamKind::Order {
                 // Whoever gave it would be surprised if it were carried out later.
                 return Ok(None);

@@ -47,7 +47,7 @@ pub(crate) async fn query_with<T>(
     match call.await {
         Ok((_, response)) => read(&response)
             .ok_or_else(|| lost("its answer cannot be read; does it run another release?")),
-        Err(RpcError::NotSent(reason)) => Err(QueryError::NotSent(reason.in_words(addr, timeout))),
+        Err(RpcError::NotSent(reason)) => Err(QueryError::NotSent(reason.describe(addr, timeout))),
         Err(RpcError::Lost(reason)) => Err(lost(&reason.to_string())),
     }
 }

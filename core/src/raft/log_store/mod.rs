@@ -13,7 +13,7 @@ use std::time::Duration;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 
-use super::durable::Whole;
+use super::durable::StoreImage;
 use super::journal::{Failure, Journal};
 use super::log_record::{Head, LogRecord, Origin, Replay};
 use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
@@ -23,7 +23,7 @@ use crate::wal::Durability;
 
 mod snapshots;
 
-pub(super) use snapshots::KeptSnapshot;
+pub(super) use snapshots::SavedSnapshot;
 
 /// Most bytes of entries in one AppendEntries, unless a single entry is larger.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ struct Contents {
     torn_bytes: u64,
     /// Appends that do not survive yet: the index after the last entry, and whom to tell. Oldest first.
     flushing: VecDeque<(u64, Option<IOFlushed<TypeConfig>>)>,
-    /// Entries from here on were appended since the last [`Stores::look`].
+    /// Entries from here on were appended since the last [`Stores::take_new_entries`].
     unseen_from: u64,
     /// Invariant: the sum of [`size`] over `entries`.
     bytes: usize,
@@ -68,7 +68,7 @@ struct Contents {
     covered: u64,
     purged: Option<LogId>,
     committed: Option<LogId>,
-    snapshot: Option<KeptSnapshot>,
+    snapshot: Option<SavedSnapshot>,
 }
 
 impl std::fmt::Debug for Contents {
@@ -126,7 +126,7 @@ impl Stores {
         journal: Journal,
         store: StoreId,
         replay: Replay,
-        snapshot: Option<KeptSnapshot>,
+        snapshot: Option<SavedSnapshot>,
     ) -> Self {
         let Replay { head, entries, .. } = replay;
         let bytes = entries.values().map(size).sum();
@@ -165,11 +165,13 @@ impl Stores {
     /// Sees to it that what was queued is written.
     fn kick(&self, durable: &Durable) {
         let stores = self.clone();
-        durable.journal.kick(move |landed| stores.landed(landed));
+        durable
+            .journal
+            .kick(move |result| stores.on_flushed(result));
     }
 
-    fn landed(&self, landed: Result<usize, Failure>) {
-        match landed {
+    fn on_flushed(&self, result: Result<usize, Failure>) {
+        match result {
             Ok(appends) => (0..appends).for_each(|_| self.flushed_one()),
             Err(failure) => {
                 let left = std::mem::take(&mut self.contents().flushing);
@@ -181,7 +183,7 @@ impl Stores {
     }
 
     /// Returns when all that was changed so far is durable.
-    async fn settle(&self, durable: &Durable, record: Option<LogRecord>) -> io::Result<()> {
+    async fn flush(&self, durable: &Durable, record: Option<LogRecord>) -> io::Result<()> {
         let done = durable.journal.push_and_sync(record)?;
         self.kick(durable);
         done.await
@@ -196,7 +198,7 @@ impl Stores {
     }
 
     /// The entries that were appended since the last look, as (index, term).
-    pub(crate) fn look(&self) -> Vec<(LogIndex, Term)> {
+    pub(crate) fn take_new_entries(&self) -> Vec<(LogIndex, Term)> {
         let mut contents = self.contents();
         let unseen = contents.entries.range(contents.unseen_from..);
         let unseen: Vec<_> = unseen.map(|(_, entry)| identify(&entry.log_id)).collect();
@@ -215,9 +217,9 @@ impl Stores {
     }
 
     /// How long it takes at present until entries are durable; no time in memory.
-    pub(super) fn takes(&self) -> Duration {
+    pub(super) fn sync_latency(&self) -> Duration {
         let durable = self.durable.as_ref();
-        durable.map_or(Duration::ZERO, |durable| durable.journal.takes())
+        durable.map_or(Duration::ZERO, |durable| durable.journal.sync_latency())
     }
 
     /// The last entry of the log, purged or not.
@@ -279,7 +281,7 @@ impl Stores {
     }
 
     /// Notes what was cut off when the store was opened.
-    pub(super) fn note_torn(&self, bytes: u64) {
+    pub(super) fn set_torn_bytes(&self, bytes: u64) {
         self.contents().torn_bytes = bytes;
     }
 
@@ -325,7 +327,7 @@ impl Stores {
     }
 
     /// All that there is now. Blocks if the snapshot is in a file.
-    pub(super) fn whole(&self) -> io::Result<Whole> {
+    pub(super) fn image(&self) -> io::Result<StoreImage> {
         let contents = self.contents();
         let head = Head {
             origin: contents.origin,
@@ -338,10 +340,10 @@ impl Stores {
         let snapshot = contents.snapshot.clone();
         drop(contents);
         let snapshot = match snapshot {
-            Some(KeptSnapshot { meta, data }) => Some((meta, data.pieces()?)),
+            Some(SavedSnapshot { meta, data }) => Some((meta, data.pieces()?)),
             None => None,
         };
-        Ok(Whole {
+        Ok(StoreImage {
             head,
             entries,
             snapshot,
@@ -431,7 +433,7 @@ impl RaftLogStorage<TypeConfig> for Stores {
                 durable.journal.push(record)?;
             } else {
                 self.contents().is_saving_vote = true;
-                let saved = self.settle(durable, Some(record)).await;
+                let saved = self.flush(durable, Some(record)).await;
                 self.contents().is_saving_vote = false;
                 saved?;
             }
@@ -443,7 +445,7 @@ impl RaftLogStorage<TypeConfig> for Stores {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.contents().committed = committed;
         match &self.durable {
-            Some(durable) => durable.journal.note_committed(committed),
+            Some(durable) => durable.journal.set_committed(committed),
             None => Ok(()),
         }
     }
@@ -634,14 +636,18 @@ mod tests {
             assert!(stores.has_flushed(&id(1, 1)) && !stores.has_flushed(&id(1, 2)));
             assert_eq!(stores.durability().survives, LogIndex(2));
             assert_eq!(log(&stores).await.len(), 5, "all of it can be read before");
-            assert_eq!(stores.look().len(), 5);
-            assert!(stores.look().is_empty());
+            assert_eq!(stores.take_new_entries().len(), 5);
+            assert!(stores.take_new_entries().is_empty());
             let mut stores = cut_power(&disk);
             assert_eq!(log(&stores).await, [(1, 0), (1, 1)]);
             let state = stores.get_log_state().await.unwrap();
             assert_eq!(state.last_log_id, Some(id(1, 1)));
             assert_eq!(stores.durability().found, LogIndex(2));
-            assert_eq!(stores.look().len(), 2, "what was found is looked at again");
+            assert_eq!(
+                stores.take_new_entries().len(),
+                2,
+                "what was found is looked at again"
+            );
             let committed = stores.read_committed().await.unwrap();
             assert!(committed <= Some(id(1, 1)), "what is lost is not committed");
             // A second loss takes nothing more.

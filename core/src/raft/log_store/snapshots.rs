@@ -11,13 +11,13 @@ use crate::wal::snapshot_file;
 
 /// A snapshot as it is kept.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct KeptSnapshot {
+pub(in crate::raft) struct SavedSnapshot {
     pub(in crate::raft) meta: SnapshotMeta,
     pub(in crate::raft) data: SnapshotData,
 }
 
 impl Contents {
-    fn keep(&mut self, snapshot: KeptSnapshot) {
+    fn keep(&mut self, snapshot: SavedSnapshot) {
         self.snapshot = Some(snapshot);
         self.covered = self.appended;
     }
@@ -25,21 +25,24 @@ impl Contents {
 
 impl Stores {
     /// The latest snapshot. That of a durable store is read when its bytes are.
-    pub(in crate::raft) fn snapshot(&self) -> Option<KeptSnapshot> {
+    pub(in crate::raft) fn snapshot(&self) -> Option<SavedSnapshot> {
         self.contents().snapshot.clone()
     }
 
     /// Replaces the snapshot, unless a newer one was installed while this one was built. It is durable on return.
-    pub(in crate::raft) async fn save_snapshot(&self, snapshot: KeptSnapshot) -> io::Result<()> {
+    pub(in crate::raft) async fn save_snapshot(&self, snapshot: SavedSnapshot) -> io::Result<()> {
         self.store_snapshot(snapshot, false).await
     }
 
     /// The same, also if the present one ends with the same entry.
-    pub(in crate::raft) async fn replace_snapshot(&self, snapshot: KeptSnapshot) -> io::Result<()> {
+    pub(in crate::raft) async fn replace_snapshot(
+        &self,
+        snapshot: SavedSnapshot,
+    ) -> io::Result<()> {
         self.store_snapshot(snapshot, true).await
     }
 
-    async fn store_snapshot(&self, snapshot: KeptSnapshot, replaces: bool) -> io::Result<()> {
+    async fn store_snapshot(&self, snapshot: SavedSnapshot, replaces: bool) -> io::Result<()> {
         let Some(durable) = self.durable.clone() else {
             let mut contents = self.contents();
             if replaces || !contents.holds_snapshot(&snapshot.meta) {
@@ -48,7 +51,7 @@ impl Stores {
             return Ok(());
         };
         // What the log said before the snapshot was taken must not be younger than it.
-        self.settle(&durable, None).await?;
+        self.flush(&durable, None).await?;
         let environment = Environment::current();
         let delay = durable.journal.files.delay();
         if !delay.is_zero() {
@@ -65,7 +68,7 @@ impl Stores {
     fn write_snapshot(
         &self,
         durable: &Durable,
-        snapshot: KeptSnapshot,
+        snapshot: SavedSnapshot,
         replaces: bool,
     ) -> io::Result<()> {
         let journal = &durable.journal;
@@ -75,7 +78,7 @@ impl Stores {
         if !replaces && self.contents().holds_snapshot(&snapshot.meta) {
             return Ok(());
         }
-        let KeptSnapshot { meta, data } = snapshot;
+        let SavedSnapshot { meta, data } = snapshot;
         let description = format::encode_meta(&meta).map_err(io::Error::other)?;
         let number = snapshot_number(&meta);
         let (files, pieces) = (&journal.files, data.pieces()?);
@@ -83,7 +86,7 @@ impl Stores {
         let written = snapshot_file::open(&**files, durable.store, number);
         let written = written.map_err(|fault| io::Error::from(fault.at(&**files)))?;
         let data = SnapshotData::stored(files.clone(), written);
-        self.contents().keep(KeptSnapshot { meta, data });
+        self.contents().keep(SavedSnapshot { meta, data });
         Ok(())
     }
 }

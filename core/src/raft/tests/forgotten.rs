@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::raft::rpc::Knowledge;
+use crate::raft::rpc::LogStatus;
 use crate::raft::types::Vote;
 use crate::wal::sim_disk::{SimDisk, Unsynced};
 
@@ -204,26 +204,26 @@ fn p6_a_forgotten_vote_is_not_given_again() {
             node,
             store: StoreId(1),
         });
-        let device = world.cluster.nodes[&n].device.clone();
+        let handle = world.cluster.nodes[&n].handle.clone();
         world.cluster.isolate(n);
         world.cluster.run_for(1_000 * MS).await;
         let last = world.cluster.nodes[&n].stores.last();
-        device.0.recall.learn(Knowledge {
+        handle.0.rollback.record(LogStatus {
             vote: Vote::new(50, other.clone()),
             committed: None,
             last: None,
             acknowledged: None,
         });
         let environment = world.cluster.nodes[&n].environment.clone();
-        let recalls = device.clone();
-        let recalled = async move { recalls.0.take_to_heart().await };
+        let recalls = handle.clone();
+        let recalled = async move { recalls.0.apply_reports().await };
         environment.scope(recalled).await;
         for (candidate, term, granted) in
             [(&rival, 50, false), (&other, 50, true), (&rival, 51, true)]
         {
             let vote = Vote::new(term, candidate.clone());
             let request = openraft::raft::VoteRequest::new(vote, last);
-            let answer = device.0.raft.vote(request).await.unwrap();
+            let answer = handle.0.raft.vote(request).await.unwrap();
             assert_eq!(answer.vote_granted, granted, "{candidate} in term {term}");
         }
     });

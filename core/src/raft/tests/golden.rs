@@ -10,7 +10,7 @@ use openraft::{EntryPayload, Membership};
 
 use super::*;
 use crate::raft::log_record::{Head, LogRecord, Origin};
-use crate::raft::rpc::{Knowledge, SnapshotChunk};
+use crate::raft::rpc::{LogStatus, SnapshotChunk};
 use crate::raft::snapshot::{self, SnapshotData};
 use crate::raft::types::{LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::types::versions::VersionRange;
@@ -59,8 +59,8 @@ fn entries() -> [LogEntry; 3] {
     ]
 }
 
-fn knowledge() -> Knowledge {
-    Knowledge {
+fn knowledge() -> LogStatus {
+    LogStatus {
         vote: leader(),
         committed: id(100),
         last: id(300),
@@ -95,7 +95,7 @@ fn calls() -> Vec<(&'static str, Call)> {
         ("pre-vote", Call::PreVote(vote)),
         ("transfer", Call::TransferLeader(transfer)),
         ("snapshot", Call::Snapshot(chunk)),
-        ("recall", Call::Recall(knowledge())),
+        ("recall", Call::RollbackCheck(knowledge())),
     ]
 }
 
@@ -125,16 +125,16 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("vote-changed", Reply::TransferLeader(Err(vote_changed))),
         ("not-flushed", Reply::TransferLeader(Err(not_flushed))),
         ("snapshot", snapshot),
-        ("recall", Reply::Recall(knowledge())),
-        ("malformed", Reply::Refused(Refusal::Malformed)),
-        ("other-version", Reply::Refused(Refusal::OtherVersion)),
-        ("other-cluster", Reply::Refused(Refusal::OtherCluster)),
-        ("other-store", Reply::Refused(Refusal::OtherStore)),
-        ("other-sender", Reply::Refused(Refusal::OtherSender)),
-        ("out-of-order", Reply::Refused(Refusal::OutOfOrder)),
-        ("too-large", Reply::Refused(Refusal::TooLarge)),
-        ("stopped", Reply::Refused(Refusal::Stopped)),
-        ("busy", Reply::Refused(Refusal::Busy)),
+        ("recall", Reply::RollbackCheck(knowledge())),
+        ("malformed", Reply::Rejected(Rejection::Malformed)),
+        ("other-version", Reply::Rejected(Rejection::OtherVersion)),
+        ("other-cluster", Reply::Rejected(Rejection::OtherCluster)),
+        ("other-store", Reply::Rejected(Rejection::OtherStore)),
+        ("other-sender", Reply::Rejected(Rejection::OtherSender)),
+        ("out-of-order", Reply::Rejected(Rejection::OutOfOrder)),
+        ("too-large", Reply::Rejected(Rejection::TooLarge)),
+        ("stopped", Reply::Rejected(Rejection::Stopped)),
+        ("busy", Reply::Rejected(Rejection::Busy)),
     ]
 }
 

@@ -8,7 +8,7 @@ use openraft::{EntryPayload, Membership};
 
 use super::overtaken::{FLUSH, Follower, id};
 use super::*;
-use crate::raft::rpc::Knowledge;
+use crate::raft::rpc::LogStatus;
 use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::wal::sim_disk::{SimDisk, Unsynced};
 
@@ -42,8 +42,8 @@ async fn three(cluster: &mut Cluster) -> [u64; 3] {
 
 /// Appends an entry without waiting for the outcome.
 fn append_in_background(cluster: &Cluster, n: u64) {
-    let device = cluster.nodes[&n].device.clone();
-    let append = async move { device.append(None, Epoch(0), "pending".into()).await };
+    let handle = cluster.nodes[&n].handle.clone();
+    let append = async move { handle.append(None, Epoch(0), "pending".into()).await };
     cluster.nodes[&n].environment.spawn(append);
 }
 
@@ -144,13 +144,13 @@ fn r2_a_reply_from_before_a_conflict_is_not_counted() {
                     return Some((100 * MS, Reply::Snapshot { vote, held }));
                 }
                 Call::Append(_) if has_installed.load(Ordering::Relaxed) => Reply::Append(Conflict),
-                _ => Reply::Refused(Refusal::Stopped),
+                _ => Reply::Rejected(Rejection::Stopped),
             };
             Some((MS, reply))
         });
         cluster.isolate(reverted);
         let (last, _) = cluster.append(leader, "missed").await.unwrap();
-        let raft = cluster.nodes[&leader].device.0.raft.clone();
+        let raft = cluster.nodes[&leader].handle.0.raft.clone();
         raft.trigger().snapshot().await.unwrap();
         cluster.run_for(50 * MS).await;
         raft.trigger().purge_log(last.0).await.unwrap();
@@ -195,12 +195,12 @@ fn r2_a_reply_from_before_a_restart_is_not_counted() {
             cluster: CLUSTER,
             from: from.id.clone(),
             to: to.id.clone(),
-            call: Call::Recall(from.device.0.knowledge(&to.id)),
+            call: Call::RollbackCheck(from.handle.0.log_status(&to.id)),
         };
         let peer = super::trust::peer(restarted);
-        let reply = to.device.handle_rpc(&peer, recall.encode());
+        let reply = to.handle.handle_rpc(&peer, recall.encode());
         let reply = Reply::decode(&to.environment.scope(reply).await).unwrap();
-        let Reply::Recall(Knowledge { acknowledged, .. }) = reply else {
+        let Reply::RollbackCheck(LogStatus { acknowledged, .. }) = reply else {
             panic!("{reply:?}");
         };
         assert!(acknowledged < to.stores.last());
@@ -280,7 +280,7 @@ fn r5_a_commit_of_a_later_term_than_the_leaders_is_rejected() {
         let reply = follower.ask(heartbeat(Some(id(2)), Some(later))).await;
         follower.cluster.run_for(10 * MS).await;
         assert_eq!(follower.journal(), [""; 0]);
-        assert_eq!(reply, Reply::Refused(Refusal::Malformed));
+        assert_eq!(reply, Reply::Rejected(Rejection::Malformed));
     });
 }
 
@@ -357,7 +357,7 @@ fn two_voters_elect_a_leader_after_a_transfer_was_lost() {
         append_in_background(&cluster, old);
         cluster.run_for(MS).await;
         let id = cluster.nodes[&to].id.clone();
-        cluster.nodes[&old].device.transfer_leadership(id);
+        cluster.nodes[&old].handle.transfer_leadership(id);
         cluster.run_for(1_000 * MS).await;
         cluster.heal();
         let elected = |c: &Cluster| c.leader().is_some_and(|n| c.term(n) > term);

@@ -99,7 +99,7 @@ fn l8_after_a_failed_hand_over_voters_campaign_at_their_own_times() {
             let leader = cluster.leader().unwrap();
             let (to, term) = (leader % 5 + 1, cluster.term(leader));
             let id = cluster.nodes[&to].id.clone();
-            cluster.nodes[&leader].device.transfer_leadership(id);
+            cluster.nodes[&leader].handle.transfer_leadership(id);
             cluster.isolate(to);
             let begun = tokio::time::Instant::now();
             cluster
@@ -116,7 +116,7 @@ fn l8_after_a_failed_hand_over_voters_campaign_at_their_own_times() {
 fn l8_raft_on_a_follower_wakes_only_for_heartbeats() {
     simulate(async {
         let cluster = with_a_non_voter(4).await;
-        let mut metrics = cluster.nodes[&2].device.0.raft.metrics();
+        let mut metrics = cluster.nodes[&2].handle.0.raft.metrics();
         // It reports each time that it was woken.
         for _ in 0..100 {
             metrics.changed().await.unwrap();

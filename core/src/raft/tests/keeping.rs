@@ -15,7 +15,7 @@ fn p3_a_late_joiner_gets_a_snapshot_with_the_pending_proposal_and_the_applicatio
         let leader = cluster.leader().unwrap();
         let term = cluster.term(leader);
         cluster.nodes[&leader]
-            .device
+            .handle
             .propose(term, proposal(&cluster, &[1, 2, 3]));
         let large = "x".repeat(100_000);
         for n in 0..50 {
@@ -29,7 +29,7 @@ fn p3_a_late_joiner_gets_a_snapshot_with_the_pending_proposal_and_the_applicatio
         let members = cluster.members(&[1, 2, 3, 4]);
         cluster.change(cluster.voters(&[1, 2, 3]), members).await;
         let (index, _) = cluster.append(leader, "last").await.unwrap();
-        cluster.nodes[&4].device.wait_applied(index).await.unwrap();
+        cluster.nodes[&4].handle.wait_applied(index).await.unwrap();
         cluster.drain();
         let joiner = &cluster.nodes[&4];
         assert_eq!(joiner.installed.len(), 1, "it came by snapshot");
@@ -46,7 +46,7 @@ fn p3_a_late_joiner_gets_a_snapshot_with_the_pending_proposal_and_the_applicatio
         // What was restored is what the log goes on from.
         let map = pending.map.index();
         cluster.nodes[&leader]
-            .device
+            .handle
             .propose(term, LogMessage::ShardMapCommitted { map, term });
         cluster
             .until("the commit", |c| !c.nodes[&4].changes.is_empty())
@@ -80,7 +80,7 @@ fn a_log_of_large_entries_is_kept_small_and_still_reaches_a_late_joiner() {
             .change(cluster.voters(&[1]), cluster.members(&[1, 2]))
             .await;
         let (index, _) = cluster.append(1, "last").await.unwrap();
-        cluster.nodes[&2].device.wait_applied(index).await.unwrap();
+        cluster.nodes[&2].handle.wait_applied(index).await.unwrap();
         assert!(cluster.nodes[&2].stores.log_bytes().0 < compaction::SNAPSHOT_AFTER_BYTES);
     });
 }
@@ -98,7 +98,7 @@ fn i9_nodes_that_stop_come_back_with_what_they_kept() {
         let leader = cluster.leader().unwrap();
         let term = cluster.term(leader);
         cluster.nodes[&leader]
-            .device
+            .handle
             .propose(term, proposal(&cluster, &[1, 2]));
         for n in 0..25 {
             cluster.append(leader, &n.to_string()).await.unwrap();
@@ -118,7 +118,7 @@ fn i9_nodes_that_stop_come_back_with_what_they_kept() {
         );
         let (index, _) = cluster.append(again, "after").await.unwrap();
         for node in cluster.nodes.values() {
-            node.device.wait_applied(index).await.unwrap();
+            node.handle.wait_applied(index).await.unwrap();
             let texts = node.journal.texts();
             assert_eq!(texts[..25], expected);
             assert_eq!(texts[25], "after");
@@ -177,8 +177,8 @@ impl StoreBuilder<TypeConfig, Stores, StateMachine> for Fresh {
             true => super::durable::fresh(),
             false => Stores::in_memory(),
         };
-        let (facts, _) = mpsc::unbounded_channel();
-        let machine = StateMachine::alone(SharedState::new(None).unwrap(), stores.clone(), facts);
+        let (inputs, _) = mpsc::unbounded_channel();
+        let machine = StateMachine::alone(SharedState::new(None).unwrap(), stores.clone(), inputs);
         Ok(((), stores, machine))
     }
 }

@@ -15,7 +15,7 @@ fn three_nodes_elect_a_leader_and_agree_on_entries() {
         cluster.append(leader, "b").await.unwrap();
         let last = LogIndex(index.0 + 1);
         for node in cluster.nodes.values() {
-            node.device.wait_applied(last).await.unwrap();
+            node.handle.wait_applied(last).await.unwrap();
             assert_eq!(node.journal.texts(), ["a", "b"]);
         }
         cluster
@@ -46,16 +46,16 @@ fn a_follower_says_who_leads_and_appends_nothing() {
         assert_eq!(refused, AppendError::NotLeader(Some(name(leader))));
         let large = Bytes::from(vec![0; MAX_APP_ENTRY_BYTES + 1]);
         let refused = cluster.nodes[&leader]
-            .device
+            .handle
             .append(None, Epoch(0), large)
             .await;
         assert_eq!(refused, Err(AppendError::TooLarge(MAX_APP_ENTRY_BYTES + 1)));
         let stale = cluster.nodes[&leader]
-            .device
+            .handle
             .append(Some(ShardId(3)), Epoch(5), Bytes::new())
             .await;
         assert!(
-            matches!(stale, Err(AppendError::Refused(stale)) if stale.given == Epoch(5)),
+            matches!(stale, Err(AppendError::Rejected(stale)) if stale.given == Epoch(5)),
             "{stale:?}"
         );
         cluster.append(leader, "y").await.unwrap();
@@ -89,7 +89,7 @@ fn the_first_proposal_of_a_term_does_not_wait_for_another_try() {
             spans: Timing::lan().lease_spans(),
         };
         let begun = tokio::time::Instant::now();
-        leader.device.propose(term, opened);
+        leader.handle.propose(term, opened);
         cluster
             .until("opened", |c| !c.nodes[&n].changes.is_empty())
             .await;
@@ -112,13 +112,13 @@ fn p1_a_proposal_of_another_term_is_dropped() {
             term: decided,
         };
         let node = &cluster.nodes[&leader];
-        node.device.propose(Term(term.0 - 1), commit(Term(8)));
-        node.device.propose(Term(term.0 + 1), commit(Term(9)));
+        node.handle.propose(Term(term.0 - 1), commit(Term(8)));
+        node.handle.propose(Term(term.0 + 1), commit(Term(9)));
         for other in cluster.nodes.values().filter(|n| n.id != node.id) {
-            other.device.propose(term, commit(Term(10)));
+            other.handle.propose(term, commit(Term(10)));
         }
         cluster.run_for(300 * MS).await;
-        cluster.nodes[&leader].device.propose(term, commit(term));
+        cluster.nodes[&leader].handle.propose(term, commit(term));
         cluster
             .until("the one of this term", |c| {
                 !c.nodes[&leader].changes.is_empty()
@@ -143,8 +143,8 @@ fn l3_l6_an_isolated_leader_gets_no_quorum_appends_nothing_and_knows_no_leader()
         cluster.run_for(200 * MS).await;
         cluster.isolate(old);
         let cut_at = cluster.nodes[&old].environment.now();
-        let device = cluster.nodes[&old].device.clone();
-        let append = |text| device.append(None, Epoch(0), Bytes::from_static(text));
+        let handle = cluster.nodes[&old].handle.clone();
+        let append = |text| handle.append(None, Epoch(0), Bytes::from_static(text));
         let mut lost = Box::pin(append(b"lost"));
         // Its lease is still valid: the entry is in its log, and its fate is known only after the cut is healed.
         assert!(tokio::time::timeout(20 * MS, &mut lost).await.is_err());
@@ -165,7 +165,7 @@ fn l3_l6_an_isolated_leader_gets_no_quorum_appends_nothing_and_knows_no_leader()
             .await;
         let successor = cluster.leader().unwrap();
         let (index, _) = cluster.append(successor, "kept").await.unwrap();
-        device.wait_applied(index).await.unwrap();
+        handle.wait_applied(index).await.unwrap();
         assert_eq!(cluster.nodes[&old].journal.texts(), ["kept"]);
     });
 }
@@ -219,9 +219,9 @@ fn l3_q_is_never_later_than_an_append_that_was_answered() {
         let mut appends = Vec::new();
         let mut seen = 0;
         for step in 0..2_000 {
-            let device = cluster.nodes[&leader].device.clone();
+            let handle = cluster.nodes[&leader].handle.clone();
             appends.push(tokio::spawn(async move {
-                device.append(None, Epoch(0), Bytes::new()).await
+                handle.append(None, Epoch(0), Bytes::new()).await
             }));
             tokio::time::sleep(MS).await;
             let before = cluster.nodes[&leader].quorum;
@@ -271,7 +271,7 @@ fn an_isolated_follower_knows_no_leader_and_disturbs_nobody_when_it_comes_back()
         cluster.heal();
         let begun = tokio::time::Instant::now();
         cluster.nodes[&follower]
-            .device
+            .handle
             .wait_applied(index)
             .await
             .unwrap();
@@ -302,7 +302,7 @@ fn a_hand_over_to_a_node_that_dies_ends_in_another_election() {
         cluster.append(leader, "a").await.unwrap();
         cluster.heal();
         let id = cluster.nodes[&to].id.clone();
-        cluster.nodes[&leader].device.transfer_leadership(id);
+        cluster.nodes[&leader].handle.transfer_leadership(id);
         cluster.isolate(to);
         let old_term = cluster.term(leader);
         cluster
@@ -339,12 +339,12 @@ fn leadership_is_handed_to_the_node_that_is_named() {
             node: name(9),
             store: StoreId(9),
         };
-        cluster.nodes[&from].device.transfer_leadership(stranger);
+        cluster.nodes[&from].handle.transfer_leadership(stranger);
         cluster.run_for(300 * MS).await;
         assert_eq!(cluster.leader(), Some(from), "handed to nobody");
         let begun = tokio::time::Instant::now();
         let id = cluster.nodes[&to].id.clone();
-        cluster.nodes[&from].device.transfer_leadership(id);
+        cluster.nodes[&from].handle.transfer_leadership(id);
         cluster
             .until("handed over", |c| c.nodes[&to].leadership.is_leader)
             .await;
@@ -403,13 +403,13 @@ async fn random_faults(seed: u64) {
             3..6 if a != b => cluster.cut_one_way(a, b),
             6..9 => cluster.heal(),
             9 => cluster.nodes[&a]
-                .device
+                .handle
                 .transfer_leadership(cluster.nodes[&b].id.clone()),
             10..150 => {
-                let device = cluster.nodes[&a].device.clone();
+                let handle = cluster.nodes[&a].handle.clone();
                 let text = Bytes::from(format!("{step}"));
                 let append = async move {
-                    device
+                    handle
                         .append(None, Epoch(0), text.clone())
                         .await
                         .map(|_| text)
@@ -448,7 +448,7 @@ async fn random_faults(seed: u64) {
         acknowledged.extend(append.await.unwrap().ok());
     }
     for node in cluster.nodes.values() {
-        node.device.wait_applied(index).await.unwrap();
+        node.handle.wait_applied(index).await.unwrap();
         let texts = node.journal.texts();
         assert_eq!(texts, cluster.nodes[&leader].journal.texts(), "seed {seed}");
         for text in &acknowledged {

@@ -20,7 +20,7 @@ fn the_configuration_grows_by_joint_changes_and_learners_do_not_vote() {
             .await;
         let (index, _) = cluster.append(1, "a").await.unwrap();
         for node in cluster.nodes.values() {
-            node.device.wait_applied(index).await.unwrap();
+            node.handle.wait_applied(index).await.unwrap();
         }
         cluster.run_for(100 * MS).await;
         let members = &cluster.nodes[&6].members;
@@ -77,7 +77,7 @@ fn m0_a_store_is_swapped_in_one_change_and_voters_can_become_learners() {
         assert_eq!(members.members, cluster.members(&[leader, demoted, 4]));
         let (index, _) = cluster.append(leader, "a").await.unwrap();
         cluster.nodes[&demoted]
-            .device
+            .handle
             .wait_applied(index)
             .await
             .unwrap();
@@ -97,7 +97,7 @@ fn an_address_is_changed_and_used() {
         cluster.change(cluster.voters(&[1, 2, 3]), members).await;
         let (index, _) = cluster.append(leader, "a").await.unwrap();
         cluster.nodes[&moved]
-            .device
+            .handle
             .wait_applied(index)
             .await
             .unwrap();
@@ -118,7 +118,7 @@ fn a_joint_configuration_whose_leader_fell_is_finished_by_the_next() {
             members: cluster.members(&[old, 4]),
         };
         let joint = |c: &Cluster, n: u64| c.nodes[&n].members.voters.len() == 2;
-        cluster.nodes[&old].device.change_members(change);
+        cluster.nodes[&old].handle.change_members(change);
         cluster.until("joint", |c| joint(c, old)).await;
         let survivors: Vec<u64> = (1..=3).filter(|&n| n != old).collect();
         cluster
@@ -127,7 +127,7 @@ fn a_joint_configuration_whose_leader_fell_is_finished_by_the_next() {
             })
             .await;
         let other = cluster.nodes[&4].id.clone();
-        cluster.nodes[&old].device.transfer_leadership(other);
+        cluster.nodes[&old].handle.transfer_leadership(other);
         cluster
             .until("uniform", |c| {
                 c.nodes.values().all(|n| n.members.voters.len() == 1)

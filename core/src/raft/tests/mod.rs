@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::mpsc;
 
-use super::rpc::{Call, Refusal, Reply, Request};
+use super::rpc::{Call, Rejection, Reply, Request};
 use super::testing::{CLUSTER, Cluster, addr, name, simulate};
 use super::types::TypeConfig;
 use super::*;

@@ -72,7 +72,7 @@ impl Follower {
             addr: addr(1),
         };
         let node = &self.cluster.nodes[&2];
-        let answer = node.device.handle_rpc(&leader, request.encode());
+        let answer = node.handle.handle_rpc(&leader, request.encode());
         Reply::decode(&node.environment.scope(answer).await).unwrap()
     }
 
@@ -112,9 +112,9 @@ impl Follower {
     /// The whole snapshot of an application that has applied nothing, as if it stood for all entries up to `last`: where
     /// it is installed, the application forgets.
     pub(super) async fn snapshot(last: u64, vote: Vote) -> Call {
-        let (facts, _) = mpsc::unbounded_channel();
+        let (inputs, _) = mpsc::unbounded_channel();
         let state = SharedState::new(Some(Box::new(Journal::default()))).unwrap();
-        let mut machine = StateMachine::alone(state, Stores::in_memory(), facts);
+        let mut machine = StateMachine::alone(state, Stores::in_memory(), inputs);
         let mut builder = machine.get_snapshot_builder().await;
         let built = builder.build_snapshot().await.unwrap();
         let mut meta = built.meta;
@@ -150,8 +150,8 @@ fn a_snapshot_that_later_entries_have_overtaken_is_left() {
         assert!((0..6).all(|index| follower.stores().holds_entry(&id(index))));
         // The log is applied as it is, the entries under the snapshot among them.
         follower.ask(Follower::entries(7, Some(6))).await;
-        let device = &follower.cluster.nodes[&2].device;
-        device.wait_applied(LogIndex(6)).await.unwrap();
+        let handle = &follower.cluster.nodes[&2].handle;
+        handle.wait_applied(LogIndex(6)).await.unwrap();
         assert_eq!(follower.journal(), texts(1..=6));
     });
 }

@@ -38,7 +38,7 @@ fn a_newcomer_needs_one_snapshot_however_many_are_taken_meanwhile() {
             voters: c.voters(&[1]),
             members: members.clone(),
         };
-        cluster.nodes[&1].device.change_members(change(&cluster));
+        cluster.nodes[&1].handle.change_members(change(&cluster));
         while cluster.nodes[&2].installed.is_empty() || cluster.nodes[&3].installed.is_empty() {
             cluster.append(1, "more").await.unwrap();
             cluster.run_for(2 * MS).await;
@@ -47,7 +47,7 @@ fn a_newcomer_needs_one_snapshot_however_many_are_taken_meanwhile() {
         assert!(taken > 10, "{taken} snapshots were taken meanwhile");
         let (last, _) = cluster.append(1, "last").await.unwrap();
         for n in [2, 3] {
-            cluster.nodes[&n].device.wait_applied(last).await.unwrap();
+            cluster.nodes[&n].handle.wait_applied(last).await.unwrap();
             cluster.drain();
             assert_eq!(cluster.nodes[&n].installed.len(), 1);
         }
@@ -116,14 +116,14 @@ fn a_state_that_is_too_large_is_refused_when_it_is_made_and_costs_nothing_but_ro
         }
         assert_eq!(refused, Some(AppendError::Full));
         assert_eq!(snapshot_of(&cluster, 1), good, "the one before is kept");
-        assert_eq!(*cluster.nodes[&1].device.failure().borrow(), None);
+        assert_eq!(*cluster.nodes[&1].handle.failure().borrow(), None);
         // The protocol goes on, and a node that joins gets all.
         cluster.start_with(2, Box::new(Sized(0))).await;
         cluster
             .change(cluster.voters(&[1]), cluster.members(&[1, 2]))
             .await;
         let last = cluster.nodes[&1].members.last_index;
-        cluster.nodes[&2].device.wait_applied(last).await.unwrap();
+        cluster.nodes[&2].handle.wait_applied(last).await.unwrap();
     });
 }
 
@@ -200,12 +200,12 @@ fn a_member_whose_application_is_far_behind_takes_no_more_entries_until_it_has_c
         }
         let (last, _) = cluster.append(leader, "last").await.unwrap();
         cluster.run_for(500 * MS).await;
-        let unapplied = cluster.nodes[&slow].device.0.application.unapplied();
+        let unapplied = cluster.nodes[&slow].handle.0.application.unapplied();
         assert!((10_000..40_000).contains(&unapplied), "{unapplied}");
         assert_eq!(cluster.term(slow), term, "it follows");
         assert!(cluster.nodes[&slow].leadership.leader.is_some());
         cluster.nodes[&slow]
-            .device
+            .handle
             .wait_applied(last)
             .await
             .unwrap();

@@ -3,7 +3,7 @@
 use super::overtaken::Follower;
 use super::*;
 use crate::raft::rpc::SnapshotChunk;
-use crate::raft::snapshot::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_WITHIN};
+use crate::raft::snapshot::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_TIMEOUT};
 use crate::raft::testing::Cutting;
 use crate::raft::types::Vote;
 
@@ -29,7 +29,7 @@ async fn leader_and_joiner(seed: u64) -> (Cluster, MemberChange) {
 
 async fn expect_caught_up(cluster: &mut Cluster) {
     let (index, _) = cluster.append(1, "last").await.unwrap();
-    cluster.nodes[&2].device.wait_applied(index).await.unwrap();
+    cluster.nodes[&2].handle.wait_applied(index).await.unwrap();
     assert_eq!(
         cluster.nodes[&2].journal.texts(),
         cluster.nodes[&1].journal.texts()
@@ -45,7 +45,7 @@ fn a_transfer_over_connections_that_break_sends_little_more_than_the_snapshot() 
         simulate(async move {
             let (mut cluster, change) = leader_and_joiner(24).await;
             *cluster.hub.cutting.lock().unwrap() = Some(Cutting::after(chunks));
-            cluster.nodes[&1].device.change_members(change);
+            cluster.nodes[&1].handle.change_members(change);
             expect_caught_up(&mut cluster).await;
             let cutting = cluster.hub.cutting.lock().unwrap().take().unwrap();
             let size = 41 * (SNAPSHOT_CHUNK_BYTES as u64 / 4);
@@ -63,7 +63,7 @@ fn a_transfer_that_a_partition_interrupts_goes_on_where_it_stood() {
         let (mut cluster, change) = leader_and_joiner(25).await;
         *cluster.hub.cutting.lock().unwrap() = Some(Cutting::never());
         let bytes = |c: &Cluster| c.hub.cutting.lock().unwrap().as_ref().unwrap().bytes;
-        cluster.nodes[&1].device.change_members(change);
+        cluster.nodes[&1].handle.change_members(change);
         let chunk = SNAPSHOT_CHUNK_BYTES as u64;
         cluster
             .until("five chunks", |c| bytes(c) >= 5 * chunk)
@@ -86,7 +86,7 @@ fn a_transfer_that_a_partition_interrupts_goes_on_where_it_stood() {
 async fn held(follower: &Follower, chunk: SnapshotChunk) -> Option<u64> {
     match follower.ask(Call::Snapshot(chunk)).await {
         Reply::Snapshot { held, .. } => Some(held),
-        Reply::Refused(_) => None,
+        Reply::Rejected(_) => None,
         other => panic!("{other:?} answers no chunk"),
     }
 }
@@ -137,7 +137,7 @@ fn what_is_there_is_kept_for_its_own_transfer_and_for_a_while() {
         assert_eq!(held(&follower, part(&newer, 0, 0)).await, Some(0));
         assert_eq!(held(&follower, part(&newer, 0, 2)).await, Some(2));
 
-        follower.cluster.run_for(SNAPSHOT_RESUME_WITHIN - MS).await;
+        follower.cluster.run_for(SNAPSHOT_RESUME_TIMEOUT - MS).await;
         assert_eq!(
             held(&follower, part(&newer, 0, 0)).await,
             Some(2),

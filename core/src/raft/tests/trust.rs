@@ -23,7 +23,7 @@ fn an_application_that_panics_stops_the_node() {
         cluster.until("a leader", |c| c.leader().is_some()).await;
         let lost = cluster.append(1, "a").await;
         assert_eq!(lost, Err(AppendError::Unknown));
-        let mut failure = cluster.nodes[&1].device.failure();
+        let mut failure = cluster.nodes[&1].handle.failure();
         let reason = failure
             .wait_for(Option::is_some)
             .await
@@ -64,7 +64,7 @@ fn requests_that_are_not_for_this_member_are_refused() {
         let good = request(&cluster, 2, 1);
         let ask = async |request: &Request| {
             let reply = cluster.nodes[&1]
-                .device
+                .handle
                 .handle_rpc(&peer(2), request.encode())
                 .await;
             Reply::decode(&reply).unwrap()
@@ -72,22 +72,22 @@ fn requests_that_are_not_for_this_member_are_refused() {
         assert!(matches!(ask(&good).await, Reply::Vote(response) if !response.vote_granted));
         let mut other = good.clone();
         other.cluster = ClusterId(78);
-        assert_eq!(ask(&other).await, Reply::Refused(Refusal::OtherCluster));
+        assert_eq!(ask(&other).await, Reply::Rejected(Rejection::OtherCluster));
         let mut other = good.clone();
         other.to.store = StoreId(50);
-        assert_eq!(ask(&other).await, Reply::Refused(Refusal::OtherStore));
+        assert_eq!(ask(&other).await, Reply::Rejected(Rejection::OtherStore));
         let mut other = good.clone();
         other.from.node = name(3);
-        assert_eq!(ask(&other).await, Reply::Refused(Refusal::OtherSender));
+        assert_eq!(ask(&other).await, Reply::Rejected(Rejection::OtherSender));
         let mut other = good.clone();
         other.from.store = StoreId(51);
         assert_eq!(
             ask(&other).await,
-            Reply::Refused(Refusal::Malformed),
+            Reply::Rejected(Rejection::Malformed),
             "a vote for another"
         );
-        let device = &cluster.nodes[&1].device;
-        device.accept(ClusterId(78));
+        let handle = &cluster.nodes[&1].handle;
+        handle.accept(ClusterId(78));
         assert!(
             matches!(ask(&good).await, Reply::Vote(_)),
             "the log decides, once it holds entries"
@@ -100,11 +100,11 @@ fn requests_that_are_not_for_this_member_are_refused() {
             &[1; 64],
             &[1, 0xff, 0xff, 0xff, 0xff, 0x7f],
         ] {
-            let reply = device
+            let reply = handle
                 .handle_rpc(&peer(2), Bytes::copy_from_slice(garbage))
                 .await;
             assert!(
-                matches!(Reply::decode(&reply), Ok(Reply::Refused(_))),
+                matches!(Reply::decode(&reply), Ok(Reply::Rejected(_))),
                 "{garbage:?}"
             );
         }
@@ -117,10 +117,10 @@ fn an_entry_of_a_newer_release_stops_the_node_with_a_message() {
         let cluster = Cluster::formed(18, 3).await;
         let leader = cluster.leader().unwrap();
         cluster.append(leader, "a").await.unwrap();
-        let raft = cluster.nodes[&leader].device.0.raft.clone();
+        let raft = cluster.nodes[&leader].handle.0.raft.clone();
         raft.write(types::Entry::raw(&[200, 0])).await.unwrap();
-        let device = cluster.nodes[&leader].device.clone();
-        let mut failure = device.failure();
+        let handle = cluster.nodes[&leader].handle.clone();
+        let mut failure = handle.failure();
         let reason = failure
             .wait_for(Option::is_some)
             .await
@@ -130,6 +130,6 @@ fn an_entry_of_a_newer_release_stops_the_node_with_a_message() {
         assert!(reason.contains("upgrade this node"), "{reason}");
         assert_eq!(cluster.nodes[&leader].journal.texts(), ["a"]);
         assert_eq!(cluster.append(leader, "b").await, Err(AppendError::Stopped));
-        assert_eq!(device.wait_applied(LogIndex(99)).await, Err(Stopped));
+        assert_eq!(handle.wait_applied(LogIndex(99)).await, Err(Stopped));
     });
 }

@@ -13,7 +13,7 @@ use crate::node::routing::query_clock;
 use crate::node::routing::relay::{self, Purpose};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
-use crate::wire::{Line, RpcError, decode, decode_shared, encode};
+use crate::wire::{PooledStream, RpcError, decode, decode_shared, encode};
 
 pub(super) struct Exchange<'a> {
     /// The relay, if the owner cannot be reached directly.
@@ -24,16 +24,20 @@ pub(super) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    async fn line(&self, node: &Node, to: &PeerAddr) -> Result<Line, String> {
+    async fn line(&self, node: &Node, to: &PeerAddr) -> Result<PooledStream, String> {
         let Some(via) = self.via else {
-            return node.calls.line(to).await.map_err(|error| error.to_string());
+            return node
+                .calls
+                .checkout(to)
+                .await
+                .map_err(|error| error.to_string());
         };
-        if let Some(line) = node.calls.kept(to, Some(via)) {
+        if let Some(line) = node.calls.take_idle(to, Some(via)) {
             return Ok(line);
         }
         // Boxed to keep the future of every call small.
         let (peer, stream) = Box::pin(relay::connect(node, to, via, Purpose::Call)).await?;
-        Ok(node.calls.new_line(peer, stream, Some(via.clone())))
+        Ok(node.calls.wrap(peer, stream, Some(via.clone())))
     }
 
     pub(super) async fn run(
@@ -53,7 +57,7 @@ impl Exchange<'_> {
             node.counters.add("malformed call responses");
             format!("the answer of {} cannot be read", owner.instance.node)
         };
-        let _permit = node.rpc.enter(to, Some(&*delivery.request.service)).await;
+        let _permit = node.rpc.acquire(to, Some(&*delivery.request.service)).await;
         loop {
             let mut line = self.line(node, to).await?;
             // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
@@ -95,7 +99,7 @@ impl Exchange<'_> {
                 node.clocks.record(&instance, reading, received_at);
                 // Otherwise it leads to a run that has gone.
                 if peer.instance == instance {
-                    node.calls.keep(to, line);
+                    node.calls.checkin(to, line);
                 }
                 continue;
             };
@@ -115,7 +119,7 @@ impl Exchange<'_> {
                 decode_shared(&response).ok_or_else(malformed)?;
             let received_at = node.environment.now();
             node.clocks.record(&peer.instance, reading, received_at);
-            node.calls.keep(to, line);
+            node.calls.checkin(to, line);
             return Ok(response);
         }
     }

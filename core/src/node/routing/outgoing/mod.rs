@@ -18,7 +18,7 @@ use super::links::{self, CHECK_AFTER};
 use super::messages::{CallRequest, CallResponse, CallTicket};
 use crate::api::guard::ShardGuard;
 use crate::node::{Node, OpenCalls};
-use crate::runtime::GoesOn;
+use crate::runtime::SpawnOnDrop;
 use crate::telemetry::spans::{self, CallStats};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{Answer, CallError, Request, Target};
@@ -452,7 +452,7 @@ async fn call_local(
             let retain_until = latest_after(node.environment.now(), client.left);
             let executed =
                 async move { execute_once(&own, guard, call, &ticket, retain_until).await };
-            GoesOn::new(node.environment.clone(), executed).await
+            SpawnOnDrop::new(node.environment.clone(), executed).await
         }
         None => execute(node, guard, call).await,
     };

@@ -118,7 +118,7 @@ pub(super) async fn append(
     let Some(raft) = node.raft.load_full() else {
         return ProposeResponse::NotLeader;
     };
-    match raft.append_nothing(Some(id.term)).await {
+    match raft.append_noop(Some(id.term)).await {
         Ok(index) => ProposeResponse::Settled(index),
         Err(AppendError::Unknown) => ProposeResponse::Unknown("not known".to_owned()),
         Err(_) => ProposeResponse::NotLeader,

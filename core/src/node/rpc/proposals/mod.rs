@@ -148,7 +148,7 @@ async fn send(
     };
     let mut is_sent = false;
     let exchange = async {
-        let _permit = node.rpc.enter(to, None).await;
+        let _permit = node.rpc.acquire(to, None).await;
         let (peer, stream) = node.rpc.connect_as_call(to).await?;
         let (kind, version) = (StreamKind::Propose, peer.version);
         let request = match version < EXACT_CALLS_VERSION {
@@ -250,7 +250,7 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
         .map_or((None, Epoch(0)), |(shard, epoch)| (Some(shard), epoch));
     match raft.append_in(term, shard, epoch, request.bytes).await {
         Ok((index, response)) => ProposeResponse::Applied(index, response),
-        Err(AppendError::Refused(stale)) => ProposeResponse::Stale(stale),
+        Err(AppendError::Rejected(stale)) => ProposeResponse::Stale(stale),
         Err(AppendError::NotLeader(_) | AppendError::Stopped) => ProposeResponse::NotLeader,
         Err(AppendError::Full) => ProposeResponse::Overloaded,
         Err(error @ AppendError::Unknown) => ProposeResponse::Unknown(error.to_string()),

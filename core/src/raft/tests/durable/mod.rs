@@ -11,7 +11,7 @@ use openraft::type_config::TypeConfigExt;
 use super::*;
 use crate::raft::durable::{self, Owner};
 use crate::raft::log_record::Origin;
-use crate::raft::log_store::KeptSnapshot;
+use crate::raft::log_store::SavedSnapshot;
 use crate::raft::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::storage::{Storage, StorageError};
 use crate::types::ids::{ClusterName, NodeId, StoreId};
@@ -312,14 +312,14 @@ impl History {
     }
 }
 
-impl PartialEq for KeptSnapshot {
+impl PartialEq for SavedSnapshot {
     fn eq(&self, other: &Self) -> bool {
         self.meta == other.meta && self.data.whole().unwrap() == other.data.whole().unwrap()
     }
 }
 
-fn snapshot(last: LogId) -> KeptSnapshot {
-    KeptSnapshot {
+fn snapshot(last: LogId) -> SavedSnapshot {
+    SavedSnapshot {
         meta: SnapshotMeta {
             last_log_id: Some(last),
             ..SnapshotMeta::default()

@@ -176,7 +176,7 @@ fn a_store_without_a_log_is_begun_anew_under_another_id() {
         assert_eq!(files_of(&disk).len(), 2, "{:?}", files_of(&disk));
         let files: Arc<dyn Files> = Arc::new(disk.clone());
         History::new(stores).play(HISTORY).await.unwrap();
-        let (third, mut stores) = durable::begin_anew(&files, &owner(), StoreId(3)).unwrap();
+        let (third, mut stores) = durable::reset(&files, &owner(), StoreId(3)).unwrap();
         assert_eq!(
             (third, held(&mut stores).await),
             (StoreId(3), Model::default())
