@@ -181,7 +181,7 @@ fn a_node_on_a_full_disk_stops_the_others_go_on_and_it_comes_back() {
     assert_eq!(third.ended().code(), Some(1));
     third.logs(&[
         "No space left on device",
-        "make room on the disk, then start the node again",
+        "free some disk space, then restart the node",
     ]);
     three.increment();
     fs::remove_file(small.outside("filler")).unwrap();

@@ -1,4 +1,4 @@
-//! Which cluster's raft messages are let in (and which cluster this node's messages name).
+//! The cluster id that incoming raft messages must carry, and that outgoing ones do.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,10 +7,10 @@ use super::log_record::Origin;
 use super::log_store::Stores;
 use crate::types::ids::ClusterId;
 
-/// One for each device; clones are the same.
+/// One per raft member. Clones share it.
 ///
-/// While the log is empty the engine decides, and may change its mind. From the first message on that may put
-/// an entry into the log the cluster is fixed for the life of the store.
+/// While the log is empty, the engine chooses the cluster and may change it. The first message that may add an entry to the log
+/// fixes the cluster for the life of the store.
 #[derive(Clone)]
 pub(super) struct AcceptedCluster {
     accepted: Arc<Mutex<Accepted>>,
@@ -44,7 +44,7 @@ impl AcceptedCluster {
         self.accepted().cluster
     }
 
-    /// Lets in messages of `cluster` and of no other. `false`: the log belongs to another one already.
+    /// Accepts messages from `cluster` only. Returns `false` if the log already belongs to another cluster.
     pub(super) fn accept(&self, cluster: ClusterId) -> bool {
         let mut accepted = self.accepted();
         if accepted.fixed {
@@ -54,7 +54,7 @@ impl AcceptedCluster {
         true
     }
 
-    /// The log is about to get entries of `cluster`. `false`: it belongs, or the node is promised, to another one.
+    /// Binds the log to `cluster` before it gets entries. Returns `false` if that is not the accepted cluster.
     pub(super) fn fix(&self, cluster: ClusterId, own: bool) -> io::Result<bool> {
         let mut accepted = self.accepted();
         if accepted.cluster != Some(cluster) {
@@ -67,7 +67,7 @@ impl AcceptedCluster {
         Ok(true)
     }
 
-    /// Whether this node began the log itself.
+    /// Whether this node initialised the log itself.
     pub(super) fn is_own(&self) -> bool {
         self.stores.origin().is_some_and(|origin| origin.own)
     }

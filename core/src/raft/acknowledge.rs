@@ -42,7 +42,7 @@ impl LocalMember {
         response.map_err(|_| Rejection::Stopped)
     }
 
-    /// Whether this is a heartbeat whose promise already holds, but which openraft would answer only after other writes.
+    /// Whether this is a heartbeat whose promise already holds, but whose reply openraft would delay behind other writes.
     fn would_wait_needlessly(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let is_durable = |prev: LogId| {
             self.stores.is_durable(&prev) || mutated(Mutant::HeartbeatAcknowledgesUnflushed)
@@ -54,8 +54,8 @@ impl LocalMember {
             && !mutated(Mutant::HeartbeatWaitsForDisk)
     }
 
-    /// Installs a snapshot unless the log covers it. Returns this member's vote: if that is the leader's, all that the
-    /// snapshot stands for is durable.
+    /// Installs a snapshot unless the log covers it. Returns this member's vote. If that equals the leader's, everything that the
+    /// snapshot covers is durable.
     pub(super) async fn install(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, Rejection> {
         let _alone = self.entries.lock().await;
         let last = snapshot.meta.last_log_id.ok_or(Rejection::Malformed)?;

@@ -1,8 +1,8 @@
-//! The application's state, on a thread of its own: the state machine hands it what is due, in order, and goes on with the
-//! shard maps. So nothing of the protocol waits for the application.
+//! Runs the application's replicated state on its own thread, so that the protocol never waits for the application. The state
+//! machine queues the application's entries in order and continues with the shard maps.
 //!
-//! What the engine is told of the maps may therefore be ahead of the application. Where that matters, in giving shards to this
-//! node, it is told so first ([`Input::Behind`]), and again when the application has come so far (rule S8).
+//! The maps that the engine sees may therefore be ahead of the application. That matters when this node acquires shards, so the
+//! engine first gets [`Input::Behind`], and [`Input::CaughtUp`] once the application has reached the map (rule S8).
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,26 +22,25 @@ use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, NoState, ReplicatedState, SnapshotWriter};
 
-/// How long those who wait for an entry may wait for others to be applied after it: to wake them for each would cost more
-/// than to apply it.
+/// How often waiters are woken while a batch is applied. Waking them for each entry would cost more than applying it.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
-/// What is told once nothing is applied any more.
+/// Published in place of an index once nothing more will be applied.
 const CLOSED: u64 = u64::MAX;
 
-/// The application's state. It outlives a raft member that is thrown away. Clones are the same state.
+/// The application's state. It outlives a discarded raft member. Clones share it.
 #[derive(Clone)]
 pub(crate) struct SharedState(Arc<Inner>);
 
 struct Inner {
     state: Mutex<Box<dyn ReplicatedState>>,
-    /// As it was at the start.
+    /// A snapshot of the initial state.
     initial: Bytes,
-    /// The application has none: it is not worth a thread.
+    /// The application has no replicated state, so it needs no thread.
     is_empty: bool,
 }
 
 impl SharedState {
-    /// `None`: the application has none.
+    /// `state` is `None` if the application has no replicated state.
     pub(crate) fn new(state: Option<Box<dyn ReplicatedState>>) -> io::Result<Self> {
         let is_empty = state.is_none();
         let state = state.unwrap_or_else(|| Box::new(NoState));
@@ -59,7 +58,7 @@ impl SharedState {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes it what it was at the start. Waits for a call that is under way.
+    /// Restores the initial state, after any call in progress has returned.
     pub(crate) fn reset(&self) {
         if let Err(error) = self.lock().restore(self.0.initial.clone()) {
             tracing::error!(%error, "the application cannot restore its own empty state");
@@ -67,7 +66,7 @@ impl SharedState {
     }
 }
 
-/// Calls the application. A panic there leaves its state unknown: the node must not go on with it.
+/// Calls the application and turns a panic into an error. The state is unknown after a panic, so the node must stop.
 pub(super) fn guarded<T>(what: &str, call: impl FnOnce() -> T) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|_| {
         io::Error::other(format!(
@@ -76,12 +75,12 @@ pub(super) fn guarded<T>(what: &str, call: impl FnOnce() -> T) -> io::Result<T> 
     })
 }
 
-/// How far the application has come.
+/// How much of the log the application has applied.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// One more than the index of the latest entry that was applied.
     applied: AtomicU64,
-    /// The same, now and then; [`CLOSED`]: no more will be.
+    /// `applied` as last published to waiters, or [`CLOSED`].
     published: watch::Sender<u64>,
     /// Bytes of entries that are still to be applied.
     unapplied: AtomicUsize,
@@ -118,7 +117,7 @@ impl Progress {
         self.unapplied.load(Ordering::Relaxed)
     }
 
-    /// From now on nothing is applied.
+    /// Stops applying entries, and fails all waiters.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.published.send_replace(CLOSED);
@@ -129,17 +128,17 @@ impl Progress {
     }
 }
 
-/// An entry that is the application's to apply: its token was its shard's.
+/// An application entry that passed the epoch check and is waiting to be applied.
 pub(super) struct AppEntry {
     pub(super) index: LogIndex,
     pub(super) shard: Option<ShardId>,
     pub(super) epoch: Epoch,
     pub(super) bytes: Bytes,
-    /// Whoever proposed it on this node.
+    /// Present if the entry was proposed on this node.
     pub(super) responder: Option<ApplyResponder<TypeConfig>>,
 }
 
-/// What the state machine hands its work to.
+/// The state machine's handle to the application's thread.
 pub(super) struct Application {
     shared: Arc<Shared>,
     thread: Worker,
@@ -151,16 +150,16 @@ struct Shared {
     inputs: mpsc::UnboundedSender<Input>,
     failure: Failure,
     environment: Environment,
-    /// How many jobs the thread was given, and how many it has done.
+    /// The numbers of submitted and of completed jobs.
     submitted: AtomicU64,
     done: AtomicU64,
-    /// What the engine waits for.
+    /// The point that the engine is waiting for the application to reach.
     mark: Mutex<Option<Mark>>,
 }
 
-/// The engine was told of maps to which the application has still to come.
+/// A shard map that the engine has seen, but that the application has not reached yet.
 struct Mark {
-    /// The entry that put them in force.
+    /// The entry that committed the map.
     index: LogIndex,
     /// The last job before it.
     job: u64,
@@ -195,7 +194,7 @@ impl Application {
         })
     }
 
-    /// Queues a job; after an error the node stops. Nothing comes of it if it failed, or if nothing is applied any more.
+    /// Queues a job. If it fails, the node stops. The receiver gets no value if the job fails or applying has stopped.
     fn submit<T: Send + 'static>(
         &mut self,
         job: impl FnOnce(&Shared, &mut dyn ReplicatedState) -> io::Result<T> + Send + 'static,
@@ -218,7 +217,7 @@ impl Application {
         done
     }
 
-    /// Applies these entries, after which all before `end` are applied.
+    /// Queues these entries. Once they are applied, so is every entry before index `end`.
     pub(super) fn apply(&mut self, entries: Vec<AppEntry>, end: u64) {
         if entries.is_empty() && self.shared.is_idle() {
             return self.shared.progress.reach(end);
@@ -229,9 +228,9 @@ impl Application {
         drop(self.submit(move |shared, state| shared.apply(state, entries, end)));
     }
 
-    /// The maps that the engine is told next are those after the entry at `index`: tells it first, if the application has not
-    /// come so far, and again when it has (rule S8). A node that owns nothing waits for more: that the application has nothing
-    /// left to do. It may have come to the map, and still have a long log before it.
+    /// Call before sending the engine the maps as of `index`. If the application is behind, sends [`Input::Behind`] now and
+    /// [`Input::CaughtUp`] when it reaches `index` (rule S8). A node that owns nothing also waits for the queue to empty, because
+    /// a long backlog may follow the map.
     pub(super) fn mark(&mut self, index: LogIndex, is_owner: bool) {
         let mut mark = self.shared.mark();
         if self.shared.is_idle() {
@@ -243,16 +242,16 @@ impl Application {
             job,
             is_owner,
         });
-        // The driver gone: the node is stopping, and nobody asks any more.
+        // Fails only if the driver has exited, which means that the node is stopping.
         let _ = self.shared.inputs.send(Input::Behind(index));
     }
 
-    /// The state as it is after all entries so far.
+    /// Begins a snapshot of the state after all entries queued so far.
     pub(super) fn begin_snapshot(&mut self) -> oneshot::Receiver<SnapshotWriter> {
         self.submit(|_, state| guarded("snapshot", || state.begin_snapshot()))
     }
 
-    /// Replaces the state by a snapshot, which holds all entries before `end`; `None`: by what it was at the start.
+    /// Restores a snapshot that covers all entries before `end`. `None` restores the initial state.
     pub(super) fn restore(&mut self, snapshot: Option<Bytes>, end: u64) {
         drop(self.submit(move |shared, state| {
             let snapshot = snapshot.unwrap_or_else(|| shared.state.0.initial.clone());
@@ -263,7 +262,7 @@ impl Application {
         }));
     }
 
-    /// Returns when all is done that was given.
+    /// Waits until all queued jobs have completed.
     pub(super) async fn wait_idle(&mut self) -> io::Result<()> {
         let done = self.submit(|_, _| Ok(()));
         done.await.map_err(|_| {
@@ -278,7 +277,7 @@ impl Shared {
         self.mark.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether all is done that was given.
+    /// Whether all queued jobs have completed.
     fn is_idle(&self) -> bool {
         self.done.load(Ordering::Acquire) == self.submitted.load(Ordering::Relaxed)
     }

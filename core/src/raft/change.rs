@@ -1,4 +1,4 @@
-//! Changes of the raft configuration (rule M1: by joint consensus, one at a time).
+//! Raft membership changes: by joint consensus, one at a time (rule M1).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::types::ids::RaftId;
 
 type Change = ChangeMembers<RaftId, MemberAddr>;
 
-/// What openraft is asked for: the main change, and perhaps the removal of members that it leaves behind.
+/// The calls to openraft: the main change, then the removal of any members that it leaves behind.
 #[derive(Debug, PartialEq)]
 struct Plan {
     change: Change,
-    /// Whether voters that are dismissed as such stay as learners.
+    /// Whether removed voters stay as learners.
     retain: bool,
     then_remove: BTreeSet<RaftId>,
 }
 
-/// The steps from the present configuration to the one that is wanted.
+/// Plans the steps from the `present` configuration to the `wanted` one.
 fn plan(present: &StoredMembership, wanted: &MemberChange) -> Plan {
     let members: BTreeMap<RaftId, MemberAddr> = wanted
         .members
@@ -40,8 +40,8 @@ fn plan(present: &StoredMembership, wanted: &MemberChange) -> Plan {
         .filter(|id| !members.contains_key(*id));
     let (gone_voters, gone_learners): (BTreeSet<RaftId>, BTreeSet<RaftId>) =
         gone.cloned().partition(|id| voters.contains(id));
-    // While the configuration is joint the old voters must stay members, so they cannot be removed by name. Openraft
-    // drops either all dismissed voters with the second step, or none.
+    // Old voters must stay members while the configuration is joint, so they cannot be removed by name. In its second step
+    // openraft drops either all former voters or none.
     let demoted = voters
         .iter()
         .any(|id| !wanted.voters.contains(id) && members.contains_key(id));
@@ -61,7 +61,7 @@ fn plan(present: &StoredMembership, wanted: &MemberChange) -> Plan {
 }
 
 impl LocalMember {
-    /// Whether the configuration is now the one that was asked for.
+    /// Changes the configuration. Returns whether that succeeded.
     pub(super) async fn change_members(&self, wanted: MemberChange) -> bool {
         if self.changing.swap(true, Ordering::SeqCst) {
             return false;
@@ -132,10 +132,10 @@ impl LocalMember {
             .is_ok()
     }
 
-    /// A leader that fell in the middle of a change left a joint configuration: openraft leaves it there.
+    /// Completes a joint configuration that a failed leader left behind, which openraft does not do.
     ///
-    /// Voters that it dismissed stay as learners, for the engine to remove them if it still wants that; except those
-    /// whose name came back with another store: nobody would.
+    /// Former voters stay as learners, and the engine removes them if it still wants to. Those whose node has rejoined with
+    /// another store are removed here, because the engine would not.
     pub(super) fn finish_abandoned_change(self: &Arc<Self>, seen: &Metrics) {
         let joint = seen.membership_config.membership().get_joint_config();
         let [.., last] = joint.as_slice() else { return };
@@ -156,7 +156,7 @@ impl LocalMember {
         let local = self.clone();
         self.environment.spawn(async move {
             if !local.execute(plan).await {
-                // Just elected, or about to be deposed: not at once again.
+                // This leader was just elected or is about to be deposed: back off before the retry.
                 local.environment.sleep(local.heartbeat()).await;
             }
             local.changing.store(false, Ordering::SeqCst);

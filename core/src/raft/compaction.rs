@@ -1,8 +1,8 @@
-//! Keeps the log small, and long enough for members that are being brought up to date.
+//! Log compaction: keeps the log small, but retains the entries that lagging members still need.
 //!
-//! Openraft drops what is in a snapshot whoever is still to get it. A member that takes longer to receive one snapshot than
-//! the others to take the next would be sent one after the other, for ever. So the log is dropped from here, and what follows
-//! a snapshot that is being sent stays. Others that come meanwhile are sent the same one.
+//! Openraft purges the entries that a snapshot covers even if a member still needs them. A member that takes longer to receive a
+//! snapshot than the leader takes to build the next would then never catch up. So this module purges the log instead, and retains
+//! the entries after any snapshot that is being sent. Other members that need a snapshot meanwhile get the same one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,30 +18,30 @@ use crate::types::ids::RaftId;
 use crate::types::limits::MAX_LOG_BYTES;
 use crate::types::time::Time;
 
-/// Bytes of new entries after which a snapshot is taken, however few entries they are, unless it is larger itself: openraft counts
-/// entries, and one may be a megabyte. More than this is not kept for the case that somebody may want it.
+/// Bytes of new entries that trigger a snapshot, unless the latest snapshot is larger. Openraft only counts entries, and one
+/// entry may be a megabyte. A log above this size retains no entries that no member is known to need.
 pub(super) const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
-/// Bytes of log that are kept for members that need it; or twice as many as the snapshot has, if that is more, since the time
-/// that a member needs grows with the snapshot. Past that it is cheaper to send another one.
+/// Bytes of log that are retained for lagging members, or twice the snapshot's size if that is more, because catching up takes
+/// longer with a larger snapshot. Beyond that, sending another snapshot is cheaper.
 const LOG_RETENTION_BYTES: usize = 128 << 20;
-/// Snapshots up to this size are taken whenever openraft asks for one: by default after 10,000 entries, which take as much in the
-/// log, however small they are.
+/// Snapshots up to this size are taken whenever openraft requests one. By default that is every 10,000 entries, which take about
+/// this much space in the log, however small they are.
 const SMALL_SNAPSHOT_BYTES: u64 = 4 << 20;
-/// Bytes of new entries that a large snapshot waits for at most. They are in memory, and a node applies them at every start. With
-/// as many for members that are behind, the log has half the size at which proposals are refused.
+/// Maximum bytes of new entries between two large snapshots. These entries stay in memory and are replayed at every start. With
+/// as many retained for lagging members, the log is half the size at which proposals are rejected.
 const MAX_BYTES_BETWEEN_SNAPSHOTS: u64 = MAX_LOG_BYTES as u64 / 4;
 
-/// Members that are being sent a snapshot, or were lately. Clones are the same.
+/// Members that are receiving a snapshot, or recently were. Clones share the list.
 #[derive(Clone, Default)]
 pub(super) struct Receivers(Arc<Mutex<BTreeMap<RaftId, Receiver>>>);
 
 struct Receiver {
     snapshot: SavedSnapshot,
-    /// When the latest attempt ended; `None`: it is under way.
+    /// When the latest attempt ended, or `None` while it is in flight.
     ended_at: Option<Time>,
 }
 
-/// An attempt to send a snapshot, until it is dropped.
+/// A guard that marks a snapshot transfer as in flight until it is dropped.
 pub(super) struct Sending {
     receivers: Receivers,
     to: RaftId,
@@ -64,7 +64,7 @@ impl Receivers {
         }
     }
 
-    /// The newest snapshot that somebody is being sent and the log goes on from, which begins behind `purged`.
+    /// The newest snapshot that is being sent and that the log, purged up to `purged`, still continues from.
     pub(super) fn snapshot(&self, purged: Option<LogId>) -> Option<SavedSnapshot> {
         let receivers = self.lock();
         let snapshots = receivers.values().map(|receiver| &receiver.snapshot);
@@ -74,7 +74,7 @@ impl Receivers {
             .cloned()
     }
 
-    /// Forgets those who have what they were sent, are no members any more, or were given up.
+    /// Removes receivers that have their snapshot, are no longer members, or have timed out.
     fn forget(&self, matched: &BTreeMap<RaftId, Option<u64>>, now: Time) {
         self.lock().retain(|id, receiver| {
             let waits = |ended_at: Time| now < ended_at + SNAPSHOT_RESUME_TIMEOUT;
@@ -99,7 +99,7 @@ impl Drop for Sending {
 }
 
 impl LocalMember {
-    /// The entry from which on some member needs the log that is being sent a snapshot, or is behind and has answered lately.
+    /// The lowest index from which a member needs the log, among those that are receiving a snapshot or have responded recently.
     fn oldest_needed(&self, seen: &Metrics) -> Option<u64> {
         let now = self.environment.now();
         let matched = seen.replication.iter().flatten();
@@ -123,8 +123,8 @@ impl LocalMember {
     }
 }
 
-/// Bytes of new entries that the next snapshot waits for: as many as the latest has, so that what is written to the disk stays in
-/// proportion to what is proposed, however large the state is.
+/// Bytes of new entries required for the next snapshot. It equals the size of the latest one, so that disk writes stay
+/// proportional to proposals however large the state is.
 fn snapshot_threshold(stores: &Stores) -> u64 {
     let latest = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
     match latest {
@@ -133,14 +133,14 @@ fn snapshot_threshold(stores: &Stores) -> u64 {
     }
 }
 
-/// Whether to take a snapshot when openraft asks for it, which counts entries only.
+/// Whether to take a snapshot that openraft has requested. Openraft only counts entries.
 pub(super) fn is_snapshot_due(stores: &Stores) -> bool {
     stores.log_bytes().1 >= snapshot_threshold(stores)
 }
 
-/// Runs for the life of the device. Of a log that is in a snapshot so many entries are kept for those who are a little behind.
+/// The compaction task. It retains `keep` entries that a snapshot covers, for members that lag slightly.
 pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
-    // The latest snapshot, and the bytes of new entries when another was asked for.
+    // The latest snapshot, and the bytes of new entries when the next one was requested.
     let mut latest = (None, 0);
     loop {
         let again = local.environment.sleep(local.election_max());
@@ -187,7 +187,7 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
                 if oldest_needed.is_some_and(|oldest_needed| oldest_needed < upto) {
                     tracing::warn!(
                         bytes,
-                        "a member does not keep up with the log and is sent another snapshot: it needs a faster link or \
+                        "a member cannot keep up with the log and will get another snapshot: it needs a faster link or \
                          disk, or fewer writes until it has caught up"
                     );
                 }

@@ -1,4 +1,4 @@
-//! Opening a data directory: what is in it, checked, and then repaired where a loss of power explains what is wrong.
+//! Opens a data directory: reads and verifies its contents, and repairs what a power loss can explain.
 
 use std::io;
 use std::path::Path;
@@ -20,10 +20,10 @@ use crate::wal::inspection::{Inspection, LogInspection, MembershipInspection, Sn
 use crate::wal::segments::{self, Log, Scan};
 use crate::wal::{Fault, StorageError, snapshot_file};
 
-/// The log of a store that was never completed has a checkpoint of nothing, and no more.
+/// Maximum size of the log of a store whose creation was interrupted. It holds only an empty checkpoint.
 const MAX_INCOMPLETE_LOG_BYTES: u64 = 128;
 
-/// Whose directory it must be.
+/// The node that the directory must belong to.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner {
     pub(crate) cluster: ClusterName,
@@ -40,7 +40,7 @@ impl Owner {
     }
 }
 
-/// An open store and its id; or why there is none.
+/// An open store and its id.
 pub(crate) type Opened = Result<(StoreId, Stores), StorageError>;
 
 /// What a store holds, as read without changing it.
@@ -49,12 +49,12 @@ pub(super) struct Contents {
     pub(super) identity: Identity,
     pub(super) replay: Replay,
     pub(super) found: Scan,
-    /// The newest snapshot: its number in the file's name, its description, and bytes of state.
+    /// The newest snapshot: the number in its file name, its metadata, and the size of its state.
     pub(super) snapshot: Option<(u64, SnapshotMeta, u64)>,
 }
 
-/// Opens the store of a directory that is locked by the caller, for this owner; a directory without a log, or with an
-/// empty one, gets a new store with the id `fresh`. Blocks.
+/// Opens the store in a directory that the caller has locked. If the log is missing or empty, creates a new store with the id
+/// `fresh`. Blocks.
 pub(crate) fn open(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Opened {
     open_files(files, owner, fresh).map_err(|error| match error {
         OpenError::Fault(fault) => fault.at(&**files),
@@ -62,7 +62,7 @@ pub(crate) fn open(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Ope
     })
 }
 
-/// Throws away what is in the directory: a new, empty store with the id `fresh`. Blocks.
+/// Replaces the directory's store by a new, empty one with the id `fresh`. Blocks.
 pub(crate) fn reset(files: &Arc<dyn Files>, owner: &Owner, fresh: StoreId) -> Opened {
     create(files, owner, fresh).map_err(|fault| fault.at(&**files))
 }
@@ -104,7 +104,7 @@ fn open_files(
     }
     let contents = read(&**files, identity)?;
     if contents.replay.head.last.is_none() && contents.snapshot.is_none() {
-        // What an earlier run promised under this store's id binds nobody (rule B2).
+        // Promises that an earlier incarnation made under this store's id are void (rule B2).
         return Ok(create(files, owner, fresh)?);
     }
     Ok(resume(files, contents)?)
@@ -133,8 +133,7 @@ pub(super) fn read(files: &dyn Files, identity: Identity) -> Result<Contents, Fa
         && covered.is_none_or(|covered| covered.index < purged.index)
     {
         let name = snapshot_file::snapshot_name(store, purged.index + 1);
-        let what =
-            format!("the snapshot that the log goes on from, after entry {purged}, is missing");
+        let what = format!("the snapshot that covers the log up to entry {purged} is missing");
         return Err(Fault::corrupt(&name, 0, what));
     }
     Ok(Contents {
@@ -153,23 +152,19 @@ fn read_snapshot(
     let snapshot = snapshot_file::open(files, store, number)?;
     let meta = format::decode_meta(&snapshot.description).map_err(|error| {
         let name = snapshot_file::snapshot_name(store, number);
-        Fault::corrupt(
-            &name,
-            0,
-            format!("its description cannot be understood: {error}"),
-        )
+        Fault::corrupt(&name, 0, format!("its metadata cannot be decoded: {error}"))
     })?;
     snapshot.read_chunks(|_| {})?;
     Ok((number, meta, snapshot.state_bytes()))
 }
 
-/// Whose directory it is, if it is anybody's.
+/// The node that the directory belongs to, if any.
 pub(crate) fn owner(files: &dyn Files) -> Result<Option<NodeId>, StorageError> {
     let identity = identity::read(files).map_err(|fault| fault.at(files))?;
     Ok(identity.and_then(|identity| NodeId::new(&identity.node).ok()))
 }
 
-/// What a directory holds, for people.
+/// Describes the contents of a directory, for operators.
 pub(crate) fn inspect(files: &dyn Files, dir: &Path) -> Result<Inspection, StorageError> {
     let fault = |fault: Fault| fault.at(files);
     let Some(identity) = identity::read(files).map_err(fault)? else {
@@ -250,7 +245,7 @@ impl Contents {
     }
 }
 
-/// Without an identity there may be the beginning of a log, from a first start that was interrupted.
+/// Checks a directory that has no identity file. It may hold only the start of a log, left by an interrupted first start.
 fn check_uninitialised(files: &dyn Files) -> Result<(), Fault> {
     for name in files.list().map_err(Fault::io("list", ""))? {
         let log = segments::parse_segment_name(&name);
@@ -264,14 +259,14 @@ fn check_uninitialised(files: &dyn Files) -> Result<(), Fault> {
             _ => false,
         };
         if !is_harmless {
-            let what = format!("the file is missing, but {name} is there");
+            let what = format!("the file is missing, but {name} exists");
             return Err(Fault::corrupt(IDENTITY_FILE, 0, what));
         }
     }
     Ok(())
 }
 
-/// Makes a new store, and then lets go of the one before.
+/// Creates a new store, then removes the previous one.
 fn create(
     files: &Arc<dyn Files>,
     owner: &Owner,
@@ -289,18 +284,18 @@ fn create(
 /// Everything that a store holds.
 #[derive(Debug, Default)]
 pub(super) struct StoreImage {
-    /// As it is before the entries.
+    /// The log's metadata before `entries` are appended.
     pub(super) head: Head,
-    /// In their order.
+    /// In index order.
     pub(super) entries: Vec<LogEntry>,
-    /// What the log goes on from.
+    /// The snapshot that the log continues from.
     pub(super) snapshot: Option<(SnapshotMeta, Arc<[Bytes]>)>,
 }
 
-/// Entries that are handed to the operating system at once.
+/// Entries per write to the operating system.
 const WRITE_BATCH_ENTRIES: usize = 1_000;
 
-/// Writes a new store. It takes the place of the one before, if there is one, when the identity is replaced.
+/// Writes a new store. It supersedes any previous store atomically, when the identity file is replaced.
 pub(super) fn write(
     files: &Arc<dyn Files>,
     identity: &Identity,
@@ -339,7 +334,7 @@ fn resume(files: &Arc<dyn Files>, contents: Contents) -> Result<(StoreId, Stores
     if torn_bytes > 0 {
         tracing::info!(
             bytes = torn_bytes,
-            "cut off the end of the log, where a write was interrupted"
+            "truncated the torn tail of the log, left by an interrupted write"
         );
     }
     remove_leftovers(&**files, store).map_err(Fault::io("clean up", ""))?;
@@ -351,7 +346,7 @@ fn resume(files: &Arc<dyn Files>, contents: Contents) -> Result<(StoreId, Stores
     let log = Log::resume(files.clone(), found).map_err(&failed)?;
     let mut writer = Writer::new(log, replay.head.clone());
     let (number, meta) = snapshot.map(|(number, meta, _)| (number, meta)).unzip();
-    // The power went between a snapshot from the leader and the purge of the log before it.
+    // Power was lost after a leader's snapshot was saved, but before the log was purged.
     let covered = meta.as_ref().and_then(|meta| meta.last_log_id);
     if let Some(covered) = covered
         && replay
@@ -380,7 +375,7 @@ fn resume(files: &Arc<dyn Files>, contents: Contents) -> Result<(StoreId, Stores
     Ok((store, stores))
 }
 
-/// Removes what was being written when the power went, and what belongs to a store that was thrown away.
+/// Removes temporary files left by a power loss, and the files of discarded stores.
 fn remove_leftovers(files: &dyn Files, store: StoreId) -> io::Result<()> {
     for name in files.list()? {
         let log = segments::parse_segment_name(&name).map(|(of, _)| of);

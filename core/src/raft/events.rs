@@ -1,41 +1,40 @@
-//! What openraft's metrics say, as inputs of the engine.
+//! Turns openraft's metrics into inputs of the engine.
 //!
 //! # The `q` of rule L3
 //!
-//! `RaftMetrics::last_quorum_acked` is that time, on the lease clock (the runtime's instants are readings of it).
-//! Read in openraft 0.10.0-alpha.37:
+//! `q` is `RaftMetrics::last_quorum_acked`. It is a time of the lease clock, because the runtime's instants are readings of that
+//! clock. The following was verified in the source of openraft 0.10.0-alpha.37:
 //!
-//! - *Sending times.* `core/raft_core.rs::broadcast_heartbeat` reads the clock before it hands the heartbeat to the
-//!   workers; `core/heartbeat/worker.rs::do_run` returns that same stamp with the answer. For entries
-//!   `replication/inflight_append_queue.rs::push` reads the clock when the request is made, before it is sent; for
-//!   snapshots `replication/snapshot_transmitter.rs::send_snapshot` does, before the first chunk. A later reading is
-//!   never used, *provided that one append request is in flight to a member at a time*: see
-//!   [`network`](super::network), which therefore does not pipeline.
-//! - *Answers in this term.* Success and conflict count (the follower accepted the leader's vote before it compared
-//!   logs), `HigherVote` does not (`worker.rs::handle_stream_result`, `replication/mod.rs::handle_response_stream`).
-//!   Progress is matched to the stream it came on, whose id no other term shares
+//! - *Sending times.* `core/raft_core.rs::broadcast_heartbeat` reads the clock before it passes the heartbeat to the workers, and
+//!   `core/heartbeat/worker.rs::do_run` returns that timestamp with the response. For entries,
+//!   `replication/inflight_append_queue.rs::push` reads the clock before the request is sent. For snapshots,
+//!   `replication/snapshot_transmitter.rs::send_snapshot` reads it before the first chunk. A later reading is never used,
+//!   *provided that only one append request per member is in flight*. [`network`](super::network) therefore does not pipeline.
+//! - *Responses in this term.* Success and conflict count, because the follower accepted the leader's vote before it compared
+//!   logs. `HigherVote` does not (`worker.rs::handle_stream_result`, `replication/mod.rs::handle_response_stream`). Progress is
+//!   matched to the stream that it arrived on, whose id is unique to the term
 //!   (`engine/handler/replication_handler/mod.rs::try_update_leader_clock`).
-//! - *Quorums.* `proposer/leader.rs::Leader::clock_progress` is a `VecProgress` over the effective membership, so a
-//!   joint configuration needs a quorum of both sets, learners are kept but never counted, and a leader that is no
-//!   voter is kept as nothing or a learner. `update_clock` sets the leader's own entry to the newest *answered*
-//!   stamp: less than "now", which is on the safe side, and exactly as good as "now" for two voters or more.
-//! - *When.* `core/raft_core.rs::runtime_loop` flushes all metrics before it waits for the next message, so after
-//!   every answer. `Raft::metrics` is notified of each flush; `data_metrics` carries the time too, `server_metrics`
-//!   does not. What a reader sees may be old, which makes `q` smaller: safe.
+//! - *Quorums.* `proposer/leader.rs::Leader::clock_progress` is a `VecProgress` over the effective membership. So a joint
+//!   configuration needs a quorum of both sets, learners are tracked but never counted, and a leader that is not a voter is
+//!   absent or a learner. `update_clock` sets the leader's own entry to the newest *acknowledged* timestamp. That is earlier than
+//!   "now", hence safe, and equivalent to "now" with two or more voters.
+//! - *Freshness.* `core/raft_core.rs::runtime_loop` flushes all metrics before it waits for the next message, hence after every
+//!   response. `Raft::metrics` is notified of each flush. `data_metrics` carries the time too, `server_metrics` does not. A
+//!   reader may see a stale value, which only makes `q` earlier and is safe.
 //!
-//! A sole voter gets no answers: its own entry stays at the time of its election. It is asked instead, in its core,
-//! where no vote can be given at the same moment, and answers with the clock's reading (`sole_voter_now`).
+//! A sole voter gets no responses, so its own entry stays at the time of its election. `sole_voter_now` reads the clock inside
+//! openraft's core instead, where no vote can be granted concurrently.
 //!
 //! # Leadership
 //!
-//! `state == Leader` only after a quorum's votes have arrived (`engine/engine_impl.rs::handle_vote_resp`, then
-//! `establish_leader`): whoever reads the clock on seeing it reads `t` of rule L4. Leadership is not restored
-//! without a vote after a restart (`enable_leader_restore` is off).
+//! `state == Leader` holds only after a quorum's votes have arrived (`engine/engine_impl.rs::handle_vote_resp`, then
+//! `establish_leader`), so a clock reading taken after seeing it is a valid `t` of rule L4. A restart does not restore leadership
+//! without an election (`enable_leader_restore` is off).
 //!
-//! Rule L6: an isolated leader stays `Leader` in openraft, refuses writes, and stops its heartbeats by the
-//! quorum-loss probe. Here it stays `is_leader`, but is shown as knowing no leader. It is never shown as deposed and
-//! then as leader again *in the same term*: an engine that forgot which nodes it had excused (rule L5) while a
-//! commit of its own was still in the log would grant to them again, and rule P1 would not void that commit.
+//! Rule L6: in openraft an isolated leader stays `Leader`, rejects writes, and pauses its heartbeats between quorum-loss probes.
+//! It is reported with `is_leader` set but with no known leader. It is never reported as deposed and then as leader again *in the
+//! same term*. Otherwise the engine would forget which nodes it had excused (rule L5) while one of its commits was still in the
+//! log. It would grant leases to them again, and rule P1 would not void that commit.
 //!
 //! # Rule M1
 //!
@@ -62,7 +61,7 @@ use crate::runtime::raft::RaftInstant;
 use crate::types::ids::{ClusterId, LogIndex, RaftId, Term};
 use crate::types::time::Time;
 
-/// What the engine was told last.
+/// What was last reported to the engine.
 #[derive(Default)]
 struct Reported {
     leadership: Option<Leadership>,
@@ -72,17 +71,18 @@ struct Reported {
     quorum: Option<(Term, Time)>,
     snapshot: Option<LogId>,
     only_own: Option<bool>,
-    /// How long the disk takes.
+    /// The disk's sync latency.
     disk: Duration,
-    /// Since when this node is the leader in this term.
+    /// The term in which this node leads, and since when.
     leading_since: Option<(Term, Time)>,
 }
 
-/// Runs for the life of the device.
+/// The task that reports raft's state to the engine and runs its timers.
 ///
-/// Raft flushes its metrics after every message, mostly to say what it said before: `metrics` is notified each time, its two
-/// parts only when something has changed. They are sent first, so a look may come too early to see what woke it: another look
-/// follows within a heartbeat. [`run_timers`](LocalMember::run_timers) says when time alone may change something.
+/// Openraft flushes its metrics after every message, mostly unchanged. `metrics` is notified each time, but `data_metrics` and
+/// `server_metrics` only on a change, so this task waits on those two. They are published before `metrics`, so a read may miss
+/// the change that caused the wake-up. Another read follows within a heartbeat. [`run_timers`](LocalMember::run_timers) returns
+/// the next time at which a timeout may change something.
 pub(super) async fn run(local: Arc<LocalMember>) {
     let metrics = local.raft.metrics();
     let (mut data, mut server) = (local.raft.data_metrics(), local.raft.server_metrics());
@@ -100,7 +100,7 @@ pub(super) async fn run(local: Arc<LocalMember>) {
         let soon = || local.environment.now() + local.heartbeat();
         let next = tokio::select! {
             biased;
-            // First, or a busy log would keep heartbeats from being sent.
+            // The timer comes first, or a busy log would starve heartbeats.
             () = &mut timer => {
                 due = local.run_timers().await;
                 timer.set(sleep_until(due));
@@ -123,7 +123,7 @@ pub(super) async fn run(local: Arc<LocalMember>) {
     local.record_fatal(&state.err().unwrap_or(Fatal::Panicked));
 }
 
-/// The cluster of the log, and whether it holds nothing but this node's own initialisation; `None`: it is empty.
+/// The log's cluster, and whether the log holds only this node's own initialisation. `None` if the log is empty.
 pub(super) fn initialised(local: &LocalMember, seen: &Metrics) -> Option<(ClusterId, bool)> {
     let (last, cluster) = (seen.last_log_index?, local.accepted.cluster()?);
     let only_own = local.accepted.is_own() && last == 0 && seen.current_leader.is_none();
@@ -131,7 +131,7 @@ pub(super) fn initialised(local: &LocalMember, seen: &Metrics) -> Option<(Cluste
 }
 
 impl Reported {
-    /// `answer`: what the core has just said, if this node is the only voter.
+    /// `sole_ack` is the result of [`sole_voter_now`], if this node is the only voter.
     fn report(&mut self, local: &Arc<LocalMember>, seen: &Metrics, sole_ack: Option<(Term, Time)>) {
         let now = local.environment.now();
         self.report_members(local, seen, now);
@@ -150,12 +150,12 @@ impl Reported {
         }
     }
 
-    /// The first entry came, from this node itself or from a leader; or more than the own initialisation.
+    /// Reports the log's first entry, whether local or from a leader, and again when the log outgrows a local initialisation.
     fn report_initialised(&mut self, local: &LocalMember, seen: &Metrics) {
         let Some((cluster, only_own)) = initialised(local, seen) else {
             return;
         };
-        // Once there is more it never becomes less.
+        // `only_own` never goes from false back to true.
         if self.only_own.is_none() || (self.only_own == Some(true) && !only_own) {
             self.only_own = Some(only_own);
             local.send_input(Input::Initialised { cluster, only_own });
@@ -214,12 +214,12 @@ impl Reported {
         if is_sole_voter(&seen.membership_config, &local.me) {
             return sole_ack.or(self.quorum).filter(|(of, _)| *of == term);
         }
-        // It goes back for a moment when a non-voter gets a vote, whose last heartbeat is older than those of the others.
+        // Openraft's value briefly goes back when a non-voter is promoted, because its last heartbeat is older than the others'.
         let latest = seen.last_quorum_acked.map(|at| (term, at.into_inner().0));
         latest.max(self.quorum.filter(|(of, _)| *of == term))
     }
 
-    /// The term in which this node leads as the only voter, if it is time to ask its core for `q`.
+    /// The term in which this node leads as the only voter, if `q` is due to be refreshed.
     fn sole_voter_term(&self, local: &LocalMember, seen: &Metrics) -> Option<Term> {
         let term = Term(seen.current_term);
         let is_fresh = |(of, at): (Term, Time)| {
@@ -231,7 +231,7 @@ impl Reported {
         asks.then_some(term)
     }
 
-    /// The configuration when it changes; how far members have come, once a heartbeat.
+    /// Reports the configuration when it changes, and replication progress once per heartbeat.
     fn report_members(&mut self, local: &LocalMember, seen: &Metrics, now: Time) {
         let is_same = Arc::ptr_eq(&self.membership, &seen.membership_config);
         let changed = !is_same && *self.membership != *seen.membership_config;
@@ -257,7 +257,7 @@ impl Reported {
             .filter_map(|(id, log)| Some((id.clone(), LogIndex(log.as_ref()?.index))))
             .collect();
         let last_index = LogIndex(seen.last_log_index.unwrap_or(0));
-        // Followers need not hear of every entry.
+        // Only a leader reports each new entry.
         let moved = seen.replication.is_some() && last_index != self.members.last_index;
         if changed || moved || matched != self.members.matched {
             self.members.matched = matched;
@@ -290,7 +290,7 @@ fn members_of(membership: &StoredMembership) -> RaftMembers {
     }
 }
 
-/// The clock's reading at a moment at which this node, the only voter, still leads in `term`.
+/// Reads the clock at a moment when this node, the only voter, still leads in `term`.
 async fn sole_voter_now(local: &LocalMember, term: Term) -> Option<(Term, Time)> {
     let (me, environment) = (local.me.clone(), local.environment.clone());
     let leads_now = local.raft.with_raft_state(move |state| {

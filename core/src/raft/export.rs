@@ -1,4 +1,4 @@
-//! Writes what a running member holds into a data directory, for when a majority is lost and nobody has one.
+//! Exports a running member's store to a data directory, for recovery when a majority is lost and no node has one.
 
 use std::io;
 use std::path::Path;
@@ -12,8 +12,7 @@ use crate::wal::files::Files;
 use crate::wal::{self, StorageError};
 
 impl RaftHandle {
-    /// Writes a copy of the store, as if it had always been in this directory. It may be older than the store by the time that
-    /// somebody uses it, as any backup.
+    /// Writes a copy of the store as an ordinary data directory. Like any backup, it may be stale by the time it is used.
     pub(crate) async fn save(&self, cluster: &ClusterName, dir: &Path) -> Result<(), StorageError> {
         let owner = Owner {
             cluster: cluster.clone(),

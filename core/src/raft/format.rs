@@ -13,9 +13,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::types::{self, Entry, MemberAddr, TypeConfig};
 use crate::types::ids::RaftId;
 
-/// A type of openraft that is sent or stored.
+/// An openraft type that is sent or stored.
 pub(super) trait Format: Sized {
-    /// What is serialised in its place.
+    /// The type that is serialised instead.
     type Layout: Serialize + DeserializeOwned;
 
     fn to_layout(&self) -> Self::Layout;
@@ -33,7 +33,7 @@ pub(super) fn deserialize<'de, T: Format, D: Deserializer<'de>>(from: D) -> Resu
     T::from_layout(layout).ok_or_else(|| D::Error::custom("invalid vote or membership"))
 }
 
-/// The description in a snapshot's file.
+/// Encodes the metadata for a snapshot file.
 pub(super) fn encode_meta(meta: &types::SnapshotMeta) -> postcard::Result<Vec<u8>> {
     postcard::to_stdvec(&meta.to_layout())
 }
@@ -355,7 +355,7 @@ impl Format for raft::TransferLeaderRequest<TypeConfig> {
     }
 }
 
-/// What the leader expected, then what the member has.
+/// Each variant holds the value that the leader expected, then the member's actual one.
 #[derive(Serialize, Deserialize)]
 pub(super) enum TransferError {
     VoteChanged(Vote, Vote),

@@ -1,15 +1,15 @@
-//! The encoding of raft messages, as fuzz targets see it.
+//! Entry points for fuzzing the encoding of raft messages.
 
 use bytes::Bytes;
 
 use super::rpc::{Reply, Request};
 
-/// Reads a request of a raft member and writes it again; `None` if it is none.
+/// Decodes and re-encodes a raft request. `None` if the bytes are invalid.
 pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
     Some(Request::decode(bytes).ok()?.encode())
 }
 
-/// Reads a reply of a raft member and writes it again; `None` if it is none.
+/// Decodes and re-encodes a raft reply. `None` if the bytes are invalid.
 pub fn reencode_reply(bytes: &[u8]) -> Option<Bytes> {
     Some(Reply::decode(bytes).ok()?.encode())
 }

@@ -1,8 +1,10 @@
-//! Writes the durable log: in order, in batches, off the asynchronous threads.
+//! Writes the durable log in order, with group commit, off the async threads.
 //!
-//! Whoever changes the log queues a record. One task at a time has all that is queued written and synchronised, by a
-//! thread of the log's own, and only then says so; what is queued meanwhile is the next batch. An error is final: what the disk holds is unknown from
-//! then on, so nothing is retried, everything that waits is told, and raft stops.
+//! Each change of the log queues a record. A single task has the log's own thread write and fsync everything that is queued, and
+//! only then acknowledges it. Records queued meanwhile form the next batch.
+//!
+//! An I/O error is final, because the disk's contents are unknown afterwards: nothing is retried, all waiters fail, and raft
+//! stops.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,7 +31,7 @@ pub(super) struct Journal {
     thread: Mutex<Option<Worker>>,
     /// Held while a snapshot is written or read.
     pub(super) snapshots: Mutex<()>,
-    /// How long it takes to make a batch durable.
+    /// Recent times to make a batch durable.
     sync_latencies: Mutex<RecentDurations>,
 }
 
@@ -37,17 +39,17 @@ pub(super) struct Journal {
 #[derive(Debug, Default)]
 struct Queue {
     batch: Batch,
-    /// Written with the next batch; it is not worth one of its own.
+    /// Written with the next batch. It does not justify a batch of its own.
     committed: Option<Option<LogId>>,
     is_writing: bool,
     failed: Option<Failure>,
 }
 
-/// Records that are written together, and who waits for them.
+/// Records that are written together, and their waiters.
 #[derive(Debug, Default)]
 struct Batch {
     records: Vec<LogRecord>,
-    /// How many calls of `append` are among them.
+    /// The number of `append` calls in the batch.
     appends: usize,
     acks: Vec<oneshot::Sender<Result<(), Failure>>>,
 }
@@ -66,7 +68,7 @@ impl Batch {
     }
 }
 
-/// What became of a batch: whom to tell, and what may be removed.
+/// What remains to do once a batch is written: the waiters to notify, and the index up to which segments can be removed.
 #[derive(Debug, Default)]
 struct Outcome {
     purged: Option<u64>,
@@ -74,7 +76,7 @@ struct Outcome {
     acks: Vec<oneshot::Sender<Result<(), Failure>>>,
 }
 
-/// Why nothing is written any more.
+/// Why the journal has stopped writing.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     kind: io::ErrorKind,
@@ -85,13 +87,13 @@ impl Failure {
     fn new(error: &io::Error) -> Self {
         let advice = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                "make room on the disk, then start the node again"
+                "free some disk space, then restart the node"
             }
-            _ => "look at the disk and at the system's log, then start the node again",
+            _ => "check the disk and the system log, then restart the node",
         };
         let text = format!(
-            "the data directory cannot be written: {error}. Nothing is retried, since what the disk holds is unknown \
-             now: {advice}"
+            "the data directory cannot be written: {error}. Nothing is retried, because the disk's contents are now \
+             unknown: {advice}"
         );
         Self {
             kind: error.kind(),
@@ -111,7 +113,7 @@ impl Failure {
     }
 }
 
-/// The files, and what the records in them come to.
+/// The segment files, and the metadata that results from their records.
 #[derive(Debug)]
 pub(super) struct Writer {
     log: Log,
@@ -127,7 +129,7 @@ impl Writer {
         Self { log, head }
     }
 
-    /// Rolls over at another size, for tests.
+    /// Overrides the segment size, for tests.
     #[cfg(test)]
     pub(super) fn roll_at(&mut self, bytes: u64) {
         self.log.roll_at(bytes);
@@ -144,13 +146,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Hands records to the operating system.
+    /// Writes records without syncing them.
     pub(super) fn write(&mut self, records: &[LogRecord]) -> io::Result<()> {
         records.iter().try_for_each(|record| self.put(record))?;
         self.log.write()
     }
 
-    /// Makes durable what was written, and removes segments whose entries were purged up to `purged`.
+    /// Syncs all written records, then removes the segments that hold only entries up to `purged`.
     pub(super) fn sync(&mut self, purged: Option<u64>) -> io::Result<()> {
         if !mutated(Mutant::FlushAcknowledgedEarly) {
             self.log.sync()?;
@@ -161,8 +163,8 @@ impl Writer {
         }
     }
 
-    /// Writes, without waiting for the disk, that all before is durable: should the last record be damaged one day, it
-    /// is not mistaken for a torn one.
+    /// Writes, without syncing, a record that proves all earlier ones durable. Later corruption of the last synced record is then
+    /// not mistaken for a torn write.
     fn mark_durable(&mut self, committed: Option<Option<LogId>>) -> io::Result<()> {
         let committed = committed.unwrap_or(self.head.committed);
         self.write(&[LogRecord::Committed(committed)])
@@ -189,7 +191,7 @@ impl Journal {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The queue, unless nothing is written any more.
+    /// Locks the queue. Fails if the journal has failed or is closed.
     fn open_queue(&self) -> io::Result<MutexGuard<'_, Queue>> {
         let queue = self.queue();
         match &queue.failed {
@@ -198,18 +200,18 @@ impl Journal {
         }
     }
 
-    /// An error if nothing is written any more.
+    /// Fails if the journal has failed or is closed.
     pub(super) fn check(&self) -> io::Result<()> {
         self.open_queue().map(|_| ())
     }
 
-    /// Queues a record that nobody waits for.
+    /// Queues a record without waiting for it.
     pub(super) fn push(&self, record: LogRecord) -> io::Result<()> {
         self.open_queue()?.batch.records.push(record);
         Ok(())
     }
 
-    /// Queues entries; that they are durable is told to the sink of [`run`](Self::run).
+    /// Queues entries. The callback of [`kick`](Self::kick) is called when they are durable.
     pub(super) fn push_append(&self, entries: Vec<LogRecord>) -> io::Result<()> {
         let mut queue = self.open_queue()?;
         queue.batch.records.extend(entries);
@@ -217,13 +219,13 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes how far the log is committed; written with whatever is written next.
+    /// Sets the commit index, to be written with the next batch.
     pub(super) fn set_committed(&self, committed: Option<LogId>) -> io::Result<()> {
         self.open_queue()?.committed = Some(committed);
         Ok(())
     }
 
-    /// Queues a record, if one is given. What is returned ends when all that was queued is durable.
+    /// Queues `record`, if any. The returned future completes when everything queued so far is durable.
     pub(super) fn push_and_sync(
         &self,
         record: Option<LogRecord>,
@@ -238,7 +240,8 @@ impl Journal {
         })
     }
 
-    /// Sees to it that what is queued is written. `landed` is told how many appends are durable, or that none will be.
+    /// Starts the writing task unless it is running. After each batch, `on_flushed` gets the number of appends that became
+    /// durable, or the failure.
     pub(super) fn kick<F>(self: &Arc<Self>, on_flushed: F)
     where
         F: Fn(Result<usize, Failure>) + Send + Sync + 'static,
@@ -288,12 +291,12 @@ impl Journal {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long it takes at present to make a batch durable.
+    /// The typical recent time to make a batch durable.
     pub(super) fn sync_latency(&self) -> Duration {
         self.sync_latencies().typical()
     }
 
-    /// Has the log's thread do a job.
+    /// Runs a job on the log's thread.
     fn write<F, T>(
         &self,
         environment: &Environment,
@@ -313,7 +316,7 @@ impl Journal {
 
     /// Writes and synchronises the next batch.
     async fn flush_batch(self: &Arc<Self>, environment: &Environment) -> (Outcome, io::Result<()>) {
-        let panicked = || Err(io::Error::other("the writer of the log panicked"));
+        let panicked = || Err(io::Error::other("the log writer panicked"));
         let delay = self.files.delay();
         let journal = self.clone();
         let job = move || {
@@ -333,7 +336,7 @@ impl Journal {
         if delay.is_zero() || written.is_err() {
             return (outcome, written);
         }
-        // A simulated disk: the power may go while it is busy.
+        // A simulated disk can lose power between the write and the sync.
         environment.sleep(delay).await;
         let (journal, purged) = (self.clone(), outcome.purged);
         let job = move || journal.sync(&mut journal.writer(), purged);
@@ -344,8 +347,8 @@ impl Journal {
         (outcome, synced)
     }
 
-    /// Takes all that is queued, and hands it to the operating system. It is taken under the writer's lock: what is
-    /// queued first is written first, whoever writes.
+    /// Takes the queued batch and writes it without syncing. Taking it under the writer's lock keeps records in queue order,
+    /// whichever thread writes.
     fn write_batch(&self, writer: &mut Writer) -> (Outcome, io::Result<()>) {
         let (batch, committed) = {
             let mut queue = match self.open_queue() {
@@ -371,7 +374,7 @@ impl Journal {
         let committed = {
             let mut queue = self.queue();
             if !queue.batch.is_empty() {
-                // What is written next says it as well.
+                // The next batch will prove this one durable.
                 return Ok(());
             }
             queue.committed.take()
@@ -379,7 +382,7 @@ impl Journal {
         writer.mark_durable(committed)
     }
 
-    /// From now on nothing is written.
+    /// Stops the journal permanently and fails all waiters.
     pub(super) fn fail(&self, error: &io::Error) -> Failure {
         let mut queue = self.queue();
         queue.is_writing = false;
@@ -393,7 +396,7 @@ impl Journal {
         failure
     }
 
-    /// Writes what is queued and refuses everything from then on. Blocks.
+    /// Flushes the queue and rejects all later writes. Blocks.
     pub(super) fn close(&self) {
         let mut writer = self.writer();
         let (outcome, written) = self.write_batch(&mut writer);
@@ -405,7 +408,7 @@ impl Journal {
         *self.thread.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Rolls over at another size, for tests.
+    /// Overrides the segment size, for tests.
     #[cfg(test)]
     pub(super) fn roll_at(&self, bytes: u64) {
         self.writer().roll_at(bytes);

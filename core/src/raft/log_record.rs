@@ -1,4 +1,4 @@
-//! What stands in the records of the durable log, and what they come to when they are read again.
+//! The records of the durable log, and their replay.
 //!
 //! The encoding is postcard, with the types of [`format`](mod@format) in place of openraft's.
 
@@ -10,36 +10,36 @@ use super::format;
 use super::types::{LogEntry, LogId, Vote};
 use crate::types::ids::ClusterId;
 
-/// Which cluster a log belongs to. Written before the log's first entry; without meaning while the log is empty.
+/// The cluster that a log belongs to. Written before the first entry, and meaningless while the log is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// The cluster.
     pub(crate) cluster: ClusterId,
-    /// Whether this node initialised the log itself, rather than being sent its first entries by a leader.
+    /// Whether this node initialised the log itself, rather than receiving its first entries from a leader.
     pub(crate) own: bool,
 }
 
-/// One change of the log, in the order in which they were made.
+/// One change of the log. Records are stored in the order of the changes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum LogRecord {
-    /// The first of a segment: what those before it come to, entries excepted.
+    /// The first record of a segment: the metadata that results from all earlier segments.
     Checkpoint(Head),
     /// The vote.
     Vote(#[serde(with = "format")] Vote),
     /// The next entry.
     Entry(#[serde(with = "format")] LogEntry),
-    /// The entries after this one are gone (all, if it is `None`).
+    /// Removes the entries after this one, or all entries if `None`.
     Truncate(#[serde(with = "format")] Option<LogId>),
-    /// The entries up to this one are in a snapshot.
+    /// Removes the entries up to this one, which a snapshot covers.
     Purge(#[serde(with = "format")] LogId),
     /// The cluster that the log belongs to.
     Origin(Origin),
-    /// How far the log was known to be committed. Also written as proof that all before it is durable.
+    /// The last entry known to be committed. Also written to prove that all earlier records are durable.
     Committed(#[serde(with = "format")] Option<LogId>),
 }
 
 impl LogRecord {
-    /// Index of the entry in it.
+    /// The index of the entry, if this record is one.
     pub(super) fn index(&self) -> Option<u64> {
         match self {
             Self::Entry(entry) => Some(entry.log_id.index),
@@ -48,7 +48,7 @@ impl LogRecord {
     }
 }
 
-/// Everything but the entries.
+/// The log's metadata: everything but the entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) origin: Option<Origin>,
@@ -63,12 +63,12 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// After the record; or why it cannot follow.
+    /// Applies a record. Fails if it cannot follow the previous ones.
     pub(super) fn apply(&mut self, record: &LogRecord) -> Result<(), String> {
         match record {
             LogRecord::Checkpoint(head) => {
                 if self != head {
-                    return Err("the checkpoint is not what the records before it come to".into());
+                    return Err("the checkpoint does not match the preceding records".into());
                 }
             }
             LogRecord::Vote(vote) => self.vote = Some(vote.clone()),
@@ -93,7 +93,7 @@ impl Head {
     }
 }
 
-/// The log, as its records come to it.
+/// The log as rebuilt from its records.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub(super) head: Head,
@@ -102,17 +102,17 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// The next record; returns the index of the entry in it.
+    /// Replays the next record. Returns the entry's index if the record is an entry.
     pub(super) fn read(&mut self, is_first: bool, payload: &[u8]) -> Result<Option<u64>, String> {
         let record = match postcard::take_from_bytes(payload) {
             Ok((record, [])) => record,
-            _ => return Err("the record cannot be understood".into()),
+            _ => return Err("the record cannot be decoded".into()),
         };
         if is_first != matches!(record, LogRecord::Checkpoint(_)) {
-            return Err("a segment begins with a checkpoint, and has no other".into());
+            return Err("a segment must have exactly one checkpoint, as its first record".into());
         }
         match &record {
-            // Of the segments before the first there is nothing left.
+            // Earlier segments have been removed, so the first checkpoint cannot be verified.
             LogRecord::Checkpoint(head) if !self.has_begun => self.head = head.clone(),
             record => self.head.apply(record)?,
         }
@@ -132,7 +132,7 @@ impl Replay {
         Ok(index)
     }
 
-    /// What is missing, if the entries are not all there.
+    /// Describes the problem if the entries are not exactly the range that the metadata implies.
     pub(super) fn hole(&self) -> Option<String> {
         let begin = self.head.purged.map_or(0, |purged| purged.index + 1);
         let end = self.head.last.map_or(0, |last| last.index + 1);

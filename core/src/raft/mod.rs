@@ -1,27 +1,29 @@
-//! Openraft as a device beside the engine: its messages go from the network to openraft and back without passing
-//! the engine; what it learns arrives there as inputs; a proposal is fire-and-observe.
+//! Consensus: a wrapper around openraft that runs beside the engine.
 //!
-//! Nothing of openraft is visible outside this module and the runtime seam.
+//! Raft RPCs go between the network and openraft without passing through the engine. Leadership changes and applied entries reach
+//! the engine as inputs. The engine gets no response to a proposal: it observes what is applied.
 //!
-//! | file | what |
+//! Only this module and `runtime::raft` use openraft's types.
+//!
+//! | file | contents |
 //! | --- | --- |
-//! | [`types`] | the one type configuration |
-//! | [`format`](mod@format) | the layout of votes, entries, memberships and messages, independent of openraft's types |
+//! | [`types`] | openraft's type configuration |
+//! | [`format`](mod@format) | the encoding of votes, entries, memberships and messages, independent of openraft's types |
 //! | [`log_store`] | log, vote and snapshot, behind openraft's storage traits |
-//! | [`journal`], [`log_record`], [`durable`] | the log on the disk: writing it, its records, reading it again |
-//! | [`recover`] | a new cluster from one directory, when the quorum is lost for good |
-//! | [`saving`] | a data directory with what a running member holds |
-//! | [`state_machine`], [`application`] | applies entries: shard maps, and the application's state on a thread of its own |
-//! | [`snapshot`] | what a snapshot holds, and where its bytes are |
-//! | [`network`] | requests to other members |
-//! | [`rpc`], [`accepted_cluster`], [`serve`] | their encoding, which are let in, and what is done with them |
+//! | [`journal`], [`log_record`], [`durable`] | the log on disk: its writer, its records, and replay at startup |
+//! | [`recover`] | a new cluster from one data directory, after the quorum is permanently lost |
+//! | [`export`] | writes a running member's store to a data directory |
+//! | [`state_machine`], [`application`] | apply entries to the shard maps and, on another thread, to the application's state |
+//! | [`snapshot`] | the contents and storage of a snapshot |
+//! | [`network`] | outgoing RPCs |
+//! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
-//! | [`rollback`] | what a store has forgotten that is an older copy of itself |
-//! | [`inputs`] | openraft's metrics as inputs of the engine |
+//! | [`rollback`] | protection against a store that was restored from an older copy |
+//! | [`events`] | turns openraft's metrics into inputs of the engine |
 //! | [`timers`] | when heartbeats are sent, and when openraft ticks |
-//! | [`change`] | changes of the configuration |
-//! | [`compaction`] | keeps the log small |
-//! | [`openraft_faults`] | known faults of the pinned openraft, and the guard against each |
+//! | [`change`] | membership changes |
+//! | [`compaction`] | when to take a snapshot and purge the log |
+//! | [`openraft_faults`] | known bugs of the pinned openraft, and the guard against each |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -101,29 +103,29 @@ use types::{Entry, Fatal, MemberAddr, Response, TypeConfig};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Proposals of the engine that are on their way at once; past it they are dropped (the engine tries again).
+/// Maximum number of the engine's proposals in flight. Further ones are dropped, and the engine retries.
 const MAX_PROPOSALS: usize = 64;
-/// Ticks, replies and completed writes that may wait for openraft's core.
+/// Capacity of the queue of ticks, replies and completed writes for openraft's core.
 const MAX_NOTIFICATIONS: u64 = 1 << 16;
 /// How long a member may take to install a snapshot after its last chunk.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a device is told at its birth.
+/// The parameters of [`RaftHandle::start`].
 #[derive(Clone, Debug)]
 pub(crate) struct RaftConfig {
-    /// This run of the node.
+    /// This incarnation of the node.
     pub(crate) instance: Instance,
-    /// Identity of its stores.
+    /// The id of its store.
     pub(crate) store: StoreId,
-    /// How the node is configured.
+    /// The node's settings.
     pub(crate) settings: Settings,
-    /// What it may hold.
+    /// Size limits.
     pub(crate) bounds: Bounds,
-    /// How long it looks for others before it leads alone (rule P6a).
+    /// How long a sole voter searches for other nodes before it leads alone (rule P6a).
     pub(crate) discovery_timeout: Duration,
 }
 
-/// Bounds, which only tests make smaller.
+/// Size limits. Only tests lower them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     /// See [`MAX_STATE_BYTES`].
@@ -147,13 +149,13 @@ impl Default for Bounds {
     }
 }
 
-/// Why the device did not start.
+/// Why raft did not start.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RaftStartError {
-    /// The times do not fit together; `Timing::check` says which.
-    #[error("raft does not accept the timing: {0}")]
+    /// The timeouts are inconsistent; `Timing::check` has the details.
+    #[error("raft rejects the timing: {0}")]
     Timing(String),
-    /// What is in the store cannot be read.
+    /// The store cannot be read.
     #[error("the raft store cannot be read: {0}")]
     Store(String),
 }
@@ -161,20 +163,20 @@ pub(crate) enum RaftStartError {
 /// Why an application's entry was not applied here.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum AppendError {
-    /// It is in the log, but its token was stale when it was applied: it had no effect.
+    /// The entry is in the log, but had no effect: its epoch was stale when it was applied.
     #[error(transparent)]
     Rejected(#[from] StaleEpoch),
-    /// This node does not lead, or lost its quorum. Certainly not appended.
+    /// This node is not the leader, or has lost its quorum. Not appended.
     #[error("not the leader")]
     NotLeader(Option<NodeId>),
-    /// Leadership changed under it: it may or may not be in the log.
+    /// Leadership changed while the entry was in flight. It may or may not be in the log.
     #[error("whether the entry was committed is unknown")]
     Unknown,
-    /// The log cannot be shortened for the moment, and has no room for more. Not appended.
+    /// The log is at its size limit and cannot be compacted yet. Not appended.
     #[error("the log is full")]
     Full,
     /// Larger than [`MAX_APP_ENTRY_BYTES`]. Not appended.
-    #[error("an entry of {0} bytes; at most {max} are allowed", max = MAX_APP_ENTRY_BYTES)]
+    #[error("an entry of {0} bytes exceeds the limit of {max}", max = MAX_APP_ENTRY_BYTES)]
     TooLarge(usize),
     /// Raft has stopped on this node. Not appended.
     #[error("raft has stopped")]
@@ -186,14 +188,14 @@ pub(crate) enum AppendError {
 #[error("raft has stopped")]
 pub(crate) struct Stopped;
 
-/// Why raft has stopped by itself, if it did: the store failed, or an entry cannot be applied. Clones are the same.
+/// The error that stopped raft, if any: the store failed, or an entry cannot be applied. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failure(Arc<watch::Sender<Option<String>>>);
 
 impl Failure {
-    /// The first reason stands: others follow from it.
+    /// Keeps only the first reason, because later ones are its consequences.
     fn record(&self, reason: String) {
-        tracing::error!(%reason, "raft stops because of an error");
+        tracing::error!(%reason, "raft stopped because of an error");
         self.0.send_if_modified(|known| {
             let is_first = known.is_none();
             known.get_or_insert(reason);
@@ -206,7 +208,7 @@ impl Failure {
     }
 }
 
-/// Openraft, running. Clones are the same device.
+/// A handle to this node's running raft member. Clones refer to the same member.
 #[derive(Clone)]
 pub(crate) struct RaftHandle(Arc<LocalMember>);
 
@@ -221,10 +223,10 @@ struct LocalMember {
     non_voters: NonVoters,
     receivers: Receivers,
     reversions: Reversions,
-    /// There is a snapshot that was not there before.
+    /// Notified when the latest snapshot changes.
     new_snapshot: Notify,
-    /// Unbounded: the state machine must not wait for the driver, nor the driver for raft. It holds one input for
-    /// each entry of the protocol and a few for each heartbeat, all of which the driver takes at once.
+    /// Unbounded, because neither the state machine nor the driver may wait for the other. It holds one input per protocol entry
+    /// and a few per heartbeat, and the driver takes them immediately.
     inputs: mpsc::UnboundedSender<Input>,
     application: Arc<Progress>,
     bounds: Bounds,
@@ -234,19 +236,19 @@ struct LocalMember {
     incoming: Mutex<Option<IncomingSnapshot>>,
     rollback: RollbackGuard,
     discovery_timeout: Duration,
-    /// Held while a leader's entries or a whole snapshot are taken in: one after the other.
+    /// Serialises appending a leader's entries and installing a snapshot.
     entries: tokio::sync::Mutex<()>,
-    /// Term and time (in nanoseconds) of the last message of a leader.
+    /// Term and time (in nanoseconds) of the last message from a leader.
     leader_contact: [AtomicU64; 2],
-    /// The last term whose leader has begun to hand over.
+    /// The last term whose leader began a leadership transfer.
     transferred: AtomicU64,
     tasks: Mutex<Vec<Task<()>>>,
 }
 
 impl RaftHandle {
-    /// Starts raft on what the stores hold. Must run inside the node's [`Environment`] scope.
+    /// Starts raft on `stores`. Must run inside the node's [`Environment`] scope.
     ///
-    /// What is applied, found in the store or heard is told through `facts`, from before this returns.
+    /// Raft's events are sent to `inputs`, the first of them before this returns.
     pub(crate) async fn start(
         config: RaftConfig,
         stores: Stores,
@@ -336,15 +338,15 @@ impl RaftHandle {
         Ok(Self(local))
     }
 
-    /// What the engine must know before it says anything: the cluster of a log that was found in the store.
+    /// The cluster of an existing log, which the engine must know before it sends anything.
     pub(crate) fn found(&self) -> Option<Input> {
         let seen = self.0.raft.metrics().borrow_watched().clone();
         let (cluster, only_own) = events::initialised(&self.0, &seen)?;
         Some(Input::Initialised { cluster, only_own })
     }
 
-    /// Appends an entry of the protocol, if this node leads in exactly `term` (rule P1). Its outcome is seen in
-    /// what is applied, or not at all.
+    /// Appends a protocol entry, if this node leads in exactly `term` (rule P1). There is no response: the engine sees the entry
+    /// when it is applied, or never.
     pub(crate) fn propose(&self, term: Term, message: LogMessage) {
         let Ok(permit) = self.0.proposals.clone().try_acquire_owned() else {
             return;
@@ -363,7 +365,7 @@ impl RaftHandle {
         });
     }
 
-    /// [`append_in`](Self::append_in) whatever term.
+    /// Like [`append_in`](Self::append_in), in any term.
     #[cfg(test)]
     pub(crate) async fn append(
         &self,
@@ -374,8 +376,8 @@ impl RaftHandle {
         self.append_in(None, shard, epoch, bytes).await
     }
 
-    /// Appends an application's entry, on the leader only (of `term`, if one is given); returns once it is applied here,
-    /// with the application's answer.
+    /// Appends an application entry, if this node leads (in `term`, if given). Returns the application's response once the entry
+    /// is applied on this node.
     pub(crate) async fn append_in(
         &self,
         term: Option<Term>,
@@ -401,10 +403,9 @@ impl RaftHandle {
         }
     }
 
-    /// Appends an entry without any effect, as [`append_in`](Self::append_in) does: all entries before it are decided once it is
-    /// applied.
+    /// Appends a no-op, like [`append_in`](Self::append_in). Once it is applied, the outcome of all earlier entries is final.
     pub(crate) async fn append_noop(&self, term: Option<Term>) -> Result<LogIndex, AppendError> {
-        // No shard ever has epoch 0: every version takes it for an entry that comes too late.
+        // No shard ever has epoch 0, so every protocol version treats this entry as stale.
         let message = LogMessage::App {
             shard: Some(ShardId(0)),
             epoch: Epoch(0),
@@ -419,8 +420,8 @@ impl RaftHandle {
         self.0.application.wait_for(index).await
     }
 
-    /// Begins the log of a new cluster with these voters, of which this node must be one. Answered by
-    /// [`Input::Initialised`] once the entry is in the log; not at all if the log is not empty.
+    /// Initialises the log of a new cluster with these voters, which must include this node. Sends [`Input::Initialised`] once
+    /// the entry is in the log, and nothing if the log was not empty.
     pub(crate) fn initialise(&self, cluster: ClusterId, members: BTreeMap<RaftId, SocketAddr>) {
         let local = self.0.clone();
         self.0.environment.spawn(async move {
@@ -439,28 +440,28 @@ impl RaftHandle {
         });
     }
 
-    /// Lets in messages of this cluster and of no other. Without effect once the log holds entries.
+    /// Accepts messages from this cluster only. Has no effect once the log holds entries.
     pub(crate) fn accept(&self, cluster: ClusterId) {
         if !self.0.accepted.accept(cluster) {
             tracing::warn!(%cluster, "the log belongs to another cluster");
         }
     }
 
-    /// Changes the configuration, by one joint change if voters change. Answered by [`Input::MembersChanged`].
+    /// Changes the membership, by one joint change if voters change. Reports the result as [`Input::MembersChanged`].
     pub(crate) fn change_members(&self, change: MemberChange) {
         let local = self.0.clone();
         self.0.environment.spawn(async move {
             let done = local.change_members(change).await;
             if !done {
-                // Whoever asks again at once must not spin.
+                // Back off, so that a caller that retries immediately does not spin.
                 local.environment.sleep(local.heartbeat()).await;
             }
             local.send_input(Input::MembersChanged { done });
         });
     }
 
-    /// Hands leadership to another voter. Without effect if this node does not lead, or `to` is no voter that answered
-    /// a heartbeat within the shortest election timeout.
+    /// Transfers leadership to another voter. Has no effect unless this node leads and `to` is a voter that acknowledged a
+    /// heartbeat within the shortest election timeout.
     pub(crate) fn transfer_leadership(&self, to: RaftId) {
         let local = self.0.clone();
         self.0
@@ -468,26 +469,26 @@ impl RaftHandle {
             .spawn(async move { local.transfer_leadership(to).await });
     }
 
-    /// Answers a request of another member: one frame in, one out.
+    /// Handles a request from another member: one frame in, one out.
     pub(crate) fn handle_rpc<'a>(&'a self, from: &'a Peer, request: Bytes) -> BoxFuture<'a, Bytes> {
         Box::pin(async move { self.0.serve(from, &request).await.encode() })
     }
 
-    /// Why raft stopped by itself: the store failed, or an entry cannot be applied. The node must stop.
+    /// The error that stopped raft: the store failed, or an entry cannot be applied. The node must then stop.
     pub(crate) fn failure(&self) -> watch::Receiver<Option<String>> {
         self.0.failure.0.subscribe()
     }
 
-    /// Stops raft. The stores may then be used for another device.
+    /// Stops raft. The stores can then be used to start it again.
     pub(crate) async fn shutdown(&self) {
         for task in self.0.tasks().drain(..) {
             task.abort();
         }
         self.0.rollback.finish();
-        // Ends the pauses between heartbeats, whose tasks hold the stores.
+        // Wakes the tasks that wait between heartbeats, because they hold the stores.
         self.0.non_voters.replace(&RaftMembers::default());
         if self.0.raft.shutdown().await.is_err() {
-            tracing::error!("a task of raft panicked");
+            tracing::error!("a raft task panicked");
         }
         self.0.application.close();
     }
@@ -502,7 +503,7 @@ impl LocalMember {
         self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The driver gone: the node is stopping, and nobody asks any more.
+    /// Sending fails only if the driver has exited, which means that the node is stopping.
     fn send_input(&self, input: Input) {
         let _ = self.inputs.send(input);
     }
@@ -520,7 +521,7 @@ impl LocalMember {
         self.leader_contact[1].store(now.0, Ordering::Relaxed);
     }
 
-    /// When the leader of `term` was last heard of.
+    /// When the last message from the leader of `term` arrived.
     fn leader_contact(&self, term: Term) -> Time {
         let [of, at] = &self.leader_contact;
         if of.load(Ordering::Relaxed) == term.0 {
@@ -541,9 +542,9 @@ impl LocalMember {
         self.application.close();
     }
 
-    /// Writes an entry if this node leads (in `term`, if one is given); returns once it is applied here.
+    /// Writes an entry if this node leads (in `term`, if given). Returns once it is applied on this node.
     ///
-    /// A leader may write once a quorum has answered it: just elected, it has to wait for that a moment.
+    /// Openraft accepts writes only after a quorum has acknowledged the leader, so a new leader waits briefly for that.
     fn write(
         &self,
         term: Option<Term>,
@@ -570,12 +571,12 @@ impl LocalMember {
                 ));
             }
             write.await.map_err(|_| AppendError::Stopped)?;
-            // Raft ended with the entry in its hands.
+            // Raft stopped while the entry was in flight.
             let outcome = outcome.await.map_err(|_| AppendError::Unknown)?;
             let forward = match outcome {
                 Ok(response) => return Ok((LogIndex(response.log_id.index), response.data)),
                 Err(ClientWriteError::ForwardToLeader(forward)) => forward,
-                // Not "forward", whatever its helpers say: the entry may be in the next leader's log.
+                // Not safe to forward, although openraft's helpers suggest it: the next leader's log may hold the entry.
                 Err(_) => return Err(AppendError::Unknown),
             };
             let left = deadline.since(self.environment.now());
@@ -605,9 +606,9 @@ impl LocalMember {
                 self.environment.now() - self.environment.raft_span(self.timing.election_min);
             is_voter && answered.is_some_and(|at| at.into_inner().0 >= cutoff)
         };
-        // Openraft does not look, and a leader that has begun to hand over never leads again in its term.
+        // Openraft does not check the target, and a leader that has begun a transfer never leads again in its term.
         if !fit || to == self.me {
-            tracing::info!(%to, "leadership stays here: the node that should take it does not answer, or is no voter");
+            tracing::info!(%to, "leadership not transferred: the target is unresponsive or not a voter");
         } else if self.raft.trigger().transfer_leader(to).await.is_err() {
             tracing::debug!("raft has stopped: leadership not transferred");
         }
@@ -615,18 +616,18 @@ impl LocalMember {
 }
 
 impl LocalMember {
-    /// The interval of heartbeats at the present pace.
+    /// The heartbeat interval at the current timeout scale.
     fn heartbeat(&self) -> Duration {
         self.environment.raft_span(self.timing.heartbeat)
     }
 
-    /// The longest election timeout at the present pace.
+    /// The longest election timeout at the current timeout scale.
     fn election_max(&self) -> Duration {
         self.environment.raft_span(self.timing.election_max)
     }
 }
 
-/// Openraft's configuration. Whoever has to ask first does not campaign yet.
+/// Openraft's configuration. Elections start disabled if the rollback check must run first.
 fn settings(config: &RaftConfig, checks_rollback: bool) -> Result<openraft::Config, String> {
     let timing = &config.settings.timing;
     let ms = |span: Duration| span.as_millis() as u64;
@@ -641,11 +642,11 @@ fn settings(config: &RaftConfig, checks_rollback: bool) -> Result<openraft::Conf
         enable_elect: !checks_rollback,
         // See `timers`.
         enable_heartbeat: false,
-        // Rule P6: what a follower has lost is sent to it again. Until it has that, it gives no votes.
+        // Rule P6: the leader resends entries that a follower has lost. Until it has them, the follower grants no votes.
         allow_log_reversion: Some(!mutated(Mutant::LostEntriesNotResent)),
         removed_leader_step_down: openraft::StepDownPolicy::After(ms(timing.election_max)),
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(config.settings.snapshot_every),
-        // Openraft drops none of the log: see `compaction`.
+        // Openraft must not purge the log on its own: see `compaction`.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: config.settings.snapshot_every * 2,
         notification_channel_size: Some(config.bounds.notifications),

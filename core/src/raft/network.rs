@@ -1,9 +1,9 @@
-//! Openraft's view of the network: a client for each member, over [`RaftPeers`].
+//! Outgoing raft RPCs: openraft's network traits, with one client per member, on top of [`RaftPeers`].
 //!
-//! AppendEntries go one at a time to each member (openraft's sequential stream) on purpose: with several in
-//! flight `replication/inflight_append_queue.rs::drain_acked` takes an answer to an early request for one to a
-//! later request that ends at the same log id, and reports the later one's sending time. The `q` of rule L3 would
-//! then be later than any heartbeat that was answered. See [`inputs`](super::events).
+//! AppendEntries is deliberately not pipelined. With several requests in flight, openraft's
+//! `replication/inflight_append_queue.rs::drain_acked` attributes the response to an early request to a later one that ends at
+//! the same log id, and reports the later sending time. The `q` of rule L3 would then be later than any acknowledged heartbeat.
+//! See [`events`](super::events).
 
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
@@ -40,30 +40,30 @@ use crate::transport::BoxFuture;
 use crate::types::ids::{PeerAddr, RaftId};
 use crate::types::timing::Timing;
 
-/// Slowest link that entries and snapshots are sent over without a timeout, in bytes a second.
+/// The lowest bandwidth at which entries and snapshots do not time out.
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// To one request after the other.
+/// The results of a sequence of append requests.
 type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RpcError>>;
 
-/// Why a request to a raft member got no answer. It may have been executed all the same.
+/// Why a request to a raft member got no response. It may still have been executed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RpcFailure {
-    /// Nobody answers there, or somebody else.
+    /// The address is unreachable, or another node has it.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// No answer in time.
-    #[error("no answer in time")]
+    /// No response arrived in time.
+    #[error("no response in time")]
     TimedOut,
-    /// The member is of an older release, which does not know such a request. Not sent.
-    #[error("the member runs an older release, which does not know this request")]
+    /// The member's protocol version lacks this request. Not sent.
+    #[error("the member runs an older release, which does not support this request")]
     TooOld,
 }
 
-/// What the device needs of the network: one request to a raft member, and its answer.
+/// What raft needs from the network.
 pub(crate) trait RaftPeers: Send + Sync + 'static {
-    /// Sends the request, which members know since this version of the protocol, as a frame of the raft stream, and waits
-    /// for the answer, for at most `ttl`.
+    /// Sends `request` as a frame on a raft stream and waits at most `ttl` for the response. `since` is the protocol version that
+    /// introduced the request.
     fn call(
         &self,
         to: PeerAddr,
@@ -76,7 +76,7 @@ pub(crate) trait RaftPeers: Send + Sync + 'static {
     fn discovered(&self) -> Vec<PeerAddr>;
 }
 
-/// Where members are according to the newest configuration: openraft does not renew a client for a new address.
+/// Member addresses from the newest configuration. Openraft does not recreate a client when an address changes.
 #[derive(Clone, Default)]
 pub(super) struct Addresses(Arc<Mutex<BTreeMap<RaftId, SocketAddr>>>);
 
@@ -91,7 +91,7 @@ impl Addresses {
     }
 }
 
-/// Makes the clients.
+/// Creates the clients.
 #[derive(Clone)]
 pub(super) struct Network {
     pub(super) me: RaftId,
@@ -135,22 +135,22 @@ impl Network {
     }
 }
 
-/// To one member.
+/// Sends requests to one member.
 pub(super) struct Client {
     network: Network,
     target: RaftId,
     addr: SocketAddr,
-    /// Entries and news of commits go through another client.
+    /// Entries and commit notifications use a separate client.
     is_for_heartbeats: bool,
     reversions: ReversionCount,
     /// The last append got no reply in time.
     has_timed_out: bool,
 }
 
-/// What came of asking a member what it knows.
+/// The result of a rollback check with one member.
 pub(super) enum RollbackReply {
     Known(LogStatus),
-    /// It will not say more the next time.
+    /// The member rejected or does not support the request, so a retry would not help.
     Rejected,
     Unreachable,
 }
@@ -160,7 +160,7 @@ impl Client {
         &self.target
     }
 
-    /// Tells the member what this one knows, and asks for the same.
+    /// Sends this member's log status and requests the other's.
     pub(super) async fn check_rollback(&self, own: LogStatus) -> RollbackReply {
         let ttl = self.network.timing.election_max;
         match self.exchange(Call::RollbackCheck(own), ttl).await {
@@ -197,10 +197,12 @@ impl Client {
                 let reason = "the member may have lost entries since it replied";
                 Err(RPCError::Network(NetworkError::from_string(reason)))
             }
-            // Refused: it will not be better the next moment, so let openraft back off.
-            Ok(Reply::Rejected(rejection)) => Err(unreachable(format!("refused: {rejection}"))),
+            // An immediate retry would be rejected too, so make openraft back off.
+            Ok(Reply::Rejected(rejection)) => Err(unreachable(format!("rejected: {rejection}"))),
             Ok(reply) => Ok(reply),
-            Err(error) => Err(unreachable(format!("the answer is no reply: {error:?}"))),
+            Err(error) => Err(unreachable(format!(
+                "the reply cannot be decoded: {error:?}"
+            ))),
         }
     }
 
@@ -208,13 +210,14 @@ impl Client {
     /// elect another one, and its entries must not renew their leases meanwhile.
     async fn wait_for_heartbeat(&self) {
         let environment = Environment::current();
-        // Bounded, because a leader that hands over sends no heartbeats at all.
+        // Bounded, because a leader sends no heartbeats during a leadership transfer.
         let pause = environment.raft_span(self.network.timing.quorum_loss_probe);
         let sent = self.network.heartbeat_sent.notified();
         environment.timeout(pause, sent).await;
     }
 
-    /// Waits for at most `ttl` at the present pace, and longer the longer the request is: a slow link is no dead one.
+    /// Sends one request. The timeout is `ttl` at the current timeout scale plus an allowance for the request's size, so that a
+    /// slow link is not mistaken for a dead one.
     async fn exchange(
         &self,
         call: Call,
@@ -254,15 +257,15 @@ fn unreachable(reason: impl ToString) -> RpcError {
 
 fn unexpected_reply() -> RpcError {
     RPCError::Network(NetworkError::from_string(
-        "the answer is one to another request",
+        "the reply does not match the request",
     ))
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
-    /// Ends once entries were asked for that have been dropped meanwhile: openraft has another plan by then, and looks at it
-    /// only between two streams.
+    /// Ends the stream once it needs entries that have been purged. Openraft has replanned by then, but acts on the new plan only
+    /// between streams.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -276,7 +279,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let continues = move |request: &AppendEntriesRequest<TypeConfig>| {
             let is_empty = request.entries.is_empty();
             let before = are_purged;
-            // The request itself is a heartbeat like any other.
+            // This request is still sent: it is an ordinary heartbeat.
             are_purged = is_empty && request.prev_log_id < stores.purged();
             ready(!before)
         };
@@ -291,12 +294,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let heartbeat = request.entries.is_empty();
         let from_start = request.prev_log_id.is_none();
         let ttl = if self.is_for_heartbeats {
-            // An answer that a busy machine sends late still renews the leader's own lease, which lasts three heartbeats and more.
+            // A late response from a busy machine still renews the leader's own lease, which lasts at least three heartbeats.
             self.network.timing.heartbeat * 2
         } else if heartbeat {
             option.soft_ttl()
         } else {
-            // No timer of openraft's hangs on these; heartbeats have a client of their own.
+            // No openraft timer depends on these requests, because heartbeats have their own client.
             self.network.timing.election_max
         };
         if self.is_for_heartbeats {
@@ -315,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 Ok(AppendEntriesResponse::Conflict)
             }
             Reply::Append(AppendEntriesResponse::Success) if self.is_for_heartbeats => {
-                // Openraft sends the next heartbeat only when it has this answer (rule L8).
+                // Openraft sends the next heartbeat only after this returns (rule L8).
                 let Network {
                     non_voters, timing, ..
                 } = &self.network;
@@ -352,8 +355,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .await?
         {
             Reply::Vote(mut response) => {
-                // Openraft adopts a higher vote without this flag, but compares with it: it would adopt the same vote again at
-                // every denial, and end the round each time.
+                // Openraft clears this flag when it adopts a higher vote, but not when it compares votes. It would adopt the same
+                // vote again on every denial, and end the round each time.
                 response.vote.committed &= mutated(Mutant::DenialEndsPreVote);
                 Ok(response)
             }
@@ -361,7 +364,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
     }
 
-    /// Sends it in chunks. Must not call into this node's own raft: that would wait for itself.
+    /// Sends the snapshot in chunks. Must not call into this node's own raft, which would deadlock.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -409,12 +412,12 @@ impl Client {
         let total = data.len();
         if total > MAX_SNAPSHOT_BYTES {
             let reason =
-                format!("a snapshot of {total} bytes; at most {MAX_SNAPSHOT_BYTES} are sent");
+                format!("a snapshot of {total} bytes exceeds the limit of {MAX_SNAPSHOT_BYTES}");
             return Err(StreamingError::Unreachable(Unreachable::from_string(
                 reason,
             )));
         }
-        // Asks first: an earlier attempt may have been cut off.
+        // The first, empty chunk queries the offset to resume from, in case an earlier attempt was interrupted.
         let (mut offset, mut bytes) = (0, Bytes::new());
         loop {
             let end = offset + bytes.len() as u64;
@@ -433,7 +436,7 @@ impl Client {
             if newest != vote || held == total {
                 return Ok(SnapshotResponse::new(newest));
             }
-            // Each chunk that was sent must have brought it on, or this would never end.
+            // Each chunk must make progress, or this loop would never end.
             if held < end || held > total {
                 return Err(unexpected_reply().into());
             }

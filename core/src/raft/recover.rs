@@ -1,7 +1,7 @@
-//! Rewrites a store so that its node is the only member of a new cluster.
+//! Disaster recovery: rewrites a store so that its node is the only member of a new cluster.
 //!
-//! The new store holds one snapshot and an empty log behind it. It takes the place of the old one when the identity is
-//! replaced, as any new store does.
+//! The new store holds one snapshot and an empty log. Like any new store, it supersedes the old one atomically when the identity
+//! file is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,24 +26,24 @@ use crate::wal::files::Files;
 use crate::wal::identity::{self, Identity};
 use crate::wal::{Fault, StorageError, snapshot_file};
 
-/// What [`force_new_cluster`](crate::recover::force_new_cluster) has done.
+/// The result of [`force_new_cluster`](crate::recover::force_new_cluster).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
     /// The node that is the new cluster's only member.
     pub node: NodeId,
     /// Id of its new store.
     pub store: StoreId,
-    /// Id of the new cluster. It refuses nodes of the old one, and those stop when they meet it.
+    /// Id of the new cluster. It rejects nodes of the old one, which stop when they contact it.
     pub cluster_id: ClusterId,
     /// Index of the last entry that the directory held. It and all before it are in the new cluster.
     pub last: LogIndex,
     /// Index after which the new log begins.
     pub begins_after: LogIndex,
-    /// The copy of the directory as it was before.
+    /// Path of the backup of the original directory.
     pub backup: PathBuf,
 }
 
-/// Why a recovery failed. The directory is unchanged then.
+/// Why a recovery failed. The directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The directory cannot be used.
@@ -52,9 +52,9 @@ pub enum RecoverError {
     /// The backup of the directory could not be made.
     #[error("cannot back up the data directory to {path}: {source}", path = path.display())]
     Backup {
-        /// The copy.
+        /// Path of the backup.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The directory holds no log, so there is nothing to recover.
@@ -79,7 +79,7 @@ pub enum RecoverError {
     State(io::Error),
 }
 
-/// What is recovered from.
+/// The store to recover from.
 pub(crate) struct OldStore(Contents);
 
 impl OldStore {
@@ -99,7 +99,7 @@ pub(crate) fn read(files: &Arc<dyn Files>, dir: &Path) -> Result<OldStore, Recov
     Ok(OldStore(durable::read(&**files, identity).map_err(fault)?))
 }
 
-/// Replaces the store. Without `state` the application does its part when it starts.
+/// Replaces the store. Without `state`, the application applies its entries at the next start.
 pub(crate) fn rewrite(
     files: &Arc<dyn Files>,
     dir: &Path,
@@ -218,7 +218,7 @@ pub(crate) fn rewrite(
     })
 }
 
-/// What the application writes of its state after all entries.
+/// Applies all entries to `state` and returns its snapshot.
 fn apply(part: ApplicationPart, mut state: Box<dyn ReplicatedState>) -> io::Result<Vec<Bytes>> {
     if let Some(written) = part.written {
         guarded("restore", || state.restore(written))?.map_err(unreadable)?;

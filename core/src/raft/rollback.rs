@@ -1,9 +1,9 @@
-//! What a store may have forgotten (rule P6).
+//! Protection against a store that was rolled back (rule P6).
 //!
-//! A data directory can be an older copy of itself: a restored machine, volume or backup. The member that starts on it
-//! has forgotten votes that it gave and entries that it acknowledged, and nothing on its disk says so. But the others
-//! know. So a member that starts with a log asks them before it says anything else, and from then on votes for
-//! nobody, itself included, whose log lacks what it was told of. The leader sends it whatever is missing.
+//! A data directory may be an older copy of itself, after a machine, volume or backup was restored. Its member has then lost
+//! votes that it granted and entries that it acknowledged, and nothing on its disk shows that. Only the other members can tell.
+//! So a member that starts with a log first queries their [`LogStatus`]. From then on it votes for no candidate, itself included,
+//! whose log lacks an entry that they reported. The leader resends the missing entries.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,16 +25,16 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{RaftId, StoreId};
 use crate::types::time::Time;
 
-/// With times that adapt themselves, a member that starts does not know yet how slow its network is. It knows after this time.
+/// Minimum timeout of the check with adaptive timing. A member needs this long after its start to measure the network.
 const MIN_ADAPTIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a member was told since it started.
+/// What other members have reported since this one started.
 #[derive(Debug)]
 pub(super) struct RollbackGuard {
-    /// The others have been asked: until then this member says nothing.
+    /// Whether the check has finished. Until then this member takes part in no other raft RPC.
     is_checked: watch::Sender<bool>,
     reported: Mutex<Reported>,
-    /// It was said in the log that a vote was refused for want of an entry that this member lacks as well.
+    /// Whether the warning was logged that a vote was denied for lack of an entry that this member lacks too.
     has_warned: AtomicBool,
 }
 
@@ -43,14 +43,14 @@ struct Reported {
     vote: Option<Vote>,
     committed: Option<LogId>,
     acknowledged: Option<LogId>,
-    /// The last entry of the longest log. It need not be committed, so that it counts for a while only.
+    /// The last entry of the longest log. It may be uncommitted, so it is required only for a limited time.
     longest: Option<LogId>,
-    /// Since when it counts.
+    /// When that time began.
     longest_since: Option<Time>,
 }
 
 impl RollbackGuard {
-    /// `asks`: the store holds a log.
+    /// A store without a log needs no check.
     pub(super) fn new(has_log: bool) -> Self {
         Self {
             is_checked: watch::Sender::new(!has_log),
@@ -63,22 +63,22 @@ impl RollbackGuard {
         self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns once the others have been asked.
+    /// Waits until the check has finished.
     pub(super) async fn finished(&self) {
         if !*self.is_checked.borrow() {
-            // The sender lives as long as this.
+            // Cannot fail: `self` holds the sender.
             let _ = self.is_checked.subscribe().wait_for(|asked| *asked).await;
         }
     }
 
-    /// Nobody need wait any longer.
+    /// Ends the check and releases the requests that wait for it.
     pub(super) fn finish(&self) {
         self.is_checked.send_replace(true);
     }
 
     pub(super) fn record(&self, status: LogStatus) {
         let mut reported = self.reported();
-        // Of two votes of one term that of its leader.
+        // Within a term, the elected leader's vote wins.
         let rank = |vote: &Vote| (vote.leader_id.term, vote.committed);
         let is_newer = |known: &Vote| rank(known) < rank(&status.vote);
         if reported.vote.as_ref().is_none_or(is_newer) {
@@ -89,8 +89,8 @@ impl RollbackGuard {
         reported.longest = reported.longest.max(status.last);
     }
 
-    /// The entry without which nobody gets this member's vote. The end of the longest log counts if that was told less than this
-    /// span ago.
+    /// The entry that a candidate must have to get this member's vote. The end of the longest log counts only for `longest_ttl`
+    /// after the check.
     fn needed(&self, now: Time, longest_ttl: Duration) -> Option<LogId> {
         if mutated(Mutant::ForgottenEntriesIgnored) {
             return None;
@@ -104,7 +104,7 @@ impl RollbackGuard {
 }
 
 impl LocalMember {
-    /// What this member knows, for one that may have forgotten it.
+    /// This member's log status, as reported to the member `of`.
     pub(super) fn log_status(&self, of: &RaftId) -> LogStatus {
         let metrics = self.raft.metrics();
         let seen = metrics.borrow_watched();
@@ -121,13 +121,13 @@ impl LocalMember {
     }
 
     fn required_entry(&self) -> Option<LogId> {
-        // Until somebody who has it can have been elected, at the pace of the others, which may be slower than this member
-        // thought when it started.
+        // Long enough to elect a member that has the entry, at the others' timeout scale, which may be larger than this member
+        // assumed at its start.
         let longest_ttl = query_timeout(self) * 4;
         self.rollback.needed(self.environment.now(), longest_ttl)
     }
 
-    /// The refusal of a vote for a log that lacks what this member was told of.
+    /// Returns a denial if the candidate's log lacks an entry that other members have reported.
     pub(super) fn reject_incomplete_candidate(
         &self,
         candidate: &RaftId,
@@ -137,13 +137,13 @@ impl LocalMember {
         if request.last_log_id >= needed {
             return None;
         }
-        // Usually this member has the entry itself, and would refuse anyway.
+        // Usually this member has the entry itself and would deny the vote anyway, which needs no warning.
         if self.stores.last() < needed && !self.rollback.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 member = %self.me, %candidate, entry = needed.map_or(0, |needed| needed.index),
-                "a vote is refused: the log of the candidate ends before an entry that another member knows, and this \
-                 one has lost or never had. Start the members that are down; if those that hold the entry are lost \
-                 for good, see `funk recover`"
+                "denied a vote: the candidate's log lacks an entry that another member reported, and so does this \
+                 member's. Start the members that are down; if those that hold the entry are permanently \
+                 lost, see `funk recover`"
             );
         }
         let vote = self.raft.metrics().borrow_watched().vote.clone();
@@ -151,7 +151,7 @@ impl LocalMember {
     }
 }
 
-/// Asks the other members, once after the start on a store that holds a log. Then the member may speak.
+/// Runs the rollback check, once after a start on a store that holds a log. Then enables RPCs and elections.
 pub(super) async fn run(local: Arc<LocalMember>, network: Network) {
     let members = local.raft.with_raft_state(|state| {
         let membership = state.membership_state.effective().membership();
@@ -179,8 +179,8 @@ pub(super) async fn run(local: Arc<LocalMember>, network: Network) {
     local.campaign_once_complete().await;
 }
 
-/// Asks the nodes that gossip finds, which the log need not know yet (rule P6a). Returns as soon as somebody has told what it knows, and
-/// nobody who was found still has to.
+/// Queries the nodes that gossip discovers, which the log may not list yet (rule P6a). Returns once at least one has reported and
+/// no query is pending, or after the discovery timeout.
 async fn query_discovered_peers(local: &LocalMember, network: &Network) {
     let until = local.environment.now() + local.discovery_timeout;
     let (mut found, mut asked) = (BTreeSet::new(), FuturesUnordered::new());
@@ -191,7 +191,7 @@ async fn query_discovered_peers(local: &LocalMember, network: &Network) {
                 continue;
             };
             if found.insert(node.clone()) {
-                // What a node knows it knows with any store.
+                // The store's id is unknown here, and a node responds to this request whichever store it names.
                 let id = RaftId {
                     node,
                     store: StoreId(0),
@@ -213,11 +213,11 @@ async fn query_discovered_peers(local: &LocalMember, network: &Network) {
     }
 }
 
-/// Returns when the others have had enough time to answer. Without a leader nobody campaigns much earlier.
+/// Completes when the check times out. Without a leader, no member campaigns much earlier anyway.
 async fn query_timed_out(local: &LocalMember) {
     let begun = local.environment.now();
     loop {
-        // The pace may change while it is waited.
+        // The timeout scale may change during the wait.
         let left = (begun + query_timeout(local)).since(local.environment.now());
         if left.is_zero() {
             return;
@@ -234,7 +234,7 @@ fn query_timeout(local: &LocalMember) -> Duration {
     least.max(local.election_max() * 2)
 }
 
-/// Whether the member has said what it knows. Asks until it answers.
+/// Queries one member, retrying until it responds. Returns whether it reported its status.
 async fn query(local: &LocalMember, client: &Client) -> bool {
     loop {
         let own = local.log_status(client.target());
@@ -250,7 +250,7 @@ async fn query(local: &LocalMember, client: &Client) -> bool {
 }
 
 impl LocalMember {
-    /// What was heard counts from now on, as if it had not been forgotten.
+    /// Acts on the reports: notifies the engine of a rollback, and restores the newest vote.
     pub(super) async fn apply_reports(&self) {
         let last = self.stores.last();
         let (vote, acknowledged) = {
@@ -265,17 +265,17 @@ impl LocalMember {
             });
         }
         let Some(vote) = vote else { return };
-        // Perhaps it was given by this very store: in that term there is none for anybody else.
+        // This store may have granted that vote, so it must not vote for another candidate in that term.
         let given = Vote {
             committed: false,
             ..vote
         };
         if self.raft.vote(VoteRequest::new(given, last)).await.is_err() {
-            tracing::debug!("raft has stopped: a vote was not recalled");
+            tracing::debug!("raft has stopped: a vote was not restored");
         }
     }
 
-    /// Lets the member campaign as soon as its log has all that it would miss in others.
+    /// Enables elections once this member's log has the entry that it requires of other candidates.
     async fn campaign_once_complete(&self) {
         while self.stores.last() < self.required_entry() {
             self.environment.sleep(self.heartbeat()).await;

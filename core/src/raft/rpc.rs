@@ -1,5 +1,5 @@
-//! What raft members say to each other: one version byte, then postcard of the types in [`format`](mod@format).
-//! One request, one reply.
+//! Raft's RPC messages. Each is a version byte followed by the postcard encoding of the types in [`format`](mod@format). Each
+//! request gets one reply.
 
 use bytes::Bytes;
 use openraft::raft::{
@@ -14,16 +14,16 @@ use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::types::ids::{ClusterId, RaftId};
 use crate::types::versions::FIRST;
 
-/// Version of the encoding. Another one is refused, and the refusal says which this node speaks.
+/// Version of the encoding. A request in another version is rejected, and the reply's first byte carries this one.
 pub(super) const RPC_VERSION: u8 = 1;
 
-/// From a raft member to another.
+/// A request from one raft member to another.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Request {
-    /// A log belongs to one cluster; messages of another are refused whatever they say.
+    /// A log belongs to one cluster. Requests from any other are rejected.
     pub(super) cluster: ClusterId,
     pub(super) from: RaftId,
-    /// Names the store too: a node that lost its memory must not answer for the member it was (rule M0).
+    /// Includes the store's id: a node that has lost its store must not respond as its former member (rule M0).
     pub(super) to: RaftId,
     pub(super) call: Call,
 }
@@ -35,11 +35,11 @@ pub(super) enum Call {
     PreVote(#[serde(with = "format")] VoteRequest<TypeConfig>),
     TransferLeader(#[serde(with = "format")] TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
-    /// What the sender knows; the answer is what the receiver does (rule P6). Since version 2.
+    /// Carries the sender's log status, and the reply carries the receiver's (rule P6). Since protocol version 2.
     RollbackCheck(LogStatus),
 }
 
-/// What a member knows that another one may have forgotten.
+/// A member's view of the log, from which another member can detect that its own store was rolled back.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LogStatus {
     /// The newest vote that it has seen.
@@ -51,13 +51,13 @@ pub(super) struct LogStatus {
     /// The last entry of its log.
     #[serde(with = "format")]
     pub(super) last: Option<LogId>,
-    /// The last entry that the other one has acknowledged to it, if it leads.
+    /// If this member leads, the last entry that the recipient has acknowledged to it.
     #[serde(with = "format")]
     pub(super) acknowledged: Option<LogId>,
 }
 
 impl LogStatus {
-    /// No member knows an entry that is newer than the newest vote it has seen.
+    /// Whether no entry has a later term than the vote, as is true of every correct member.
     pub(super) fn is_consistent(&self) -> bool {
         let newest = self.committed.max(self.last).max(self.acknowledged);
         newest.is_none_or(|newest| newest.leader_id.term <= self.vote.leader_id.term)
@@ -65,7 +65,7 @@ impl LogStatus {
 }
 
 impl Call {
-    /// The version of the protocol that first knew it.
+    /// The protocol version that introduced this call.
     pub(super) fn version(&self) -> u8 {
         match self {
             Self::RollbackCheck(_) => 2,
@@ -75,13 +75,13 @@ impl Call {
 }
 
 impl PartialEq for Call {
-    /// Openraft's append request has no comparison of its own: compares the encodings.
+    /// Compares the encodings, because openraft's append request does not implement `PartialEq`.
     fn eq(&self, other: &Self) -> bool {
         postcard::to_stdvec(self).ok() == postcard::to_stdvec(other).ok()
     }
 }
 
-/// A part of a snapshot. One without bytes asks how much of it is there; the others follow in order from there.
+/// A part of a snapshot. An empty chunk queries how many bytes the receiver has. The others follow in order from that offset.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotChunk {
     #[serde(with = "format")]
@@ -99,29 +99,29 @@ pub(super) enum Reply {
     Append(#[serde(with = "format")] AppendEntriesResponse<TypeConfig>),
     Vote(#[serde(with = "format")] VoteResponse<TypeConfig>),
     TransferLeader(#[serde(with = "format")] TransferLeaderResponse<TypeConfig>),
-    /// The chunk was taken, or the vote is too low: `vote` is the newest.
+    /// The chunk was accepted, or its vote is stale. `vote` is the newest one.
     Snapshot {
         #[serde(with = "format")]
         vote: Vote,
-        /// Bytes of this snapshot that are there, counted from its start; all of them: it is installed.
+        /// How many leading bytes of the snapshot the receiver has. If that is all of them, the snapshot is installed.
         held: u64,
     },
     Rejected(Rejection),
     RollbackCheck(LogStatus),
 }
 
-/// Why a request was not even looked at.
+/// Why a request was rejected before it reached openraft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub(super) enum Rejection {
-    #[error("it cannot be read, or is no request that a correct member sends")]
+    #[error("the request is malformed or violates the protocol")]
     Malformed,
-    #[error("another version of the encoding")]
+    #[error("unsupported encoding version")]
     OtherVersion,
-    #[error("another cluster")]
+    #[error("the request is for another cluster")]
     OtherCluster,
-    #[error("meant for another store of this node")]
+    #[error("the request is for another store of this node")]
     OtherStore,
-    #[error("the sender is not who it says it is")]
+    #[error("the sender does not match the connected peer")]
     OtherSender,
     #[error("the chunk does not continue the snapshot")]
     OutOfOrder,
@@ -129,13 +129,13 @@ pub(super) enum Rejection {
     TooLarge,
     #[error("the member has stopped")]
     Stopped,
-    /// Since version 2.
-    #[error("its application or its disk is too far behind to take more")]
+    /// Since protocol version 2.
+    #[error("the member's application or disk is too far behind")]
     Busy,
 }
 
 impl Rejection {
-    /// The same for a peer that speaks this version.
+    /// The closest rejection that exists in this protocol version.
     pub(super) fn for_version(self, version: u8) -> Self {
         match self {
             Self::Busy if version < 2 => Self::Stopped,
@@ -144,7 +144,7 @@ impl Rejection {
     }
 }
 
-/// Why bytes are no message.
+/// Why bytes could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RpcDecodeError {
     Malformed,
@@ -152,7 +152,7 @@ pub(super) enum RpcDecodeError {
 }
 
 fn encode<T: Serialize>(message: &T) -> Bytes {
-    // Room for a heartbeat or an answer, which most messages are.
+    // Enough for a heartbeat or a reply, which most messages are.
     let mut bytes = Vec::with_capacity(128);
     bytes.push(RPC_VERSION);
     postcard::to_extend(message, bytes)

@@ -1,7 +1,6 @@
-//! Requests of other members: checked, then given to openraft.
+//! Incoming raft RPCs: validates them and passes them to openraft.
 //!
-//! Openraft trusts its peers and asserts what correct ones keep to; a request that would trip an assertion is
-//! refused here.
+//! Openraft trusts its peers and asserts that they follow the protocol. A request that would trip an assertion is rejected here.
 
 use bytes::BytesMut;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -18,15 +17,15 @@ use crate::transport::Peer;
 use crate::types::ids::{RaftId, Term};
 use crate::types::time::Time;
 
-/// A snapshot that is arriving. What is there survives a lost connection: the sender asks how much that is, and goes on from
-/// there. It is given up for another snapshot, for another leader, and after [`SNAPSHOT_RESUME_TIMEOUT`].
+/// A partly received snapshot. It survives a lost connection: the sender queries the offset and resumes. It is dropped when
+/// another snapshot or leader appears, or after [`SNAPSHOT_RESUME_TIMEOUT`].
 pub(super) struct IncomingSnapshot {
     from: RaftId,
     vote: Vote,
     meta: SnapshotMeta,
     total: u64,
     bytes: BytesMut,
-    /// When its latest bytes came.
+    /// When the latest chunk arrived.
     since: Time,
 }
 
@@ -41,7 +40,7 @@ impl IncomingSnapshot {
 }
 
 impl LocalMember {
-    /// Answers a request. Whatever the bytes are, the answer is a reply.
+    /// Handles a request. Returns a reply for any input, however malformed.
     pub(super) async fn serve(&self, from: &Peer, request: &[u8]) -> Reply {
         let request = match Request::decode(request) {
             Ok(request) => request,
@@ -62,7 +61,7 @@ impl LocalMember {
         if self.accepted.cluster() != Some(request.cluster) {
             return Err(Rejection::OtherCluster);
         }
-        // What a node knows it knows with any store.
+        // A rollback check is addressed to the node, whichever store it has.
         if request.to != self.me && !matches!(request.call, Call::RollbackCheck(_)) {
             return Err(Rejection::OtherStore);
         }
@@ -87,7 +86,7 @@ impl LocalMember {
         }
         match request.call {
             Call::RollbackCheck(status) => {
-                // Rule R2: it has restarted, and is told only of the acknowledgements that have arrived.
+                // Rule R2: the sender has restarted, and the reply covers only the acknowledgements that have arrived.
                 self.reversions.of(&request.from).increment();
                 self.rollback.record(status);
                 Ok(Reply::RollbackCheck(self.log_status(&request.from)))
@@ -140,7 +139,7 @@ impl LocalMember {
                 let vote = chunk.vote.clone();
                 let total = chunk.total;
                 if self.has_installed(&chunk) {
-                    // Only the answer to its last chunk was lost.
+                    // Only the reply to the last chunk was lost.
                     return Ok(Reply::Snapshot { vote, held: total });
                 }
                 let snapshot = match self.receive_chunk(request.from, chunk)? {
@@ -172,7 +171,7 @@ impl LocalMember {
         }
     }
 
-    /// The transfer of a leader that was deposed will not go on, nor will one that stands still for long.
+    /// Drops a partial snapshot whose leader was deposed or whose transfer has stalled.
     fn drop_stale_snapshot(&self, term: Term) {
         let now = self.environment.now();
         let mut incoming = self.incoming();
@@ -183,7 +182,7 @@ impl LocalMember {
         }
     }
 
-    /// Whether this very snapshot, of the leader that is followed, was the last to be installed here.
+    /// Whether this snapshot comes from the current leader and is the last one that was installed.
     fn has_installed(&self, chunk: &SnapshotChunk) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -212,7 +211,7 @@ impl LocalMember {
         {
             return Err(Rejection::Malformed);
         }
-        // What is committed here cannot be contradicted by a leader.
+        // A correct leader never contradicts what is committed here.
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let contradicts = |committed: &super::types::LogId| {
@@ -227,7 +226,7 @@ impl LocalMember {
         Ok(())
     }
 
-    /// The whole snapshot, once its last chunk is there. One arrives at a time: the start of another one ends it.
+    /// Adds a chunk to the incoming snapshot. Only one snapshot is received at a time: a new one replaces it.
     fn receive_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Result<ChunkOutcome, Rejection> {
         let now = self.environment.now();
         let mut incoming = self.incoming();
@@ -258,7 +257,7 @@ impl LocalMember {
             held.bytes.extend_from_slice(&chunk.bytes);
             held.since = now;
         }
-        // Otherwise it was sent twice, and the sender learns how far it is.
+        // A chunk at a lower offset is a duplicate. The reply gives the sender the right offset.
         if held.bytes.len() as u64 != held.total {
             self.record_leader_contact(Term(chunk.vote.leader_id.term));
             return Ok(ChunkOutcome::Partial(held.bytes.len() as u64));
@@ -273,14 +272,14 @@ impl LocalMember {
     }
 }
 
-/// What a chunk made of the snapshot that arrives.
+/// The state of the incoming snapshot after a chunk.
 enum ChunkOutcome {
-    /// So many bytes of it are there.
+    /// This many bytes have arrived.
     Partial(u64),
     Complete(Snapshot),
 }
 
-/// Entries follow each other and the entry before them, and none is newer than the leader that sends it.
+/// Checks that the entries follow `prev_log_id` without gaps, and that none has a later term than the leader.
 fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejection> {
     let mut previous = append.prev_log_id;
     for entry in &append.entries {

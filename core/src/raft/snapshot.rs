@@ -1,4 +1,4 @@
-//! What a snapshot holds, and where its bytes are.
+//! The encoding of a snapshot, and access to its bytes in memory or on disk.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,17 +17,17 @@ use crate::types::versions::{FIRST, VersionRange};
 use crate::wal::files::Files;
 use crate::wal::snapshot_file;
 
-/// Bytes of a snapshot in one request: a few of them fill any link, and a frame has room for it.
+/// Snapshot bytes per request. A few chunks saturate any link, and one fits into a frame.
 pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Largest snapshot that is accepted; it is held in memory once more while it arrives, and one at a time.
+/// The largest snapshot that is accepted. An incoming snapshot is buffered in memory, only one at a time.
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = 1 << 30;
-/// How long the beginning of a snapshot is kept for the rest to follow: longer than connections take to come back.
+/// How long a partial snapshot is kept for its transfer to resume. Longer than a reconnection takes.
 pub(super) const SNAPSHOT_RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// What stands in a snapshot before the application's bytes. Openraft's membership is in it too, so that a snapshot file can be
-/// read without the transfer that brought it.
+/// The part of a snapshot that precedes the application's bytes. It includes the raft membership, so that a snapshot file is
+/// self-contained.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) cluster: Option<ClusterId>,
@@ -36,35 +36,35 @@ pub(super) struct Head {
     pub(super) replicated: Bytes,
 }
 
-/// The first byte of a snapshot that still has entries for the application, before the version. No version is ever as high: an
-/// earlier release takes it for one that it does not know, asks to be upgraded, and leaves the directory as it is.
+/// Precedes the version byte in a snapshot that still has unapplied application entries. No version is this high, so an older
+/// release sees an unknown version, asks for an upgrade, and leaves the directory unchanged.
 const UNFINISHED: u8 = u8::MAX;
 
 /// The application's part of a snapshot.
 #[derive(Default)]
 pub(super) struct ApplicationPart {
-    /// What the application wrote. `None`: nothing yet, its state is that of the start.
+    /// The application's own snapshot. `None` stands for its initial state.
     pub(super) written: Option<Bytes>,
-    /// What it has to apply to this; empty unless somebody took the snapshot who does not know the application.
+    /// Entries to apply on top of it. Empty unless the snapshot was taken without the application, as in a recovery.
     pub(super) entries: Vec<AppEntry>,
 }
 
 impl ApplicationPart {
-    /// Whether it is more than what the application wrote.
+    /// Whether the application must still turn this into a snapshot of its own.
     pub(super) fn is_unfinished(&self) -> bool {
         self.written.is_none() || !self.entries.is_empty()
     }
 }
 
-/// As [`AppEntry`] is stored.
+/// The stored form of an [`AppEntry`].
 type Unapplied = (LogIndex, Option<ShardId>, Epoch, Bytes);
 
-/// A snapshot's bytes: the version that the cluster had reached, the head, and the application's part after its length.
+/// A snapshot's bytes: the cluster's protocol version, the [`Head`], and the length-prefixed application part.
 #[derive(Clone, Debug)]
 pub(crate) enum SnapshotData {
-    /// In pieces.
+    /// In memory, as consecutive pieces.
     Memory(Arc<[Bytes]>),
-    /// In a file that is open, and so stays readable when a newer one replaces it.
+    /// In an open file, which stays readable after a newer snapshot replaces it.
     File(Arc<Stored>),
 }
 
@@ -91,7 +91,7 @@ impl SnapshotData {
         Ok(Self::Memory(pieces.collect()))
     }
 
-    /// One for which the application need not be there. It finishes it at the next start.
+    /// Builds a snapshot without running the application, which finishes it at the next start.
     pub(super) fn without_application(
         head: &Head,
         version: u8,
@@ -128,7 +128,7 @@ impl SnapshotData {
         }
     }
 
-    /// Some bytes from `offset` on, at most [`SNAPSHOT_CHUNK_BYTES`]; none only at the end.
+    /// Reads up to [`SNAPSHOT_CHUNK_BYTES`] from `offset`. The result is empty only at the end.
     pub(super) async fn read(&self, offset: u64) -> io::Result<Bytes> {
         match self {
             Self::Memory(pieces) => Ok(part(pieces, offset)),
@@ -141,7 +141,7 @@ impl SnapshotData {
         }
     }
 
-    /// All bytes, as they are. Blocks if they are in a file.
+    /// All bytes, without joining the pieces. Blocks if they are in a file.
     pub(super) fn pieces(&self) -> io::Result<Arc<[Bytes]>> {
         match self {
             Self::Memory(pieces) => Ok(pieces.clone()),
@@ -189,7 +189,7 @@ impl Stored {
     }
 }
 
-/// The head, and the application's part, of which what it wrote is not copied.
+/// Splits a snapshot into its head and the application's part, without copying the application's bytes.
 pub(super) fn decode(
     snapshot: &Bytes,
     versions: VersionRange,
@@ -224,7 +224,7 @@ pub(super) fn decode(
     }
     let (length, application) = postcard::take_from_bytes::<usize>(rest).map_err(unreadable)?;
     if application.len() != length {
-        return Err(unreadable("it ends too soon or too late"));
+        return Err(unreadable("its length is wrong"));
     }
     let part = ApplicationPart {
         written: Some(snapshot.slice_ref(application)),
@@ -250,7 +250,7 @@ mod tests {
         }
     }
 
-    /// As it was released: one value, whose last field are the application's bytes.
+    /// The released encoding: one value whose last field is the application's bytes.
     #[test]
     fn golden_bytes() {
         let application = [&b"sta"[..], b"", b"te"].map(Bytes::from_static);

@@ -1,4 +1,4 @@
-//! Applies the log: the shard maps by [`Replicated`], the rest by the application, in its own time.
+//! Raft's state machine. Applies shard map entries to [`Replicated`], and queues the others for the application.
 
 use std::io;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ pub(crate) struct StateMachine {
     application: Application,
     stores: Stores,
     inputs: mpsc::UnboundedSender<Input>,
-    /// What is of no later version can be applied.
+    /// The protocol versions whose entries this node can apply.
     versions: VersionRange,
-    /// Until then the application is waited for: a node does not start with a state that it cannot restore.
+    /// Until this is set, applying waits for the application, so that a node does not start with a state that it cannot restore.
     has_started: Arc<AtomicBool>,
     receivers: Receivers,
-    /// Bytes that a snapshot of the application's state may have.
+    /// Size limit of the application's snapshot.
     max_state_bytes: usize,
 }
 
@@ -70,12 +70,12 @@ impl StateMachine {
         }
     }
 
-    /// To be set when raft has started.
+    /// The flag that the caller sets once raft has started.
     pub(super) fn has_started(&self) -> Arc<AtomicBool> {
         self.has_started.clone()
     }
 
-    /// Applies what concerns the protocol; the application's entries are collected.
+    /// Applies the protocol's entries, and collects the application's in `due`.
     async fn apply_all<S>(&mut self, mut entries: S, due: &mut Vec<AppEntry>) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
@@ -95,7 +95,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// What the entry does to the maps decides whether the application sees it.
+    /// Applies an entry to the maps. An application entry is collected only if it passes their epoch check.
     fn apply_normal(
         &mut self,
         id: &LogId,
@@ -134,7 +134,7 @@ impl StateMachine {
                     self.application.apply(std::mem::take(due), index.0);
                     self.mark(index);
                 }
-                // The driver gone: the node is stopping, and nobody asks any more.
+                // Fails only if the driver has exited, which means that the node is stopping.
                 let _ = self.inputs.send(Input::Applied {
                     index,
                     term,
@@ -146,7 +146,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// The maps after this entry are about to be told.
+    /// Call before sending the engine the maps as of `index` (rule S8).
     fn mark(&mut self, index: LogIndex) {
         let member = self.replicated.committed.member(&self.me.node);
         let is_owner = member.is_some_and(|member| member.instance == self.me);
@@ -167,7 +167,7 @@ fn respond(responder: Option<ApplyResponder<TypeConfig>>, response: Response) {
     }
 }
 
-/// Applies a log without raft and without the application, to what the snapshot before it holds.
+/// Replays entries on top of a snapshot, without raft and without the application.
 pub(super) fn fold(
     snapshot: Option<&Bytes>,
     entries: impl Iterator<Item = LogEntry>,
@@ -216,21 +216,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.last_applied, self.membership.clone()))
     }
 
-    /// Returns before the application has applied its part: openraft, which waits here, would stop sending heartbeats.
+    /// Returns before the application has applied its entries. Openraft sends no heartbeats while it waits here.
     async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let mut due = Vec::new();
         let applied = self.apply_all(entries, &mut due).await;
-        // What comes before an entry that cannot be applied is.
+        // If an entry fails, those before it are still applied.
         let end = self.last_applied.map_or(0, |last| last.index + 1);
         self.application.apply(due, end);
         applied?;
         self.wait_if_starting().await
     }
 
-    /// Openraft asks every so many entries, and again after as many if it gets none.
+    /// Openraft calls this at a fixed interval of entries, also after `None`.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         match force || is_snapshot_due(&self.stores) {
             true => Some(self.get_snapshot_builder().await),
@@ -272,7 +272,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (head, application) = read.unwrap_or_else(|| Err(unreadable("its reader panicked")))?;
         let own = self.stores.origin().map(|origin| origin.cluster);
         if own.is_some() && head.cluster.is_some() && own != head.cluster {
-            return Err(unreadable("it is of another cluster"));
+            return Err(unreadable("it belongs to another cluster"));
         }
         let replicated = Replicated::decode(&head.replicated).map_err(unreadable)?;
         let last = meta.last_log_id.as_ref().map_or(LogIndex(0), index_of);
@@ -299,7 +299,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         self.wait_if_starting().await?;
         if is_unfinished {
-            // Others may need it, and earlier releases cannot read it.
+            // Other members may need this snapshot, and older releases cannot read an unfinished one.
             let mut builder = self.get_snapshot_builder().await;
             builder.replaces = true;
             builder.build_snapshot().await?;
@@ -325,18 +325,18 @@ impl From<SavedSnapshot> for Snapshot {
     }
 }
 
-/// Writes a snapshot of the state as it was when the builder was made.
+/// Writes a snapshot of the state as it was when the builder was created.
 pub(crate) struct Builder {
     meta: SnapshotMeta,
     head: Head,
-    /// The version that the cluster had reached.
+    /// The cluster's protocol version.
     version: u8,
-    /// The application's part, once it has come so far.
+    /// Resolves once the application has applied all entries that the snapshot covers.
     application: Option<oneshot::Receiver<SnapshotWriter>>,
-    /// Bytes that it may have.
+    /// Size limit of the application's part.
     max_state_bytes: usize,
     stores: Stores,
-    /// Whether it takes the place of one that ends with the same entry.
+    /// Whether it replaces a snapshot that ends with the same entry.
     replaces: bool,
 }
 
@@ -344,7 +344,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let gone = || io::Error::other("the application's state is not there any more");
+        let gone = || io::Error::other("the application's state is no longer available");
         let begun = self.application.take().ok_or_else(gone)?;
         let begun = begun.await.map_err(|_| gone())?;
         let most = self.max_state_bytes;
@@ -376,14 +376,14 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 impl Builder {
-    /// Openraft stops after an error, and the others would stop for the same reason. With the snapshot before, and the log since
-    /// then, nothing is missing: it is told that one again, and asks for another after as many entries as always.
+    /// Returns the previous snapshot instead of an error, which would stop raft on this node and, for the same reason, on all
+    /// others. The previous snapshot and the log since then are complete. Openraft requests another one after the usual interval.
     fn keep_previous(&self, error: &io::Error) -> Snapshot {
         tracing::error!(
             %error,
             most = self.max_state_bytes,
             "no snapshot of the application's state could be taken, so the log since the previous one is kept. If the state is \
-             too large, make it smaller: proposals are refused once the log is full"
+             too large, make it smaller: proposals are rejected once the log is full"
         );
         let empty = || Snapshot {
             meta: SnapshotMeta::default(),

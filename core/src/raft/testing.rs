@@ -1,4 +1,4 @@
-//! Several devices in one process, joined by a network that can be cut.
+//! A test harness: several raft members in one process, on a network that can be partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -27,7 +27,7 @@ use crate::types::state::{Applied, ReplicatedState, RestoreError};
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const CLUSTER: ClusterId = ClusterId(77);
 
-/// Runs a test on a clock that stands still while anything is left to do.
+/// Runs a test on a paused clock, which advances only when all tasks are idle.
 pub(super) fn simulate<F: Future>(test: F) -> F::Output {
     let mut output = None;
     run(pin!(async { output = Some(test.await) }));
@@ -46,9 +46,9 @@ fn run(test: Pin<&mut dyn Future<Output = ()>>) {
             .await
             .expect("the test takes too long")
     };
-    // What is done outside of the nodes has no threads either: the clock would not stand still for them.
+    // Code outside the nodes gets no threads either, because the paused clock would not wait for them.
     let outside = Environment::simulated(1, 1.0, Duration::ZERO);
-    // A simulated environment would keep a panic to itself, and the nodes would run for ever.
+    // A simulated environment would swallow a panic, and the nodes would run for ever.
     let ended = runtime.block_on(outside.scope(AssertUnwindSafe(guarded).catch_unwind()));
     ended.unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -94,13 +94,13 @@ impl Journal {
 
 type Route = (RaftHandle, Environment, Instance);
 
-/// Connections that break while a snapshot passes over them.
+/// Breaks connections during snapshot transfers.
 #[derive(Debug)]
 pub(super) struct Cutting {
-    /// After so many chunks; `None`: never.
+    /// Breaks one after every so many chunks, or never if `None`.
     every: Option<u64>,
     chunks: u64,
-    /// How many connections broke; every second one with the answer, the others with the chunk itself.
+    /// How many connections broke. They alternate between losing the chunk and losing its reply.
     pub(super) cuts: u64,
     /// Chunks that did not arrive.
     pub(super) lost: u64,
@@ -108,7 +108,7 @@ pub(super) struct Cutting {
     pub(super) bytes: u64,
 }
 
-/// What becomes of a chunk.
+/// What happens to a chunk.
 enum Fate {
     Passes,
     IsLost,
@@ -152,21 +152,21 @@ impl Cutting {
     }
 }
 
-/// Plays a member: the reply to a request and its delay, or `None` to deliver the request.
+/// Mocks a member: returns a delay and a reply, or `None` to deliver the request.
 type Script = Box<dyn FnMut(&Request) -> Option<(Duration, Reply)> + Send>;
 
-/// What joins them.
+/// The simulated network.
 #[derive(Default)]
 pub(super) struct Hub {
     routes: Mutex<BTreeMap<SocketAddr, Route>>,
     cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// Every request that was delivered: when, from whom, to whom, how long.
+    /// Every delivered request: time, sender, recipient and size.
     pub(super) trace: Mutex<Vec<(Duration, String, String, usize)>>,
-    /// From whom to whom: when, by the sender's clock, the newest append was sent that was answered.
+    /// For each sender and recipient, the sending time of the newest append that got a reply, by the sender's clock.
     pub(super) answered: Mutex<BTreeMap<(NodeId, NodeId), Time>>,
     /// Which chunks of snapshots are cut off.
     pub(super) cutting: Mutex<Option<Cutting>>,
-    /// Adds up to so much to each way of each message; differs from message to message.
+    /// The maximum random delay that is added to each request and each reply.
     pub(super) jitter: Mutex<Option<(Duration, ChaCha8Rng)>>,
     script: Mutex<Option<Script>>,
 }
@@ -219,7 +219,7 @@ struct Link {
     addr: SocketAddr,
 }
 
-/// How long the only voter looks for others.
+/// How long a sole voter searches for other nodes.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const LATENCY: Duration = Duration::from_micros(700);
 
@@ -304,7 +304,7 @@ impl RaftPeers for Link {
     }
 }
 
-/// A node of which there is only raft.
+/// A node that runs only raft.
 pub(super) struct Node {
     pub(super) id: RaftId,
     pub(super) instance: Instance,
@@ -313,7 +313,7 @@ pub(super) struct Node {
     pub(super) stores: Stores,
     pub(super) journal: Journal,
     inputs: mpsc::UnboundedReceiver<Input>,
-    /// Everything that the engine would have been told.
+    /// Every input that the engine would have received.
     pub(super) told: Vec<Input>,
     pub(super) leadership: Leadership,
     pub(super) members: RaftMembers,
@@ -470,7 +470,7 @@ impl Cluster {
         self.nodes.insert(n, node);
     }
 
-    /// Stops a node; what it kept is returned.
+    /// Stops a node and returns its stores.
     pub(super) async fn stop(&mut self, n: u64) -> Stores {
         let node = self.nodes.remove(&n).unwrap();
         self.hub.routes.lock().unwrap().remove(&addr(n));
@@ -505,7 +505,7 @@ impl Cluster {
         self.nodes.values_mut().for_each(Node::drain);
     }
 
-    /// Waits, looking every millisecond of simulated time.
+    /// Polls the condition every millisecond of simulated time.
     pub(super) async fn until(&mut self, what: &str, mut is: impl FnMut(&Self) -> bool) {
         let begun = tokio::time::Instant::now();
         loop {
@@ -523,7 +523,7 @@ impl Cluster {
         self.drain();
     }
 
-    /// The leader of the newest term that knows a quorum behind it.
+    /// The leader of the newest term that a quorum has acknowledged.
     pub(super) fn leader(&self) -> Option<u64> {
         let leads = |node: &Node| {
             node.leadership.is_leader
@@ -562,7 +562,7 @@ impl Cluster {
         voters.iter().map(|n| self.nodes[n].id.clone()).collect()
     }
 
-    /// Changes the configuration through the leader and waits until that says it is done.
+    /// Changes the configuration through the leader and waits for the result.
     pub(super) async fn change(
         &mut self,
         voters: BTreeSet<RaftId>,

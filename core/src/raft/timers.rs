@@ -1,7 +1,8 @@
-//! When raft needs to be woken (rule L8).
+//! Heartbeat and election timers (rule L8).
 //!
-//! Left to itself, openraft ticks five times per heartbeat on every member, which is most of what an idle node does. A tick can only
-//! send a heartbeat or start an election. So heartbeats are sent from here, and ticks run only while an election may be due.
+//! By default openraft ticks five times per heartbeat on every member, which would be most of an idle node's work. A tick can
+//! only send a heartbeat or start an election. So this module sends the heartbeats, and enables ticks only while an election may
+//! be due.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -20,19 +21,19 @@ use crate::types::ids::{RaftId, Term};
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-/// No pause makes a silence longer than this, however slow the leader's own times are: a non-voter with the times of `lan` takes its
-/// leader for lost after twice as long, and those of the first release do not follow the pace.
+/// A pause never makes the gap between heartbeats longer than this, however long the leader's own timeouts are. A non-voter with
+/// `lan` timing considers its leader lost after twice this time, and nodes of protocol version 1 do not scale their timeouts.
 const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(120);
 
 impl LocalMember {
-    /// The leader of this term hands over. Should that fail, voters campaign without waiting for its lease.
+    /// Records that this term's leader is transferring leadership. If that fails, voters campaign without waiting for its lease.
     pub(super) fn record_transfer(&self, term: Term) {
         self.transferred.store(term.0, Ordering::Relaxed);
         self.raft.runtime_config().tick(true);
     }
 
-    /// Sends a heartbeat if this member leads, and switches openraft's ticks on or off. Returns when to do so again, unless the
-    /// member's role changes earlier.
+    /// Sends a heartbeat if this member leads, and switches openraft's ticks on or off. Returns when to call this again, unless
+    /// the member's role changes earlier.
     pub(super) async fn run_timers(&self) -> Time {
         let (leads, may_campaign, term) = {
             let server = self.raft.server_metrics();
@@ -48,9 +49,9 @@ impl LocalMember {
         let now = self.environment.now();
         if leads {
             self.raft.runtime_config().tick(false);
-            // It fails only if raft has stopped, which its metrics say as well.
+            // Fails only if raft has stopped, which its metrics also report.
             let _ = self.raft.trigger().heartbeat().await;
-            // The engine's pings keep the same beat, so that each node wakes once for both.
+            // Aligned with the engine's pings, so that each node wakes once for both.
             return now.next_multiple_of(self.heartbeat());
         }
         let quiet_until = match may_campaign {
@@ -59,7 +60,7 @@ impl LocalMember {
             false => self.leader_contact(term) + self.leader_timeout(false),
         };
         let is_quiet = now < quiet_until && self.transferred.load(Ordering::Relaxed) != term.0;
-        // A blocked core takes no ticks. Once they have filled its queue it would wait for ever to send to that queue itself.
+        // A blocked core consumes no ticks. Once they fill its queue, it deadlocks when it sends to that queue itself.
         let is_blocked = self.stores.is_saving_vote() && !mutated(Mutant::TicksWhileSavingVote);
         let ticks = may_campaign && !is_quiet && !is_blocked;
         self.raft.runtime_config().tick(ticks);
@@ -69,7 +70,7 @@ impl LocalMember {
         }
     }
 
-    /// After how long a silence a member takes its leader for lost. Voters have begun to campaign by then.
+    /// How long a member goes without contact before it considers its leader lost. Voters have begun to campaign by then.
     pub(super) fn leader_timeout(&self, is_voter: bool) -> Duration {
         let pause = match is_voter {
             true => Duration::ZERO,
@@ -79,15 +80,15 @@ impl LocalMember {
     }
 }
 
-/// The pause between heartbeats to a non-voter, at the present pace. One that has missed a commit must hear of it well within
-/// `ack_timeout`.
+/// The extra pause between heartbeats to a non-voter, at the current timeout scale. A non-voter that has missed a commit must
+/// learn of it well within `ack_timeout`.
 fn pause(environment: &Environment, timing: &Timing) -> Duration {
     let longest = environment.raft_span(timing.election_max.min(timing.ack_timeout / 2));
     let heartbeat = environment.raft_span(timing.heartbeat);
     longest.min(MAX_HEARTBEAT_GAP).saturating_sub(heartbeat)
 }
 
-/// The members without a vote, who need few heartbeats. Clones share the list.
+/// The non-voters, which need fewer heartbeats. Clones share the set.
 #[derive(Clone, Default)]
 pub(super) struct NonVoters(watch::Sender<BTreeSet<RaftId>>);
 
@@ -98,7 +99,7 @@ impl NonVoters {
         self.0.send_replace(others.cloned().collect());
     }
 
-    /// Waits until the member is due another heartbeat: not at all for a voter, and no longer than until it becomes one.
+    /// Waits until a non-voter's next heartbeat is due or it is promoted. Returns immediately for a voter.
     pub(super) async fn pause_after_heartbeat(&self, member: &RaftId, timing: &Timing) {
         let environment = Environment::current();
         let pause = pause(&environment, timing);

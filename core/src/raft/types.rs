@@ -1,4 +1,4 @@
-//! The one type configuration that openraft is used with.
+//! Openraft's type configuration, and aliases for the resulting types.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::types::shard_map::StaleEpoch;
 use crate::types::versions::VersionRange;
 
 openraft::declare_raft_types!(
-    /// At most one leader a term (`leader_id_std`): terms name leaders in the protocol.
+    /// `leader_id_std` allows at most one leader per term. The protocol relies on that to identify leaders by term.
     pub(crate) TypeConfig:
         D = Entry,
         R = Response,
@@ -32,8 +32,8 @@ pub(super) type Metrics = openraft::RaftMetrics<TypeConfig>;
 pub(super) type Fatal = openraft::errors::Fatal<TypeConfig>;
 pub(super) type RpcError = openraft::errors::RPCError<TypeConfig>;
 
-/// An encoded [`LogMessage`]. It is decoded when it is applied and no earlier, so that a node that is too old to
-/// read it stops there, with all before it applied, instead of refusing its leader.
+/// An encoded [`LogMessage`]. It is decoded only when it is applied, so a node that is too old to read it stops at this entry,
+/// with all earlier ones applied, instead of rejecting its leader's requests.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Entry(Bytes);
 
@@ -42,12 +42,12 @@ impl Entry {
         Self(message.encode())
     }
 
-    /// What it says, to a program that speaks these versions.
+    /// Decodes the message. Fails if its protocol version is outside `versions`.
     pub(super) fn message(&self, versions: VersionRange) -> Result<LogMessage, LogMessageError> {
         LogMessage::decode(&self.0, versions)
     }
 
-    /// Bytes that it takes, frame and log id excluded.
+    /// The encoded size, without frame and log id.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -59,18 +59,18 @@ impl fmt::Display for Entry {
     }
 }
 
-/// What applying an entry gave its proposer. (Openraft wants it serialisable; it never leaves the node.)
+/// The result of applying an entry, for its proposer. Openraft requires it to be serialisable, but it never leaves the node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
     /// Not an application's entry.
     None,
-    /// What the application answered.
+    /// The application's response.
     Applied(Bytes),
-    /// The entry's token is not the shard's epoch.
+    /// The entry's epoch is not the shard's current one.
     Rejected(StaleEpoch),
 }
 
-/// Where a raft member is reached.
+/// The address of a raft member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct MemberAddr(pub(crate) SocketAddr);
 
@@ -82,12 +82,12 @@ pub(super) fn index_of(id: &LogId) -> LogIndex {
     LogIndex(id.index)
 }
 
-/// The number of a snapshot in its file's name: entries in it, counted from the log's first.
+/// The number in a snapshot's file name: how many entries it covers.
 pub(in crate::raft) fn snapshot_number(meta: &SnapshotMeta) -> u64 {
     meta.last_log_id.map_or(0, |last| last.index + 1)
 }
 
-/// What tests (openraft's storage suite among them) ask of the types.
+/// Implementations that tests need, including openraft's storage suite.
 #[cfg(test)]
 mod for_tests {
     use super::*;

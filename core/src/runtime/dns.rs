@@ -1,4 +1,4 @@
-//! Names of hosts, looked up again and again: machines come back at other addresses.
+//! Periodic DNS resolution of seed hostnames. A restarted peer may have a new address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use super::Environment;
 
-/// Pause between two look-ups while somebody is missed, who may be behind a name.
+/// Refresh interval while a peer is missing.
 const DEGRADED_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while all is well.
+/// Refresh interval while all peers are alive.
 const HEALTHY_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Looks all names up, as long as `misses` knows whether somebody is missed, and tells all their addresses when they change.
+/// Resolves `hostnames` periodically and calls `on_change` when the set of addresses changes.
+///
+/// A failed lookup keeps the previous addresses. Returns when `peer_missing` returns `None`.
 pub(crate) async fn watch_hostnames(
     environment: &Environment,
     hostnames: Vec<String>,
@@ -27,8 +29,8 @@ pub(crate) async fn watch_hostnames(
             for name in &hostnames {
                 match environment.look_up(name).await {
                     Ok(addresses) => drop(found.insert(name, addresses)),
-                    // What it was before may still be right.
-                    Err(error) => tracing::debug!(name, %error, "no address"),
+                    // The previous addresses may still be valid.
+                    Err(error) => tracing::debug!(name, %error, "DNS lookup failed"),
                 }
             }
             let addresses: BTreeSet<SocketAddr> = found.values().flatten().copied().collect();

@@ -1,4 +1,4 @@
-//! Openraft's view of the seam: its tasks, timers, clock and chance are the node's.
+//! Openraft's async runtime, implemented with the node's [`Environment`]: its tasks, timers, clock and randomness.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -22,15 +22,15 @@ use crate::types::timeout_scale::TimeoutScale;
 /// What openraft runs on: the node's environment, with every random number drawn from the task's seed.
 pub(crate) type Runtime = DeterministicRng<NodeRuntime>;
 
-/// Runs the future with a seed of its own; tasks that openraft spawns within derive theirs from it.
+/// Runs the future with its own seed. Tasks that openraft spawns inside it derive their seeds from that one.
 pub(super) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> + use<F> {
     Runtime::scope(seed, future)
 }
 
-/// Openraft's instants are readings of the lease clock, so that its "last quorum ack" is the `q` of rule L3.
+/// A reading of the lease clock. Openraft uses it as its instant, so that its "last quorum ack" is the `q` of rule L3.
 ///
-/// Its spans are those of its configuration, which cannot be changed while it runs. The protocol's pace can: so every span
-/// that it adds to an instant, sleeps or waits for is stretched here by the present pace, and what it measures is shrunk.
+/// Openraft's configured durations cannot change while it runs, but the timeout scale can. So every duration that openraft adds
+/// to an instant, sleeps or waits for is multiplied here by the current scale, and every duration that it measures is divided.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct RaftInstant(pub(crate) Time);
 
@@ -78,17 +78,17 @@ impl Instant for RaftInstant {
     }
 }
 
-/// While the pace is slower than given, a sleep goes in steps of this length: if the pace becomes faster meanwhile, so does its rest.
-/// Otherwise a leader's next heartbeat would come when its followers have long missed it.
+/// While timeouts are scaled up, a sleep proceeds in steps of this length, so that its remainder shrinks if the scale drops.
+/// Otherwise a leader's next heartbeat would come long after its followers had timed out.
 const SLEEP_STEP: Duration = Duration::from_millis(20);
 
 pin_project! {
-    /// A sleep for a time of openraft's configuration, at whatever pace there is.
+    /// A sleep for one of openraft's configured durations, which follows changes of the timeout scale.
     #[derive(Debug)]
     pub(crate) struct ScaledSleep {
         #[pin]
         step: Timer,
-        // As it is given, after this step.
+        // The unscaled time that remains after this step.
         left: Duration,
     }
 }
@@ -103,7 +103,7 @@ impl ScaledSleep {
     }
 }
 
-/// How long to sleep next, and the rest of the given span after that.
+/// Returns the scaled length of the next step, and the unscaled remainder of `duration`.
 fn next_step(duration: Duration) -> (Duration, Duration) {
     let pace = Environment::with_current(Environment::raft_pace);
     let step = match pace > TimeoutScale::GIVEN {
@@ -136,8 +136,10 @@ thread_local! {
     static IS_UNTIMED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Waits without being cut off by a timeout of openraft's around the caller. Openraft has one interval of heartbeats for all members,
-/// and gives up on each heartbeat after it: this is how some members get fewer, and how an answer that is a little late still counts.
+/// Runs `wait` exempt from an enclosing openraft timeout.
+///
+/// Openraft has one heartbeat interval for all members, and abandons each heartbeat after it. The exemption lets some members get
+/// fewer heartbeats, and lets a slightly late response still count.
 pub(crate) async fn untimed<F: Future>(wait: F) -> F::Output {
     let mut wait = pin!(wait);
     poll_fn(|cx| {
@@ -162,14 +164,14 @@ impl<F: Future> Future for Timeout<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         IS_UNTIMED.set(false);
         match self.project().timed.poll(cx) {
-            // Tokio polls the future before the timer, also once that has fired.
+            // Tokio polls the future before the timer, even after the timer has fired.
             Poll::Ready(Err(_)) if IS_UNTIMED.get() => Poll::Pending,
             polled => polled,
         }
     }
 }
 
-/// Implements openraft's runtime by the environment of the running task.
+/// Implements openraft's runtime with the environment of the current task.
 #[derive(Debug)]
 pub(crate) struct NodeRuntime;
 
@@ -206,7 +208,7 @@ impl AsyncRuntime for NodeRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        // A hair later rather than earlier: whoever wakes finds the deadline reached.
+        // Rounds up, so that the deadline has passed when the task wakes.
         ScaledSleep::new(deadline - RaftInstant::now() + Duration::from_nanos(1))
     }
 
@@ -214,9 +216,9 @@ impl AsyncRuntime for NodeRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        let duration = |current: &Environment| current.true_span(current.raft_timeout(duration));
+        let scaled = |current: &Environment| current.true_span(current.raft_timeout(duration));
         let timed =
-            on_local_reactor(|| tokio::time::timeout(Environment::with_current(duration), future));
+            on_local_reactor(|| tokio::time::timeout(Environment::with_current(scaled), future));
         Timeout { timed }
     }
 
@@ -231,7 +233,7 @@ impl AsyncRuntime for NodeRuntime {
     }
 
     fn is_panic(_: &Self::JoinError) -> bool {
-        // Openraft aborts no task, and nothing asks once the runtime has shut down.
+        // Openraft aborts no task, and does not call this after the runtime has shut down.
         true
     }
 

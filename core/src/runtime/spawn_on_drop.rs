@@ -1,4 +1,4 @@
-//! Work that goes on when nobody waits for it any more.
+//! A future that runs to completion even if its caller is cancelled.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,10 +9,9 @@ use futures_util::future::BoxFuture;
 
 use super::Environment;
 
-/// Runs in the task that waits for it, which spares the way to another thread and back. If that one gives up, the rest runs in a task of
-/// its own.
+/// Runs `work` in the awaiting task, which saves two thread switches. If it is dropped early, the rest is spawned as a task.
 pub(crate) struct SpawnOnDrop<T: Send + 'static> {
-    /// `None`: it has ended.
+    /// `None` once it has completed.
     work: Option<BoxFuture<'static, T>>,
     environment: Environment,
 }
@@ -31,7 +30,7 @@ impl<T: Send + 'static> Future for SpawnOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let work = self.work.as_mut().expect("it is not polled after its end");
+        let work = self.work.as_mut().expect("polled after completion");
         let done = ready!(work.as_mut().poll(cx));
         self.work = None;
         Poll::Ready(done)
@@ -41,7 +40,7 @@ impl<T: Send + 'static> Future for SpawnOnDrop<T> {
 impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         let Some(work) = self.work.take() else { return };
-        // Without a runtime the whole node ends. After a panic nothing of the work may be touched.
+        // Without a runtime, the whole node is stopping. After a panic, the future must not be polled again.
         if tokio::runtime::Handle::try_current().is_ok() && !std::thread::panicking() {
             self.environment.spawn(work);
         }

@@ -1,4 +1,4 @@
-//! Threads of a node's own, for what blocks: no job of the application can be in their way.
+//! Dedicated threads for blocking work, so that it never queues behind the application's jobs.
 
 use std::fmt;
 use std::io;
@@ -15,9 +15,9 @@ use super::{CURRENT, Environment};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread that takes one job after the other. Once this is dropped it ends, after the jobs that it was given.
+/// A thread that runs jobs in order. When this is dropped, the thread finishes the queued jobs and exits.
 ///
-/// In a simulation there is no thread: a job runs where it is given, at once; or later, if its pace says so.
+/// A simulation has no threads: a job runs inline, or after a simulated delay.
 pub(crate) struct Worker(Kind);
 
 enum Kind {
@@ -40,12 +40,12 @@ impl fmt::Debug for Worker {
 }
 
 impl Worker {
-    /// No thread: for jobs that are too small for one.
+    /// Runs jobs inline, for work that is too small to justify a thread.
     pub(crate) fn inline() -> Self {
         Self(Kind::Inline)
     }
 
-    /// Within the runtime of the caller, if there is one: what a job spawns runs there.
+    /// Starts the thread inside the caller's runtime, if any, so that jobs can spawn tasks on it.
     pub(super) fn new(environment: &Environment, name: &str) -> io::Result<Self> {
         if environment.is_simulated() {
             return Ok(Self::inline());
@@ -54,7 +54,7 @@ impl Worker {
         let (group, what) = (environment.1.clone(), format!("thread {name}"));
         thread(environment, name, move || {
             for job in due {
-                // The caller learns that the job did not complete, but nobody waits for some jobs.
+                // A waiting caller sees that the job failed, but some jobs have no waiter.
                 if let (Err(panic), Some(group)) = (catch_unwind(AssertUnwindSafe(job)), &group) {
                     group.supervisor.panicked(&what, &*panic);
                 }
@@ -63,7 +63,7 @@ impl Worker {
         Ok(Self(Kind::Thread(jobs)))
     }
 
-    /// The same, but that simulated jobs take as long as [`Environment::pace_state`] says.
+    /// Like [`new`](Self::new), but in a simulation each job takes the time set by [`Environment::pace_state`].
     pub(super) fn paced(environment: &Environment, name: &str) -> io::Result<Self> {
         if !environment.is_simulated() {
             return Self::new(environment, name);
@@ -75,7 +75,7 @@ impl Worker {
         })))
     }
 
-    /// Queues a job, also if nobody waits for what is returned: its result; `None`, if it panicked.
+    /// Queues a job, which runs even if the returned future is dropped. The future yields `None` if the job panicked.
     pub(crate) fn run<F, T>(&self, job: F) -> impl Future<Output = Option<T>> + Send + use<F, T>
     where
         F: FnOnce() -> T + Send + 'static,
@@ -85,7 +85,7 @@ impl Worker {
         let job = move || drop(sender.send(job()));
         match &self.0 {
             Kind::Inline => job(),
-            // The thread ends with the sender, no earlier.
+            // Cannot fail: the thread runs until the sender is dropped.
             Kind::Thread(jobs) => drop(jobs.send(Box::new(job))),
             Kind::Delayed(paced) => paced.run(Box::new(job)),
         }
@@ -106,7 +106,7 @@ impl Delayed {
             let (environment, queued) = (self.environment.clone(), self.queued.clone());
             self.environment.spawn(async move {
                 while let Some((delay, job)) = due.recv().await {
-                    // For what had to wait it is asked now: the application may have become quick again.
+                    // A job that was queued gets its delay only now, because the application may be fast again.
                     let delay = delay.unwrap_or_else(|| environment.pace());
                     if !delay.is_zero() {
                         environment.sleep(delay).await;
@@ -117,7 +117,7 @@ impl Delayed {
             });
             backlog
         });
-        // The task ends with the sender, or with the node.
+        // The task runs until the sender is dropped or the node stops.
         let _ = backlog.send((delay, job));
     }
 }

@@ -1,4 +1,4 @@
-//! The operating system's files.
+//! The file layer on a real file system.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -7,17 +7,17 @@ use std::sync::{Mutex, PoisonError};
 
 use super::files::{File, Files, Lock};
 
-/// The file whose lock says that the directory is in use. It stays when the lock is gone.
+/// The file that is locked while the directory is in use. It is not removed on unlock.
 pub const LOCK_FILE: &str = "lock";
 
-/// A directory of the operating system.
+/// A directory in the file system.
 #[derive(Clone, Debug)]
 pub struct Disk {
     dir: PathBuf,
 }
 
 impl Disk {
-    /// The directory, which is made if it is not there, and so are those above it.
+    /// Opens the directory, creating it and its parents if necessary.
     pub fn create(dir: &Path) -> io::Result<Self> {
         let parent = dir.parent().filter(|parent| *parent != Path::new(""));
         if let Some(parent) = parent.filter(|parent| !parent.exists()) {
@@ -31,7 +31,7 @@ impl Disk {
         Self::open(dir)
     }
 
-    /// The directory, which must be there.
+    /// Opens an existing directory.
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::read_dir(dir)?;
         Ok(Self {
@@ -56,7 +56,7 @@ impl Files for Disk {
         let mut names = Vec::new();
         for file in fs::read_dir(&self.dir)? {
             let file = file?;
-            // A folder (`lost+found`) is none of ours, nor is a name that is no text.
+            // Subdirectories (`lost+found`) and names that are not UTF-8 are not ours.
             if file.path().is_file() {
                 names.extend(file.file_name().into_string().ok());
             }
@@ -75,7 +75,7 @@ impl Files for Disk {
     fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
         let mut options = OpenOptions::new();
         let path = self.path(name);
-        // A copy that may only be read can be looked at; writing to it fails.
+        // A read-only copy can still be inspected. Writing to it fails.
         let file = match options.read(true).write(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => fs::File::open(&path)?,
             opened => opened?,
@@ -111,7 +111,7 @@ impl Files for Disk {
     }
 }
 
-/// The operating system lets go of the lock when the file is closed, however the process ends.
+/// The operating system releases the lock when the file is closed, however the process exits.
 #[derive(Debug)]
 struct DiskLock {
     _file: fs::File,
@@ -154,7 +154,7 @@ impl File for DiskFile {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        // The length is synchronised with the bytes; times of access are not.
+        // This syncs the length with the data, but not the timestamps.
         self.exclusive().sync_data()
     }
 }

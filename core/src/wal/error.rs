@@ -1,4 +1,4 @@
-//! Why a data directory is not used.
+//! Errors of the data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ pub enum StorageError {
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another process, or another node of this one, has it open.
+    /// Another process, or another node in this process, has the directory open.
     #[error(
         "{dir} is in use by another process: stop that one first, or give each node a data directory of its own",
         dir = dir.display()
@@ -31,7 +31,7 @@ pub enum StorageError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory belongs to a node of another name.
+    /// The directory belongs to a node with another name.
     #[error(
         "{dir} belongs to node `{found}`, not to `{expected}`: give each node a data directory of its own",
         dir = dir.display()
@@ -65,24 +65,24 @@ pub enum StorageError {
         file = file.display()
     )]
     OtherVersion {
-        /// The file that says so.
+        /// The file that has this version.
         file: PathBuf,
         /// The version found.
         found: u32,
         /// The version that this release reads and writes.
         supported: u32,
     },
-    /// A file is damaged or missing, and a write that was cut short cannot be the reason.
+    /// A file is corrupt or missing, and an interrupted write cannot explain it.
     #[error(
-        "{file} is damaged at offset {offset}: {what}. What this node acknowledged may be lost, so it does not start. To \
+        "{file} is damaged at offset {offset}: {what}. Data that this node acknowledged may be lost, so it does not start. To \
          rejoin: move the data directory away and start the node again; it comes back as a new member under its name and \
-         is given everything by the others. Keep what you moved until they have a majority without it",
+         gets all data from the others. Keep the old directory until they have a majority without it",
         file = file.display()
     )]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// Bytes from its beginning to what is wrong.
+        /// The byte offset of the corruption.
         offset: u64,
         /// What is wrong.
         what: String,
@@ -90,7 +90,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// For what the operating system refuses.
+    /// Returns a function that wraps an I/O error.
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io {
@@ -101,7 +101,7 @@ impl StorageError {
     }
 }
 
-/// What was found to be wrong, before it is known where the files are.
+/// A [`StorageError`] that has only a file name. [`at`](Self::at) adds the directory.
 #[derive(Debug)]
 pub(crate) enum Fault {
     Io(&'static str, String, io::Error),
@@ -114,13 +114,13 @@ impl Fault {
         Self::Corrupt(file.to_owned(), offset, what.to_string())
     }
 
-    /// Names what was attempted on a file whose operation failed.
+    /// Returns a function that wraps an I/O error with the action and the file name.
     pub(crate) fn io(action: &'static str, file: &str) -> impl Fn(io::Error) -> Self + use<> {
         let file = file.to_owned();
         move |error| Self::Io(action, file.clone(), error)
     }
 
-    /// The same, for people: with the file's path.
+    /// Converts to the public error, with the file's full path.
     pub(crate) fn at(self, files: &dyn super::files::Files) -> StorageError {
         match self {
             Self::Io(action, file, source) => StorageError::Io {

@@ -1,7 +1,7 @@
-//! The file layer: the few operations on one directory that the durable store is made of.
+//! The file layer: the few operations on one directory that the durable store needs.
 //!
-//! Two implementations: [`Disk`](super::disk::Disk), the operating system's files, and
-//! [`SimDisk`](super::sim_disk::SimDisk), which loses what was not synchronised when its power is cut.
+//! [`Disk`](super::disk::Disk) implements it on the file system. [`SimDisk`](super::sim_disk::SimDisk) simulates a disk that
+//! loses unsynced data when its power is cut.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,35 +10,34 @@ use std::time::Duration;
 
 /// A directory without subdirectories. Names are plain file names.
 ///
-/// What is written is durable only after [`File::sync`]; that a file is there, is gone or has another name, only after
+/// Writes are durable only after [`File::sync`]. Creations, removals and renames are durable only after
 /// [`sync_dir`](Self::sync_dir).
 pub trait Files: Send + Sync + Debug + 'static {
-    /// Names of all files, in their order.
+    /// The names of all files, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// An empty file; one of this name that is there already is emptied.
+    /// Creates an empty file, truncating any existing one.
     fn create(&self, name: &str) -> io::Result<Box<dyn File>>;
 
-    /// A file that is there, to be read and appended to.
+    /// Opens an existing file for reading and appending.
     fn open(&self, name: &str) -> io::Result<Box<dyn File>>;
 
-    /// Gives a file another name, replacing one that has it. Atomic: after a loss of power either name is there.
+    /// Renames a file, replacing any file named `to`. Atomic: after a power loss the file has one of the two names.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes everything durable that was created, renamed or removed.
+    /// Makes all creations, renames and removals durable.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// Keeps others out, in this process and in others, until the lock is dropped; `None`: somebody else has it.
+    /// Locks the directory against this and other processes until the lock is dropped. `None` if it is already locked.
     fn lock(&self) -> io::Result<Option<Box<dyn Lock>>>;
 
-    /// Where a file is, for people.
+    /// The path of a file, for messages.
     fn path(&self, name: &str) -> PathBuf;
 
-    /// How much longer the next fsync takes than calling it: a simulated disk answers at once and says here how slow
-    /// it is. Zero on a real one.
+    /// The simulated latency of the next fsync, which the caller must wait out. Zero on a real disk.
     fn delay(&self) -> Duration {
         Duration::ZERO
     }
@@ -57,10 +56,10 @@ pub trait File: Send + Debug {
     /// Up to `len` bytes from `offset` on; fewer only where the file ends.
     fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>>;
 
-    /// Writes behind the last byte.
+    /// Appends bytes at the end.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Cuts it to this length.
+    /// Truncates the file to this length.
     fn truncate(&mut self, len: u64) -> io::Result<()>;
 
     /// Returns when all bytes and the length are durable.

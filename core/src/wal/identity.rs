@@ -1,4 +1,4 @@
-//! Whose directory it is: one small file, replaced whole.
+//! The identity file, which names the directory's cluster, node and store. It is replaced atomically.
 //!
 //! Layout: `funk-dir`, version of the format (4 bytes), CRC-32C of all but these four bytes, then postcard of the
 //! [`Identity`].
@@ -11,25 +11,25 @@ use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
 
 /// Name of the file.
 pub(crate) const IDENTITY_FILE: &str = "identity";
-/// What it is called until it is durable.
+/// Its name until it is durable.
 const TEMPORARY: &str = "identity.new";
 const MAGIC: &[u8; 8] = b"funk-dir";
 const HEADER: usize = 16;
-/// Names and numbers are short.
+/// Ample, because names and ids are short.
 const MAX_BYTES: usize = 4_096;
 
-/// What a data directory is.
+/// The owner of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
     /// Name of the cluster.
     pub(crate) cluster: String,
     /// Name of the node.
     pub(crate) node: String,
-    /// The store that counts; files of others are left over.
+    /// The current store. Files of other stores are leftovers.
     pub(crate) store: StoreId,
 }
 
-/// Reads it; `None`: there is none.
+/// Reads the identity. `None` if the file does not exist.
 pub(crate) fn read(files: &dyn Files) -> Result<Option<Identity>, Fault> {
     let names = files.list().map_err(Fault::io("list", ""))?;
     if !names.iter().any(|name| name == IDENTITY_FILE) {
@@ -38,7 +38,7 @@ pub(crate) fn read(files: &dyn Files) -> Result<Option<Identity>, Fault> {
     let failed = Fault::io("read", IDENTITY_FILE);
     let file = files.open(IDENTITY_FILE).map_err(&failed)?;
     let bytes = file.read(0, MAX_BYTES).map_err(&failed)?;
-    let corrupt = |offset| Fault::corrupt(IDENTITY_FILE, offset, "it is not what was written");
+    let corrupt = |offset| Fault::corrupt(IDENTITY_FILE, offset, "its contents are corrupt");
     let body = bytes.get(HEADER..).ok_or_else(|| corrupt(0))?;
     let crc = checksum(&[&bytes[..12], body]);
     if &bytes[..8] != MAGIC || u32_at(&bytes, 12) != Some(crc) {
@@ -59,7 +59,7 @@ pub(crate) fn read(files: &dyn Files) -> Result<Option<Identity>, Fault> {
     }
 }
 
-/// Replaces it; durable on return.
+/// Replaces the identity. It is durable on return.
 pub(crate) fn write(files: &dyn Files, identity: &Identity) -> std::io::Result<()> {
     let body = postcard::to_stdvec(identity).map_err(std::io::Error::other)?;
     let mut bytes = MAGIC.to_vec();
@@ -74,7 +74,7 @@ pub(crate) fn write(files: &dyn Files, identity: &Identity) -> std::io::Result<(
     sync_dir(files)
 }
 
-/// Whether the file is one that was being written.
+/// Whether this is the name of an unfinished identity file.
 pub(crate) fn is_temporary(name: &str) -> bool {
     name == TEMPORARY
 }

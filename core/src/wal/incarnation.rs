@@ -1,7 +1,7 @@
-//! The number of the latest run that used the directory. It rises even if the machine's clock goes back: others refuse a run
-//! with a lower number than they have seen.
+//! The number of the latest incarnation that used the directory. It increases even if the machine's clock goes back, because
+//! peers reject an incarnation with a lower number than they have seen.
 //!
-//! Layout: the number (8 bytes), CRC-32C of them. A file that is missing or damaged says nothing: the clock decides then.
+//! Layout: the number (8 bytes), then its CRC-32C. If the file is missing or corrupt, the clock alone decides.
 
 use std::io;
 
@@ -10,12 +10,12 @@ use super::small_file;
 
 const INCARNATION_FILE: &str = "run";
 
-/// The number for a run that begins: `clock`, or one more than the latest, whichever is larger. Changes nothing.
+/// The number for a new incarnation: `clock`, or one more than the latest, whichever is larger. Writes nothing.
 pub(crate) fn next(files: &dyn Files, clock: u64) -> u64 {
     clock.max(read(files).map_or(0, |latest| latest.saturating_add(1)))
 }
 
-/// Notes the number of the run that uses the directory now; durable on return.
+/// Records the number of the current incarnation. It is durable on return.
 pub(crate) fn record(files: &dyn Files, incarnation: u64) -> io::Result<()> {
     small_file::write(files, INCARNATION_FILE, &incarnation.to_le_bytes())
 }

@@ -1,4 +1,4 @@
-//! The contents of a data directory, for people and for tools.
+//! A description of a data directory, for operators and tools.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 
 use crate::types::ids::{ClusterId, LogIndex, RaftId, StoreId, Term};
 
-/// What a data directory holds. Every byte of it was checked.
+/// The contents of a data directory. Every byte has been verified.
 ///
 /// Ids are serialised as text, because JSON's numbers are too short for them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -38,7 +38,7 @@ pub struct Inspection {
     pub snapshot: Option<SnapshotInspection>,
     /// The raft configuration: the last one in the log or the snapshot, committed or not.
     pub membership: MembershipInspection,
-    /// Bytes after the last whole record: the end of a write that was interrupted. They are cut off at the next start.
+    /// Bytes after the last complete record, left by an interrupted write. They are truncated at the next start.
     pub torn_bytes: u64,
     /// All files, by name, with their sizes in bytes.
     pub files: Vec<(String, u64)>,

@@ -1,16 +1,17 @@
-//! The durable store: a log of records in segment files, an identity, a snapshot. What the records mean is the raft
-//! module's business; how they survive is this one's. The format and its rules: `docs/store.md`.
+//! The write-ahead log and the other files of a data directory. This module makes records durable, and the `raft` module defines
+//! their meaning. `docs/store.md` describes the format and its rules.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | [`files`] | the file layer: a trait |
-//! | [`disk`], [`sim_disk`] | the operating system's files; a disk for simulations, which loses and tears |
+//! | [`files`] | the traits of the file layer |
+//! | [`disk`], [`sim_disk`] | the real file system, and a simulated disk that loses and tears writes |
 //! | `record` | one record, its checksum, and the proof that an earlier one was durable |
-//! | `segments` | the log: reading it after a crash, appending, rolling over, letting go of old segments |
-//! | `identity` | whose directory it is |
-//! | `note`, `run` | small files beside the log: the latest run, and the cluster's successor |
+//! | `segments` | the log: crash recovery, appending, rolling over, removing old segments |
+//! | `identity` | the cluster, node and store that the directory belongs to |
+//! | `small_file`, `incarnation` | small files beside the log: the cluster's successor, and the latest incarnation |
 //! | `snapshot_file` | a snapshot of the state machine |
-//! | `error` | why a directory is not used |
+//! | `inspection` | a description of a directory, for operators |
+//! | `error` | why a directory cannot be used |
 
 pub mod disk;
 mod error;
@@ -37,28 +38,28 @@ use crate::types::ids::LogIndex;
 pub struct Durability {
     /// The index after the last entry that would survive a loss of power now.
     pub survives: LogIndex,
-    /// The index after the last entry that was there when the store was opened.
+    /// The index after the last entry when the store was opened.
     pub found: LogIndex,
-    /// Size of the torn end that was cut off then, in bytes.
+    /// Bytes of torn tail that were truncated at that time.
     pub torn_bytes: u64,
 }
 
-/// Version of the format of all files. Another one is refused.
+/// The format version of all files. Any other is rejected.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
-/// The deliberate fault that what is read is taken as it is.
+/// The deliberate fault that skips checksum verification.
 fn ignores_checksums() -> bool {
     mutated(Mutant::ChecksumIgnored)
 }
 
-/// Takes the directory for this process alone.
+/// Locks the directory for exclusive use.
 pub(crate) fn lock(files: &dyn files::Files) -> Result<Box<dyn files::Lock>, StorageError> {
     let dir = files.path("");
     let lock = files.lock().map_err(StorageError::io("lock", &dir))?;
     lock.ok_or(StorageError::Locked { dir })
 }
 
-/// Makes durable what was created, renamed or removed.
+/// Makes all creations, renames and removals durable.
 fn sync_dir(files: &dyn files::Files) -> std::io::Result<()> {
     if mutated(Mutant::DirectoryNotSynced) {
         return Ok(());

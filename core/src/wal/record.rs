@@ -1,4 +1,4 @@
-//! How a record stands in a segment.
+//! The layout of a record in a segment.
 //!
 //! | bytes | what |
 //! | --- | --- |
@@ -8,33 +8,33 @@
 //! | 8 | `synced`: all records below this number were durable before this one was written |
 //! | n | the payload |
 //!
-//! Numbers are little-endian. The place is in the checksum so that a block that was written elsewhere does not count;
-//! the store id, so that no payload can pass for a record.
+//! Numbers are little-endian. The checksum covers the record's position, so that a misdirected write is detected, and the store
+//! id, so that no payload can pass for a record.
 
 use super::StoreId;
 
 /// Bytes before a payload.
 pub(crate) const RECORD_HEADER: usize = 24;
-/// Bytes in a payload; more is damage. The largest entry (8 MiB) and its frame fit.
+/// The largest payload. A greater length means corruption. The largest entry (8 MiB) fits with its framing.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
-/// Where records stand: what is in their checksum beside themselves.
+/// Identifies a segment. Each record's checksum covers this and the record's offset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentId {
     pub(crate) store: StoreId,
     pub(crate) segment: u64,
 }
 
-/// A record that is whole.
+/// A record whose checksum is valid.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
     pub(crate) sequence: u64,
     pub(crate) payload: &'a [u8],
-    /// Offset of what follows it.
+    /// The offset of the next record.
     pub(crate) end: usize,
 }
 
-/// CRC-32C of these parts, one after the other.
+/// The CRC-32C of the concatenated parts.
 pub(crate) fn checksum(parts: &[&[u8]]) -> u32 {
     parts
         .iter()
@@ -50,7 +50,7 @@ fn record_checksum(id: SegmentId, offset: u64, body: &[u8]) -> u32 {
     ])
 }
 
-/// Appends a record, which will stand at `offset`, to `bytes`; `payload` writes its payload.
+/// Appends a record to `bytes`. `offset` is the position that it will have in its segment.
 pub(crate) fn write_record(
     bytes: &mut Vec<u8>,
     id: SegmentId,
@@ -79,7 +79,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(word.try_into().ok()?))
 }
 
-/// The record at `offset` of a segment's bytes, if a whole one stands there.
+/// Reads the record at `offset` of a segment. `None` if it is incomplete or corrupt.
 pub(crate) fn read_record(bytes: &[u8], id: SegmentId, offset: usize) -> Option<Record<'_>> {
     let crc = u32_at(bytes, offset)?;
     let len = u32_at(bytes, offset + 4)? as usize;
@@ -96,10 +96,10 @@ pub(crate) fn read_record(bytes: &[u8], id: SegmentId, offset: usize) -> Option<
     })
 }
 
-/// Whether a whole record at or after `from` says that the record with this number was durable. Then that one is not
-/// the torn end of a write.
+/// Whether a valid record at or after offset `from` proves that record number `sequence` was durable. If so, that record is not a
+/// torn write.
 pub(crate) fn proves_durable(bytes: &[u8], id: SegmentId, from: usize, sequence: u64) -> bool {
-    // What is plausible is checked before the checksum, which would be computed at every offset otherwise.
+    // Cheap plausibility checks come first, to avoid computing a checksum at every offset.
     let most = sequence.saturating_add((bytes.len() / RECORD_HEADER) as u64);
     (from..bytes.len().saturating_sub(RECORD_HEADER - 1)).any(|offset| {
         let number = u64_at(bytes, offset + 8);

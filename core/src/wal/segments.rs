@@ -1,4 +1,4 @@
-//! The log: records in segment files of one store, numbered from the first that is still needed.
+//! The log of one store: records in consecutively numbered segment files.
 //!
 //! A segment begins with a header of 40 bytes, whose layout is the same in all versions:
 //!
@@ -11,8 +11,8 @@
 //! | 8 | number of the segment |
 //! | 8 | sequence number of its first record |
 //!
-//! Its first record is a checkpoint: what the segments before it come to, entries excepted. So they can be removed once
-//! their entries are not needed. A segment is begun only when the one before it is durable to its last byte.
+//! The first record of a segment is a checkpoint of the metadata that results from all earlier segments, so those can be removed
+//! once their entries are not needed. A segment is created only when the previous one is completely durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,14 +24,14 @@ use super::record::{
 };
 use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
 
-/// A segment is closed when it has this many bytes: small enough that removing old ones keeps the log's size near what
-/// is needed, large enough that it is rare.
+/// The size at which a segment is sealed. Small enough that removing old segments keeps the log near its needed size, and large
+/// enough that rolling over is rare.
 pub(crate) const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes in the header of a segment.
 pub(crate) const SEGMENT_HEADER: usize = 40;
 const MAGIC: &[u8; 8] = b"funk-log";
 const SUFFIX: &str = ".log";
-/// What the last segment is called while it is written anew.
+/// The suffix of the last segment while it is being rewritten.
 const TEMPORARY: &str = ".log.new";
 
 /// Name of a segment file.
@@ -47,7 +47,7 @@ pub(crate) fn parse_segment_name(name: &str) -> Option<(StoreId, u64)> {
     (segment_name(store, number) == name).then_some((store, number))
 }
 
-/// Whether the file is a segment that was being written anew.
+/// Whether this is the name of a segment whose rewrite did not finish.
 pub(crate) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
 }
@@ -65,7 +65,7 @@ fn write_header(id: SegmentId, first: u64) -> Vec<u8> {
     bytes
 }
 
-/// The sequence number of the first record; `None`: no whole header.
+/// Returns the sequence number of the first record, or `None` if the header is incomplete or corrupt.
 fn read_header(bytes: &[u8], id: SegmentId, name: &str) -> Result<Option<u64>, Fault> {
     let Some(header) = bytes.get(..SEGMENT_HEADER) else {
         return Ok(None);
@@ -89,15 +89,15 @@ fn read_header(bytes: &[u8], id: SegmentId, name: &str) -> Result<Option<u64>, F
     Ok(words[2])
 }
 
-/// A segment that is not written to any more.
+/// A segment that is no longer written to.
 #[derive(Clone, Copy, Debug)]
 struct Sealed {
     number: u64,
-    /// The highest entry in it.
+    /// The highest entry index in it.
     highest: Option<u64>,
 }
 
-/// What stands in the segment files.
+/// The result of scanning the segment files.
 #[derive(Debug)]
 pub(crate) struct Scan {
     id: SegmentId,
@@ -107,13 +107,13 @@ pub(crate) struct Scan {
     len: u64,
     /// Bytes of the torn tail.
     pub(crate) torn_bytes: u64,
-    /// A segment whose beginning was interrupted: it holds nothing.
+    /// The name of a segment whose creation was interrupted. It holds no records.
     incomplete: Option<String>,
     next: u64,
 }
 
 impl Scan {
-    /// How many records there are, and have been.
+    /// How many records were ever written.
     pub(crate) fn records(&self) -> u64 {
         self.next
     }
@@ -125,13 +125,13 @@ impl Scan {
             .map_or(self.id.segment, |oldest| oldest.number)
     }
 
-    /// How many segment files hold them.
+    /// The number of segment files.
     pub(crate) fn segments(&self) -> usize {
         self.sealed.len() + 1
     }
 }
 
-/// What the reader of a log says of a record: the index of the entry in it, if it is one; or what is wrong with it.
+/// Called for each record. Returns the entry's index if the record is an entry, or why the record is invalid.
 pub(crate) type Visit<'a> = &'a mut dyn FnMut(bool, &[u8]) -> Result<Option<u64>, String>;
 
 fn read_file(files: &dyn Files, name: &str) -> Result<Vec<u8>, Fault> {
@@ -140,11 +140,10 @@ fn read_file(files: &dyn Files, name: &str) -> Result<Vec<u8>, Fault> {
     read().map_err(Fault::io("read", name))
 }
 
-/// Reads the log of a store without changing anything: `visit` is shown each payload, and whether it is the first of its
-/// segment.
+/// Reads the log of a store without changing anything. `visit` gets each payload, and whether it is the first of its segment.
 ///
-/// A torn tail is what follows the last whole record of the last segment, if no record behind it proves that it had
-/// been durable. Whatever else is not as it was written is a fault with its place.
+/// Bytes after the last valid record of the last segment are a torn tail, unless a later record proves that they were durable.
+/// Any other mismatch is reported as corruption, with its file and offset.
 pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Result<Scan, Fault> {
     let names = files.list().map_err(Fault::io("list", ""))?;
     let mut numbers: Vec<u64> = names
@@ -159,7 +158,7 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
     if let Some(gap) = (first..=newest).find(|number| !numbers.contains(number)) {
         return Err(missing(gap));
     }
-    // A segment without a header that is the last one may never have been begun.
+    // If the last segment has no valid header or first record, its creation may have been interrupted.
     let newest_id = SegmentId {
         store,
         segment: newest,
@@ -198,11 +197,7 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
         reader.read_segment(&bytes, id, &name, is_last, visit)?;
     }
     if incomplete.is_some() && proves_durable(&newest_bytes, newest_id, 0, reader.found.next) {
-        return Err(Fault::corrupt(
-            &newest_name,
-            0,
-            "its beginning is not what was written",
-        ));
+        return Err(Fault::corrupt(&newest_name, 0, "its header is corrupt"));
     }
     Ok(reader.found)
 }
@@ -222,7 +217,7 @@ impl Reader {
         visit: Visit<'_>,
     ) -> Result<(), Fault> {
         let first = read_header(bytes, id, name)?
-            .ok_or_else(|| Fault::corrupt(name, 0, "its beginning is not what was written"))?;
+            .ok_or_else(|| Fault::corrupt(name, 0, "its header is corrupt"))?;
         let expected = *self.expected.get_or_insert(first);
         if first != expected {
             let what = format!("it begins with record {first}, not with {expected}");
@@ -240,11 +235,11 @@ impl Reader {
                     self.found.torn_bytes = (bytes.len() - offset) as u64;
                     break;
                 }
-                let what = format!("record {sequence} is not what was written");
+                let what = format!("record {sequence} is corrupt");
                 return Err(Fault::corrupt(name, offset as u64, what));
             };
             if record.sequence != sequence {
-                let what = format!("record {} stands where {sequence} should", record.sequence);
+                let what = format!("found record {} instead of {sequence}", record.sequence);
                 return Err(Fault::corrupt(name, offset as u64, what));
             }
             let index = visit(offset == SEGMENT_HEADER, record.payload)
@@ -274,13 +269,13 @@ impl Reader {
     }
 }
 
-/// The log, open for writing. An error of any method leaves it unusable: what is on the disk is then unknown.
+/// The log, open for writing. After any error it must not be used, because the disk's contents are unknown.
 #[derive(Debug)]
 pub(crate) struct Log {
     files: Arc<dyn Files>,
     id: SegmentId,
     file: Box<dyn File>,
-    /// Length of the last segment, with what is in `buffer`.
+    /// Length of the last segment, including `buffer`.
     len: u64,
     highest: Option<u64>,
     sealed: VecDeque<Sealed>,
@@ -292,7 +287,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log of a new store, with its first checkpoint; durable on return.
+    /// Creates the log of a new store with its first checkpoint. It is durable on return.
     pub(crate) fn create(
         files: Arc<dyn Files>,
         store: StoreId,
@@ -314,12 +309,11 @@ impl Log {
         })
     }
 
-    /// Goes on after what was found: without the torn tail, and without what was never begun. All of it is durable on
-    /// return.
+    /// Opens a scanned log for writing, dropping any torn tail or incomplete segment. The whole log is durable on return.
     ///
-    /// The last segment is written anew and replaced whole. What can be read of it may be in the cache only, from a process
-    /// that was killed or stopped; and where that one's fsync had failed, the cache takes it for written, so that another
-    /// fsync would do nothing.
+    /// The last segment is rewritten and replaced atomically, because its contents may exist only in the page cache, left by a
+    /// process that was killed or stopped. An fsync would not suffice: if that process's fsync failed, the pages are marked
+    /// clean.
     pub(crate) fn resume(files: Arc<dyn Files>, found: Scan) -> io::Result<Self> {
         if let Some(incomplete) = &found.incomplete {
             files.remove(incomplete)?;
@@ -347,18 +341,18 @@ impl Log {
         })
     }
 
-    /// Rolls over at another size, for tests.
+    /// Overrides the segment size, for tests.
     #[cfg(test)]
     pub(crate) fn roll_at(&mut self, bytes: u64) {
         self.segment_bytes = bytes;
     }
 
-    /// Whether the next record belongs into a new segment.
+    /// Whether the next record belongs in a new segment.
     pub(crate) fn is_full(&self) -> bool {
         self.len >= self.segment_bytes
     }
 
-    /// Puts a record behind the others; `index` is that of the entry in it. Written by [`write`](Self::write).
+    /// Buffers a record until [`write`](Self::write). `index` is the entry's index if the record is an entry.
     pub(crate) fn append(&mut self, payload: &[u8], index: Option<u64>) {
         let before = self.buffer.len();
         write_record(
@@ -374,7 +368,7 @@ impl Log {
         self.highest = self.highest.max(index);
     }
 
-    /// Hands what was appended to the operating system.
+    /// Writes the buffered records without syncing them.
     pub(crate) fn write(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -393,7 +387,7 @@ impl Log {
         Ok(())
     }
 
-    /// Begins a new segment; everything before it, and it, are durable on return.
+    /// Starts a new segment. It and all earlier records are durable on return.
     pub(crate) fn roll(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.write()?;
         self.sync()?;
@@ -415,8 +409,8 @@ impl Log {
         Ok(())
     }
 
-    /// Removes the oldest segments, as long as they hold no entries above `index`. The record that says that those up
-    /// to it are not needed must be durable.
+    /// Removes the oldest segments while they hold no entries above `index`. The record that purges those entries must already be
+    /// durable.
     pub(crate) fn release(&mut self, index: u64) -> io::Result<()> {
         while let Some(oldest) = self.sealed.front() {
             if oldest.highest.is_some_and(|highest| highest > index) {
@@ -424,7 +418,7 @@ impl Log {
             }
             let name = segment_name(self.id.store, oldest.number);
             self.files.remove(&name)?;
-            // One after the other: a gap would be taken for damage.
+            // Sync each removal, because a gap between segments would look like corruption.
             sync_dir(&*self.files)?;
             self.sealed.pop_front();
         }

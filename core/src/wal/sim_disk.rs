@@ -1,13 +1,12 @@
-//! A disk for simulations: what was not synchronised when its power is cut is lost, kept or torn.
+//! A simulated disk. When its power is cut, unsynced data is lost, kept or torn.
 //!
-//! A write lands in a cache. [`File::sync`](super::files::File::sync) makes a file's bytes durable, `sync_dir` makes
-//! durable which names there are. At [`SimDisk::cut_power`] each block of each cached write, and each creation, renaming
-//! and removal, is lost or kept on its own: that stands for tearing and for reordering alike. Blocks that were lost
-//! behind others that were kept read as zeros, as on file systems that keep the bytes of one file from another.
+//! Writes go to a cache. [`File::sync`](super::files::File::sync) makes a file's bytes durable, and `sync_dir` makes the
+//! directory's entries durable. At [`SimDisk::cut_power`] each block of each cached write, and each creation, rename and removal,
+//! is lost or kept independently, which models both tearing and reordering. A lost block within the surviving length reads as
+//! zeros, as on file systems that never expose another file's old data.
 //!
-//! Faults, all from a seed or from a count of operations: the power goes after the n-th operation, an fsync fails, an
-//! fsync lies, the disk is full, bytes are flipped, the disk is slow, a backup is restored. A process that ends without its machine
-//! ([`SimDisk::end_process`]) leaves the cache as it is.
+//! Faults are driven by a seed or an operation count: power loss at the n-th operation, an fsync that fails or lies, a full disk,
+//! flipped bits, a slow disk, a restored backup. A process exit ([`SimDisk::end_process`]) leaves the cache intact.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,17 +19,17 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::files::{File, Files, Lock};
 
-/// What is lost or kept as a whole.
+/// The unit that is lost or kept atomically.
 pub const BLOCK_BYTES: usize = 512;
 
-/// What becomes of what was not synchronised when the power is cut.
+/// What happens to unsynced data when the power is cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unsynced {
     /// All of it is lost.
     Lost,
-    /// All of it is there.
+    /// All of it is kept.
     Kept,
-    /// Each block, each creation, renaming and removal is lost or kept by chance, from this seed.
+    /// Each block, creation, rename and removal is lost or kept at random, from this seed.
     Torn(u64),
 }
 
@@ -64,7 +63,7 @@ enum DirectoryChange {
 
 #[derive(Clone, Default, Debug)]
 struct Contents {
-    /// As every reader sees it.
+    /// The contents that readers see, including unsynced writes.
     bytes: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<Change>,
@@ -80,27 +79,27 @@ struct State {
     durable_names: BTreeMap<String, FileId>,
     unsynced_names: Vec<DirectoryChange>,
     next_file: FileId,
-    /// Counts cuts of power: what was opened before one cannot be used after it.
+    /// Counts power cuts and process exits, each of which invalidates open files and locks.
     boot: u64,
     locked: bool,
-    /// Operations that changed something since the disk was made.
+    /// The number of mutating operations so far.
     operations: u64,
-    /// The power goes at this operation, which does not take place.
+    /// The power fails instead of this operation.
     power_ends_at: Option<u64>,
     is_off: bool,
     /// The sync at this operation, or the first after it, fails.
     sync_fails_at: Option<u64>,
-    /// Bytes that all files together may take.
+    /// The limit on the total size of all files.
     capacity: Option<usize>,
     sync_lies: bool,
     sync_dir_lies: bool,
     delay: Duration,
-    /// Operations that failed because of a fault that was asked for.
+    /// The number of operations that failed because of an injected fault.
     faults: u64,
 }
 
 impl SimDisk {
-    /// An empty disk that works.
+    /// Creates an empty disk without faults.
     pub fn new() -> Self {
         Self(Arc::default())
     }
@@ -109,45 +108,43 @@ impl SimDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Operations so far that changed something: writes, syncs, creations, renamings, removals.
+    /// The number of mutating operations so far: writes, syncs, creations, renames and removals.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// The power goes instead of the operation of this number (the first is 0): it and all later ones fail until
-    /// [`cut_power`](Self::cut_power).
+    /// Makes the power fail at this operation (counted from 0). It and all later ones fail until [`cut_power`](Self::cut_power).
     pub fn end_power_at(&self, operation: u64) {
         self.state().power_ends_at = Some(operation);
     }
 
-    /// The first sync that is the operation of this number or a later one fails, and what was to be synchronised is
-    /// gone from the cache, as on Linux: a second sync would succeed without having written it.
+    /// Makes the first sync at or after this operation fail. As on Linux, its data is then no longer dirty, so a second sync
+    /// succeeds without writing it.
     pub fn fail_sync_at(&self, operation: u64) {
         self.state().sync_fails_at = Some(operation);
     }
 
-    /// The disk is full when all files together have so many bytes; a write takes what fits and fails. `None`: never.
+    /// Limits the total size of all files. A write beyond the limit stores what fits and fails. `None` removes the limit.
     pub fn limit(&self, bytes: Option<usize>) {
         self.state().capacity = bytes;
     }
 
-    /// From now on a sync of a file returns without having done anything.
+    /// Sets whether syncing a file silently does nothing.
     pub fn lie(&self, lies: bool) {
         self.state().sync_lies = lies;
     }
 
-    /// From now on a sync of the directory returns without having done anything.
+    /// Sets whether syncing the directory silently does nothing.
     pub fn lie_about_directory(&self, lies: bool) {
         self.state().sync_dir_lies = lies;
     }
 
-    /// How long every sync takes from now on.
+    /// Sets the latency of every sync.
     pub fn slow_down(&self, delay: Duration) {
         self.state().delay = delay;
     }
 
-    /// Ends what is to fail, and makes room: no power that ends, no sync that fails, no limit. How long a sync takes and
-    /// whether it lies stays as it is.
+    /// Cancels the scheduled power loss and sync failure, and removes the size limit. Sync latency and lying are unchanged.
     pub fn mend(&self) {
         let mut state = self.state();
         state.power_ends_at = None;
@@ -155,33 +152,32 @@ impl SimDisk {
         state.capacity = None;
     }
 
-    /// Operations so far that failed because they were to: for want of power or room, or as a sync that fails.
+    /// The number of operations that failed because of an injected fault: no power, no space, or a failed sync.
     pub fn faults(&self) -> u64 {
         self.state().faults
     }
 
-    /// Whether the power has gone, at [`end_power_at`](Self::end_power_at), and has not come back.
+    /// Whether the power has failed at [`end_power_at`](Self::end_power_at) and is still off.
     pub fn is_off(&self) -> bool {
         self.state().is_off
     }
 
-    /// How many bytes of a file were durable before the latest sync of it: a log has written something durable behind
-    /// them, by which damage to them is told from a torn end.
+    /// How many bytes of a file were durable before its latest sync. In a log, durable records follow those bytes, so corruption
+    /// in them can be distinguished from a torn tail.
     pub fn synced_before(&self, name: &str) -> usize {
         let state = self.state();
         let contents = state.names.get(name).and_then(|file| state.files.get(file));
         contents.map_or(0, |contents| contents.synced_before)
     }
 
-    /// The process ends and the machine goes on: nothing is lost, but whatever was open or locked cannot be used any
-    /// more.
+    /// Simulates a process exit without a power loss. No data is lost, but open files and locks become invalid.
     pub fn end_process(&self) {
         let mut state = self.state();
         state.boot += 1;
         state.locked = false;
     }
 
-    /// Flips a bit of what is stored. Whether there is such a byte.
+    /// Flips a bit of the byte at `offset`. Returns whether that byte exists.
     pub fn flip(&self, name: &str, offset: usize) -> bool {
         let mut state = self.state();
         let Some(contents) = state
@@ -198,7 +194,7 @@ impl SimDisk {
         stored
     }
 
-    /// Replaces what a file holds, durably; for tests that damage it.
+    /// Durably replaces a file's contents, for tests that corrupt it.
     pub fn put(&self, name: &str, bytes: &[u8]) {
         let mut state = self.state();
         let state = &mut *state;
@@ -215,14 +211,14 @@ impl SimDisk {
         state.files.insert(file, contents);
     }
 
-    /// What a file holds, as every reader sees it.
+    /// A file's contents, including unsynced writes.
     pub fn look(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.state();
         let contents = state.files.get(state.names.get(name)?)?;
         Some(contents.bytes.clone())
     }
 
-    /// Another disk with what this one holds, as every reader sees it: a backup.
+    /// Makes a backup: another disk with this one's contents, including unsynced writes.
     pub fn copy(&self) -> Self {
         let state = self.state();
         let held = |(name, file): (&String, &FileId)| {
@@ -236,7 +232,7 @@ impl SimDisk {
         copy
     }
 
-    /// Holds from now on what the copy does, and nothing else: a backup that is restored. Nobody may use either.
+    /// Replaces all contents by those of a backup. Neither disk may be in use.
     pub fn restore(&self, copy: &Self) {
         let State {
             files,
@@ -251,12 +247,12 @@ impl SimDisk {
         (state.durable_names, state.next_file) = (durable_names, next_file);
     }
 
-    /// Bytes of all files together.
+    /// The total size of all files.
     pub fn used(&self) -> usize {
         self.state().used()
     }
 
-    /// The machine loses its power and gets it back. Whatever was open or locked cannot be used any more.
+    /// Simulates a power loss and a reboot. Open files and locks become invalid.
     pub fn cut_power(&self, unsynced: Unsynced) {
         let mut state = self.state();
         let mut chance = Chance::new(unsynced);
@@ -289,7 +285,7 @@ impl Default for SimDisk {
     }
 }
 
-/// Decides what of the unsynchronised is kept.
+/// Decides which unsynced changes are kept.
 struct Chance {
     always: Option<bool>,
     rng: ChaCha8Rng,
@@ -335,7 +331,7 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
 }
 
 impl Contents {
-    /// After a loss of power.
+    /// Applies a power loss.
     fn settle(&mut self, chance: &mut Chance) {
         for change in self.unsynced.drain(..) {
             match change {
@@ -366,13 +362,13 @@ impl Contents {
         self.bound_synced();
     }
 
-    /// What was cut off is not durable any more.
+    /// Limits the synced lengths to the current length, after a truncation.
     fn bound_synced(&mut self) {
         self.synced = self.synced.min(self.bytes.len());
         self.synced_before = self.synced_before.min(self.bytes.len());
     }
 
-    /// Writes the cache, and only that: what an earlier failure dropped from it stays lost.
+    /// Writes only the pending changes. Those that an earlier failed sync dropped stay lost.
     fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
             match change {

@@ -1,4 +1,4 @@
-//! Small files beside the log that are replaced whole: a value, and its CRC-32C. One that is missing or corrupt holds nothing.
+//! Small files beside the log, each a value and its CRC-32C, replaced atomically. A missing or corrupt file reads as `None`.
 
 use std::io;
 

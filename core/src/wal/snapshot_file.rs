@@ -1,4 +1,4 @@
-//! A snapshot of the state machine: one file, written aside and renamed when it is durable.
+//! A snapshot of the state machine: one file, written under a temporary name and renamed once it is durable.
 //!
 //! | bytes | what |
 //! | --- | --- |
@@ -6,10 +6,10 @@
 //! | 4 | version of the format |
 //! | 4 | CRC-32C of the header without these four bytes, and of the description |
 //! | 8 | store id |
-//! | 8 | index of the last entry in it |
+//! | 8 | the number in the file's name: the index after the last entry in it |
 //! | 8 | bytes in the state |
 //! | 8 | bytes in the description |
-//! | n | the description (the raft module's business) |
+//! | n | the description (metadata that the `raft` module defines) |
 //! | n | the state, in chunks of 1 MiB, each after its CRC-32C |
 
 use bytes::{Bytes, BytesMut};
@@ -18,16 +18,16 @@ use super::files::{File, Files};
 use super::record::{checksum, u32_at, u64_at};
 use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
 
-/// Bytes of state under one checksum; so much is written and read at once.
+/// Bytes of state per checksum, and per read or write.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 const MAGIC: &[u8; 8] = b"funk-snp";
 const HEADER: usize = 48;
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".snapshot.new";
-/// A description names the members of a configuration.
+/// Generous, because a description lists all members of a configuration.
 const MAX_DESCRIPTION_BYTES: u64 = 64 << 20;
 
-/// Name of the snapshot that ends with the entry at `index`.
+/// Name of the snapshot that covers the entries before `index`.
 pub(crate) fn snapshot_name(store: StoreId, index: u64) -> String {
     format!("{store}-{index:020}{SUFFIX}")
 }
@@ -40,12 +40,12 @@ pub(crate) fn parse_snapshot_name(name: &str) -> Option<(StoreId, u64)> {
     (snapshot_name(store, index) == name).then_some((store, index))
 }
 
-/// Whether the file is a snapshot that was being written.
+/// Whether this is the name of an unfinished snapshot.
 pub(crate) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
 }
 
-/// Writes a snapshot, whose state comes in pieces; durable on return, and the only one of its store.
+/// Writes a snapshot from the pieces of its state, and removes the store's other snapshots. It is durable on return.
 pub(crate) fn write(
     files: &dyn Files,
     store: StoreId,
@@ -88,7 +88,7 @@ pub(crate) fn write(
     remove_others(files, store, index)
 }
 
-/// Removes the snapshots of a store except this one. They may come back if the power is cut now; the newest counts.
+/// Removes all other snapshots of a store. A power loss may bring them back, which is harmless because the newest one is used.
 pub(crate) fn remove_others(files: &dyn Files, store: StoreId, index: u64) -> std::io::Result<()> {
     for name in files.list()? {
         let older = parse_snapshot_name(&name).is_some_and(|(of, at)| of == store && at != index);
@@ -107,7 +107,7 @@ pub(crate) fn newest(files: &dyn Files, store: StoreId) -> Result<Option<u64>, F
     Ok(own.max())
 }
 
-/// An open snapshot whose beginning was checked.
+/// An open snapshot whose header has been verified.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     name: String,
@@ -119,7 +119,7 @@ pub(crate) struct Snapshot {
     pub(crate) description: Vec<u8>,
 }
 
-/// Opens the snapshot that ends with the entry at `index`.
+/// Opens the snapshot that covers the entries before `index`.
 pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snapshot, Fault> {
     let name = snapshot_name(store, index);
     let failed = Fault::io("read", &name);
@@ -127,13 +127,13 @@ pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snap
     let file = files.open(&name).map_err(&failed)?;
     let mut head = file.read(0, HEADER).map_err(&failed)?;
     if head.len() < HEADER || &head[..8] != MAGIC {
-        return Err(corrupt(0, "its beginning is not what was written"));
+        return Err(corrupt(0, "its header is corrupt"));
     }
     let word = |at| u64_at(&head, at).unwrap_or_default();
     let (state_bytes, description_bytes) = (word(32), word(40));
     let named = (word(16), word(24)) == (store.0, index);
     if description_bytes > MAX_DESCRIPTION_BYTES {
-        return Err(corrupt(40, "its beginning is not what was written"));
+        return Err(corrupt(40, "its header is corrupt"));
     }
     let description = file
         .read(HEADER as u64, description_bytes as usize)
@@ -141,7 +141,7 @@ pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snap
     head.extend_from_slice(&description);
     let whole = description.len() as u64 == description_bytes;
     if !whole || u32_at(&head, 12) != Some(checksum(&[&head[..12], &head[16..]])) {
-        return Err(corrupt(0, "its beginning is not what was written"));
+        return Err(corrupt(0, "its header is corrupt"));
     }
     match u32_at(&head, 8) {
         Some(FORMAT_VERSION) => {}
@@ -173,7 +173,7 @@ impl Snapshot {
         self.state_bytes
     }
 
-    /// The rest of the chunk that the state's byte at `offset` is in, checked; nothing at the end.
+    /// Reads and verifies the state from `offset` to the end of its chunk. The result is empty at the end of the state.
     pub(crate) fn read(&self, offset: u64) -> Result<Bytes, Fault> {
         let number = offset / CHUNK_BYTES as u64;
         let begin = number * CHUNK_BYTES as u64;
@@ -190,13 +190,13 @@ impl Snapshot {
         let body = chunk.get(4..).unwrap_or_default();
         let whole = super::ignores_checksums() || u32_at(&chunk, 0) == Some(checksum(&[body]));
         if body.len() != len || !whole {
-            let what = "the state is not what was written";
+            let what = "the state is corrupt";
             return Err(Fault::corrupt(&self.name, at, what));
         }
         Ok(chunk.slice(4 + (offset - begin) as usize..))
     }
 
-    /// Reads the state chunk by chunk, and shows each that is whole.
+    /// Reads the state, and passes each verified chunk to `visit`.
     pub(crate) fn read_chunks(&self, mut visit: impl FnMut(&[u8])) -> Result<(), Fault> {
         let mut offset = 0;
         while offset < self.state_bytes {
@@ -209,7 +209,7 @@ impl Snapshot {
 
     /// The whole state.
     pub(crate) fn whole(&self) -> Result<Bytes, Fault> {
-        // The length is believed only as far as the file goes: it was compared.
+        // Safe to allocate: `open` has checked this length against the file's.
         let mut state = BytesMut::with_capacity(self.state_bytes as usize);
         self.read_chunks(|chunk| state.extend_from_slice(chunk))?;
         Ok(state.freeze())

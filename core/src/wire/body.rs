@@ -1,4 +1,4 @@
-//! What is in a frame: plain data, read whole or not at all.
+//! The postcard encoding of a frame's body. Decoding must consume the whole frame.
 
 use std::cell::RefCell;
 
@@ -12,14 +12,14 @@ thread_local! {
 }
 
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
-    // Bodies are large: a buffer that grows with them would copy them again and again.
+    // Sized in advance, because a growing buffer would copy a large body repeatedly.
     let size = postcard::serialize_with_flavor(message, Size::default());
     let bytes = Vec::with_capacity(size.expect("plain data has a size"));
     let bytes = postcard::to_io(message, bytes);
     bytes.expect("plain data always encodes").into()
 }
 
-/// `None`: the bytes are no such message, or there are more of them.
+/// Returns `None` if the bytes are malformed or some are left over.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(message)
@@ -33,7 +33,7 @@ pub(crate) fn decode_shared<'a, T: Deserialize<'a>>(frame: &'a Bytes) -> Option<
     message
 }
 
-/// Reads a body as a part of its frame. One that is less than half of it is copied: whoever keeps it would keep the rest, too.
+/// Deserialises a body as a slice of its frame. A body smaller than half the frame is copied, so that it does not pin the rest.
 pub(crate) fn shared<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Bytes, D::Error> {
     let body = <&[u8]>::deserialize(deserializer)?;
     Ok(FRAME.with_borrow(|frame| {

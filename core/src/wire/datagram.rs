@@ -1,4 +1,4 @@
-//! Datagrams: kind byte, version byte, postcard. Golden tests hold the bytes still.
+//! Datagrams: a kind byte, a version byte, then postcard. Golden tests pin the encoding.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::engine::message::Message;
 use crate::types::limits::MAX_DATAGRAM_BYTES;
 use crate::types::versions::VersionRange;
 
-/// Kind bytes. They never change their meaning; a kind that goes leaves a gap. 0 is never used.
+/// Kind bytes. A value is never reused, even after its kind is removed. 0 is never used.
 const GOSSIP: u8 = 1;
 const PING: u8 = 2;
 const PONG: u8 = 3;
@@ -18,7 +18,7 @@ const BOOTSTRAP: u8 = 4;
 /// Bytes before the body: kind and version.
 pub const DATAGRAM_HEADER_BYTES: usize = 2;
 
-/// Why bytes are no datagram of the protocol. The receiver counts and drops them.
+/// Why a datagram is invalid. The receiver counts and drops it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
     /// Shorter than the two bytes of the header.
@@ -41,10 +41,11 @@ pub enum WireError {
     Malformed(String),
 }
 
-/// The message as bytes in a version of the protocol that sender and receiver speak, at most [`MAX_DATAGRAM_BYTES`] because every message is bounded by its maker.
+/// Encodes a message in a protocol version that both sender and receiver speak. The result is at most [`MAX_DATAGRAM_BYTES`],
+/// because the code that builds each message bounds its size.
 pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
     let encoded = match message {
-        // Already bytes, and the datagram says how many.
+        // Already encoded, and the datagram's length delimits it.
         Message::Gossip(packet) => {
             let mut bytes = header(GOSSIP, version);
             bytes.extend_from_slice(packet);
@@ -68,7 +69,7 @@ pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
     encoded.into()
 }
 
-/// Room for a ping or a pong, so that the buffer does not grow five times for each.
+/// Enough for a ping or a pong, whose buffer would otherwise grow five times.
 const INITIAL_CAPACITY: usize = 128;
 
 fn header(kind: u8, version: u8) -> Vec<u8> {
@@ -81,7 +82,8 @@ fn body(kind: u8, version: u8, body: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(body, header(kind, version)).expect("plain data always encodes")
 }
 
-/// From this version on pings and pongs end with a time by which others set theirs (rule L7), in nanoseconds.
+/// From this protocol version on, pings and pongs end with a duration in nanoseconds, from which peers scale their timeouts (rule
+/// L7).
 const DURATION_SINCE_VERSION: u8 = 2;
 
 fn with_duration(mut message: Vec<u8>, version: u8, duration: Duration) -> Vec<u8> {
@@ -92,7 +94,7 @@ fn with_duration(mut message: Vec<u8>, version: u8, duration: Duration) -> Vec<u
     message
 }
 
-/// A message, and the time behind it; zero if there is none in this version.
+/// Parses a message and its trailing duration, which is zero in versions that have none.
 fn parse_with_duration<'a, T: Deserialize<'a>>(
     content: &'a [u8],
     version: u8,
@@ -102,14 +104,14 @@ fn parse_with_duration<'a, T: Deserialize<'a>>(
     }
     let Some((content, nanos)) = content.split_last_chunk() else {
         return Err(WireError::Malformed(
-            "the time at its end is missing".to_owned(),
+            "the trailing duration is missing".to_owned(),
         ));
     };
     let duration = Duration::from_nanos(u64::from_le_bytes(*nanos));
     Ok((parse(content)?, duration))
 }
 
-/// Reads what a peer sent in one of the versions that this node speaks. Never panics; every byte must belong to the message.
+/// Decodes a datagram in one of `versions`. Never panics, and rejects trailing bytes.
 pub fn decode_datagram(bytes: &[u8], versions: VersionRange) -> Result<Message, WireError> {
     if bytes.len() > MAX_DATAGRAM_BYTES {
         return Err(WireError::TooLarge(bytes.len()));
@@ -307,7 +309,7 @@ mod tests {
             let mut bytes = vec![kind, NEWEST];
             bytes.extend(content);
             if let Ok(message) = decode_datagram(&bytes) {
-                // Integers have longer spellings too, so compare the meaning and not the bytes.
+                // Varints have non-canonical encodings too, so compare the values and not the bytes.
                 let again = encode(&message, NEWEST);
                 prop_assert_eq!(decode_datagram(&again), Ok(message));
             }

@@ -27,7 +27,7 @@ struct Checks {
 }
 
 impl Detours {
-    /// The node through which the peer is reached. `None`: directly.
+    /// The relay for this peer, or `None` if it is reached directly.
     pub(crate) fn relay(&self, peer: &NodeId) -> Option<PeerAddr> {
         self.relays.borrow().get(peer).cloned()
     }
@@ -49,7 +49,7 @@ impl Detours {
         let _ = relays.wait_for(|relays| relays.get(peer) != via).await;
     }
 
-    /// Registers a check of the link to the peer. `false`: one is running already.
+    /// Registers a check of the link to the peer. Returns `false` if one is already running.
     pub(crate) fn begin_check(&self, peer: &NodeId) -> bool {
         let running = &mut self.checks().running;
         !running.contains_key(peer) && running.insert(peer.clone(), None).is_none()
@@ -62,9 +62,9 @@ impl Detours {
         running.get_mut(peer).and_then(Option::take).is_some()
     }
 
-    /// Ends the check. `false`: it must continue, because the peer has a relay.
+    /// Ends the check. Returns `false` if it must continue because the peer has a relay.
     pub(crate) fn end_check(&self, peer: &NodeId) -> bool {
-        // Locked first: whoever sets a relay after this look finds no check, and begins one.
+        // Lock first, so that a task that sets a relay after this read finds no check and starts one.
         let mut checks = self.checks();
         self.relay(peer).is_none() && checks.running.remove(peer).is_some()
     }

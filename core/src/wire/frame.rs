@@ -5,35 +5,35 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Bytes before the content: its length.
+/// Size of the length prefix.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
-/// First allocation for a frame. A larger frame grows as its bytes arrive, so that a length costs its sender
-/// about as much as it costs us.
+/// The initial buffer size for a frame. A larger frame grows as its bytes arrive, so that a peer cannot force a large allocation
+/// merely by claiming a length.
 const FIRST_ALLOCATION: usize = 64 << 10;
 
-/// Frames up to this size leave in one write together with their header; larger ones are not copied.
+/// Frames up to this size are copied into one write with their header. Larger ones are not copied.
 const MAX_COALESCED_BYTES: usize = 4 << 10;
 
 /// Why no frame was read or written.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The peer ended the stream between two frames: no more is coming, and nothing is lost.
+    /// The peer closed the stream between two frames. Nothing was lost.
     #[error("the stream ended")]
     Ended,
-    /// The peer ended the stream within a frame.
+    /// The peer closed the stream in the middle of a frame.
     #[error("the stream ended within a frame")]
     CutOff,
-    /// The frame is larger than is allowed here. Nothing was allocated for it, and the stream is of no more use.
+    /// The frame exceeds the limit. Nothing was allocated for it, and the stream cannot be used any more.
     #[error("frame of {len} bytes; at most {max} are allowed")]
     TooLarge {
         /// Its length.
         len: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
     /// The peer took too long.
-    #[error("the frame did not pass in time")]
+    #[error("the frame transfer timed out")]
     TimedOut,
     /// The stream broke.
     #[error("the stream broke: {0}")]
@@ -86,7 +86,7 @@ where
 
 /// Writes one frame and flushes it. The content must be shorter than 4 GiB.
 ///
-/// After an error the peer does not have the whole frame: the bytes that failed were not taken.
+/// After an error the peer cannot have the complete frame, because the transport did not accept all of its bytes.
 pub async fn write_frame<W>(send: &mut W, content: &[u8]) -> Result<(), FrameError>
 where
     W: AsyncWrite + Unpin + ?Sized,
@@ -94,7 +94,7 @@ where
     write_frame_after(send, &[], content).await
 }
 
-/// As [`write_frame`], after a few bytes that go ahead of the frame (the head of the stream).
+/// Like [`write_frame`], but writes `ahead` (the stream's header) first.
 pub(super) async fn write_frame_after<W>(
     send: &mut W,
     ahead: &[u8],
@@ -188,7 +188,7 @@ mod tests {
             read_bytes(b"\x03\0\0\0abc", 2).await,
             Err(FrameError::TooLarge { len: 3, max: 2 })
         );
-        // Refused at the length: the reader does not wait for four gigabytes.
+        // Rejected at the length prefix: the reader does not wait for four gigabytes.
         let endless = read_bytes(b"\xff\xff\xff\xff", MAX).await;
         let len = u32::MAX as usize;
         assert_eq!(endless, Err(FrameError::TooLarge { len, max: MAX }));
@@ -216,7 +216,7 @@ mod tests {
         }
     }
 
-    /// Claims a frame of almost 16 MiB, ends there, and says how much room the reader had made for it.
+    /// Claims a frame of almost 16 MiB, then ends, and records how much the reader allocated for it.
     struct CallLimits(usize);
 
     impl AsyncRead for CallLimits {

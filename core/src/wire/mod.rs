@@ -1,14 +1,13 @@
-//! What nodes say to each other, as bytes: the one framing that every transport carries.
+//! The wire format between nodes, which is the same on every transport.
 //!
-//! A transport moves datagrams and byte streams; it knows nothing of what is in them. Here is what is in them.
-//! A datagram is a kind byte, a version byte and a body ([`datagram`]). A stream begins with a kind byte
-//! and a version byte ([`stream`]) and goes on with frames, each a length and that many bytes ([`frame`]).
-//! Most streams are one request and one response ([`rpc`]), some are many, one after the other ([`conversation`]).
+//! A transport carries opaque datagrams and byte streams. A datagram is a kind byte, a version byte and a body ([`datagram`]). A
+//! stream starts with a kind byte and a version byte ([`stream`]), followed by length-prefixed frames ([`frame`]). Most streams
+//! carry one request and its response ([`rpc`]). Pooled streams carry many in sequence ([`pool`]).
 //!
-//! Whatever a peer sends, the answer is a value or a typed error: nothing here panics, waits without a
-//! deadline, or allocates more than a small multiple of the bytes that really arrived.
+//! Any input from a peer yields a value or a typed error. Nothing here panics, waits without a deadline, or allocates more than a
+//! small multiple of the bytes that actually arrived.
 //!
-//! Public so that it can be fuzzed; users of the library have no need of it, and it may change in any release.
+//! This module is public only for fuzzing, and may change in any release.
 
 mod body;
 pub mod datagram;

@@ -1,5 +1,4 @@
-//! Room for calls on the way to each peer: those that hang leave some for other services, and for what keeps the cluster
-//! together.
+//! Limits on concurrent calls to each peer, so that hanging calls cannot starve other services or the cluster's own traffic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::transport::Stream;
 use crate::types::limits::{MAX_CALLS_TO_PEER, MAX_CALLS_TO_SERVICE};
 
-/// Cheap to clone; clones share the room.
+/// The limits for all peers. Cheap to clone; clones share them.
 #[derive(Clone, Default)]
 pub(super) struct CallLimits(Arc<Mutex<BTreeMap<SocketAddr, Peer>>>);
 
@@ -38,14 +37,14 @@ fn new_share() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_CALLS_TO_SERVICE))
 }
 
-/// One call's place.
+/// Permission for one call in flight.
 pub(crate) struct Permit {
     _of_service: OwnedSemaphorePermit,
     _of_peer: OwnedSemaphorePermit,
 }
 
 impl Permit {
-    /// Keeps the place until the stream's sending half is dropped.
+    /// Holds the permit until the stream's sending half is dropped.
     pub(crate) fn held_by(self, stream: Stream) -> Stream {
         Stream {
             send: Box::new(WithPermit {
@@ -57,7 +56,7 @@ impl Permit {
     }
 }
 
-/// A stream's sending half with its place among those to the peer.
+/// A stream's sending half, with its permit.
 struct WithPermit {
     inner: Box<dyn AsyncWrite + Send + Unpin>,
     _permit: Permit,
@@ -82,11 +81,11 @@ impl AsyncWrite for WithPermit {
 }
 
 impl CallLimits {
-    /// Waits for a place among the calls to this service of the peer.
+    /// Waits for a permit for a call to this service of the peer.
     pub(super) async fn acquire(&self, to: SocketAddr, service: Option<&str>) -> Permit {
         let (of_service, of_peer) = self.semaphores(to, service);
-        // First that of the service: who waits for it takes nobody else's place.
-        let closed = "nobody closes it";
+        // The service's permit comes first, so that a call that waits for it does not block other services.
+        let closed = "the semaphore is never closed";
         Permit {
             _of_service: of_service.acquire_owned().await.expect(closed),
             _of_peer: of_peer.acquire_owned().await.expect(closed),
@@ -99,7 +98,7 @@ impl CallLimits {
         service: Option<&str>,
     ) -> (Arc<Semaphore>, Arc<Semaphore>) {
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Permits and whoever waits for one hold their semaphore.
+        // Each permit and each waiter holds a reference to its semaphore.
         let in_use = |semaphores: &Arc<Semaphore>| Arc::strong_count(semaphores) > 1;
         if !peers.contains_key(&to) {
             peers.retain(|_, peer| in_use(&peer.all));

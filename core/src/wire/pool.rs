@@ -1,4 +1,4 @@
-//! Many requests and responses on one stream, one after the other: for peers that are asked again and again.
+//! A pool of streams that each carry many requests in sequence, for peers that are called often.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,20 +19,19 @@ use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
 
-/// How long a stream is used. Bounded so that streams move to a better connection when there is one, and so that
-/// those to peers that are asked no more go away.
+/// How long a stream is reused. Bounded so that streams move to a better connection when there is one, and so that streams to
+/// unused peers are closed.
 pub const STREAM_LIFETIME: Duration = Duration::from_secs(5);
-/// How long the answering side waits for another request: longer than [`STREAM_LIFETIME`], so that the asking side is the
-/// one that ends a stream.
+/// How long the server waits for another request. Longer than [`STREAM_LIFETIME`], so that the caller closes the stream.
 pub const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Streams to one peer that are kept for the next request.
+/// Maximum number of idle streams per peer.
 const MAX_IDLE: usize = 64;
-/// A call with a message of this size is the last one on its stream, for both sides: transports limit how many large messages
-/// of calls are on their way, and count one until its stream has ended.
+/// Both sides close a call's stream after a message of this size. Transports limit how many large call messages are in flight,
+/// and count each until its stream is closed.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Asks peers over streams of one kind, which are used again after each complete exchange. Cheap to clone; clones
-/// share the streams.
+/// Calls peers over streams of one kind, and reuses a stream after each complete exchange. Cheap to clone; clones share the
+/// streams.
 #[derive(Clone)]
 pub struct StreamPool {
     rpc: Rpc,
@@ -42,23 +41,23 @@ pub struct StreamPool {
     detours: Arc<Detours>,
 }
 
-/// Streams on which nothing is under way.
+/// Streams with no request in flight.
 #[derive(Default)]
 struct Idle {
     streams: BTreeMap<PeerAddr, Vec<PooledStream>>,
-    /// Whether somebody ends those that grow old.
+    /// Whether the task that closes expired streams is running.
     is_swept: bool,
 }
 
-/// A stream for one exchange after another.
+/// A stream that carries one exchange at a time.
 pub(crate) struct PooledStream {
     pub(crate) peer: Peer,
     kind: StreamKind,
     stream: Stream,
     opened: Time,
-    /// The relay through which it leads. It was then told its kind when it was set up.
+    /// The relay that the stream passes through. A relayed stream got its header when it was set up.
     via: Option<PeerAddr>,
-    /// Nothing was said on it yet, not even what it is for.
+    /// No request has been sent on it yet.
     is_new: bool,
     /// No further exchange follows.
     is_last: bool,
@@ -71,7 +70,7 @@ impl fmt::Debug for StreamPool {
 }
 
 impl StreamPool {
-    /// No streams yet.
+    /// Creates an empty pool.
     pub fn new(rpc: Rpc, environment: Environment, kind: StreamKind) -> Self {
         Self {
             rpc,
@@ -87,8 +86,7 @@ impl StreamPool {
         &self.detours
     }
 
-    /// Sends a request that may be executed twice, and waits for the response, at most `max_response` bytes and at most
-    /// `deadline`.
+    /// Sends a request that is safe to execute twice. Waits at most `deadline` for a response of at most `max_response` bytes.
     ///
     /// Dropping the future abandons the call: the stream is reset, the request may have been executed.
     pub async fn call(
@@ -104,7 +102,7 @@ impl StreamPool {
                 let mut pooled = self.checkout(to).await?;
                 let is_new = pooled.is_new;
                 match pooled.ask(request, max_response, &mut is_sent).await {
-                    // It broke while nothing was under way.
+                    // The stream may have broken while it was idle: retry on another.
                     Err(_) if !is_new => {}
                     Err(error) => return Err(error),
                     Ok(response) => {
@@ -121,7 +119,7 @@ impl StreamPool {
         }
     }
 
-    /// The version in which the peer and this node speak.
+    /// The protocol version negotiated with the peer.
     pub async fn version(&self, to: &PeerAddr, deadline: Duration) -> Result<u8, RpcError> {
         let pooled = self.environment.timeout(deadline, self.checkout(to)).await;
         let pooled = pooled.unwrap_or(Err(NotSent::Deadline))?;
@@ -130,7 +128,8 @@ impl StreamPool {
         Ok(version)
     }
 
-    /// A stream to the peer, to be [kept](Self::keep) after a complete exchange. Waits as long as the transport does.
+    /// Takes an idle stream to the peer or opens one. [Return](Self::checkin) it after a complete exchange. Has no timeout beyond
+    /// the transport's.
     pub(crate) async fn checkout(&self, to: &PeerAddr) -> Result<PooledStream, NotSent> {
         if let Some(pooled) = self.take_idle(to, None) {
             return Ok(pooled);
@@ -142,7 +141,7 @@ impl StreamPool {
         Ok(self.wrap(peer, stream, None))
     }
 
-    /// An idle stream to the peer by this route. Those by other routes are dropped.
+    /// Takes an idle stream to the peer by this route. Expired streams and those by other routes are dropped on the way.
     pub(crate) fn take_idle(&self, to: &PeerAddr, via: Option<&PeerAddr>) -> Option<PooledStream> {
         let now = self.environment.now();
         loop {
@@ -153,7 +152,7 @@ impl StreamPool {
         }
     }
 
-    /// Takes a stream that was just opened, directly or through a relay.
+    /// Wraps a stream that was just opened, directly or through a relay.
     pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
         PooledStream {
             peer,
@@ -162,12 +161,13 @@ impl StreamPool {
             opened: self.environment.now(),
             via,
             is_new: true,
-            // Raft's requests may be repeated. What is known of a call depends on whether the peer was there for its stream.
+            // Raft's requests are safe to repeat. A call is not, so it gets a new stream if opening one proves that the peer is
+            // reachable: a failure to open then shows that the call was not executed.
             is_last: self.kind != StreamKind::Raft && !self.rpc.opens_unheard(),
         }
     }
 
-    /// Keeps a stream for the next request.
+    /// Returns a stream to the pool, unless it cannot be reused.
     pub(crate) fn checkin(&self, to: &PeerAddr, pooled: PooledStream) {
         let is_over = pooled.is_last && pooled.is_used();
         if is_over || !pooled.is_fresh(self.environment.now()) {
@@ -187,7 +187,7 @@ impl StreamPool {
         }
     }
 
-    /// Ends streams that have grown old, until none is left.
+    /// Spawns a task that closes expired streams until the pool is empty.
     fn sweep(&self) {
         let (idle, environment) = (Arc::downgrade(&self.idle), self.environment.clone());
         self.environment.spawn(async move {
@@ -218,14 +218,14 @@ impl PooledStream {
         now < self.opened + STREAM_LIFETIME
     }
 
-    /// Whether the peer may have ended it, or lost it, without a word. It is of no use after an error, and then says nothing of
-    /// the peer.
+    /// Whether the stream has carried a request. The peer may then have closed or lost it silently, so an error on it means only
+    /// that the stream is unusable, not that the peer is down.
     pub(crate) fn is_used(&self) -> bool {
         !self.is_new
     }
 
-    /// One request and its response, without a deadline. `is_sent` is set once the request may be executed: look at it
-    /// when the future is dropped, and drop the stream, too.
+    /// Sends one request and reads its response, without a deadline. Sets `is_sent` once the request may be executed. If the
+    /// future is dropped, check `is_sent` and drop the stream too.
     pub(crate) async fn ask(
         &mut self,
         request: &[u8],
@@ -248,7 +248,7 @@ impl PooledStream {
         *is_sent = !mutated(Mutant::LostTakenForNotSent);
         self.is_last |= is_last(self.kind, request);
         if self.is_last {
-            // A peer that has answered already may refuse our end of the stream; its answer counts all the same.
+            // A peer that has already responded may have stopped reading. Its response is still valid.
             let _ = self.stream.send.shutdown().await;
         }
         let response = read_frame(&mut *self.stream.recv, max_response).await;
@@ -258,13 +258,13 @@ impl PooledStream {
     }
 }
 
-/// Whether no further exchange follows on the stream after one with this request or response.
+/// Whether this request or response makes its exchange the last one on the stream.
 pub(crate) fn is_last(kind: StreamKind, message: &[u8]) -> bool {
     kind != StreamKind::Raft && message.len() >= LARGE_MESSAGE_BYTES
 }
 
-/// Serves the requests of one stream until the peer ends it, or is silent for [`NEXT_REQUEST_TIMEOUT`]; `deadline` is for
-/// each transfer. The handler's `None` ends the stream without a response.
+/// Serves requests on one stream until the peer closes it or sends none for [`NEXT_REQUEST_TIMEOUT`]. `deadline` limits sending
+/// each response. If the handler returns `None`, the stream is closed without a response.
 pub async fn serve_all<H, F>(
     environment: &Environment,
     mut stream: Stream,
@@ -306,7 +306,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(10);
 
-    /// Every stream is answered; each ends after so many answers.
+    /// Serves every stream, and closes each after a fixed number of responses.
     struct Echo {
         opens_unheard: bool,
         answers: usize,

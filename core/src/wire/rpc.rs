@@ -1,4 +1,4 @@
-//! One request, one response, on a stream of its own.
+//! RPCs that each use their own stream for one request and one response.
 
 use std::fmt;
 use std::future::Future;
@@ -19,10 +19,10 @@ use crate::transport::{Peer, Stream, Transport, TransportError};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 
-/// Why a call brought no response. The two sides of it are what callers act on: may it have been executed?
+/// Why a call got no response. The variant tells the caller whether the request may have been executed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RpcError {
-    /// Certainly not executed: the request never left completely. It may be sent again, anywhere.
+    /// Not executed, because the request was never sent completely. It is safe to retry, on any node.
     #[error("the request was not sent: {0}")]
     NotSent(#[from] NotSent),
     /// May or may not have been executed.
@@ -33,7 +33,7 @@ pub enum RpcError {
 /// Why a request certainly was not executed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NotSent {
-    /// No stream to the peer could be had.
+    /// No stream to the peer could be opened.
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// Larger than [`MAX_FRAME_BYTES`].
@@ -43,26 +43,26 @@ pub enum NotSent {
     #[error("while it was being sent, {0}")]
     Broken(FrameError),
     /// The deadline passed before the transport had taken the last byte.
-    #[error("no connection came about in time")]
+    #[error("no connection was established in time")]
     Deadline,
 }
 
-/// Why it is not known what became of a request.
+/// Why the outcome of a request is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Lost {
-    /// The stream broke, or ended without a response, or the response was no good.
+    /// The stream broke or was closed without a response, or the response was invalid.
     #[error("{0}")]
     Broken(FrameError),
     /// The deadline passed.
-    #[error("no answer came in time")]
+    #[error("timed out")]
     Deadline,
 }
 
 impl NotSent {
-    /// As people are told it of an address that had `within` to answer.
+    /// A message for users about `addr`, which had `timeout` to respond.
     pub(crate) fn describe(&self, addr: SocketAddr, timeout: Duration) -> String {
         match self {
-            // It names the address itself.
+            // A transport error already names the address.
             Self::Transport(error) => error.to_string(),
             Self::Deadline => format!("{addr} does not answer within {timeout:?}"),
             other => format!("{addr}: {other}"),
@@ -94,8 +94,8 @@ impl Rpc {
         }
     }
 
-    /// Sends a request of at most [`MAX_FRAME_BYTES`] and waits for the response, at most `max_response` bytes and
-    /// at most `deadline` by this node's clock. Also says who answered.
+    /// Sends a request of at most [`MAX_FRAME_BYTES`]. Waits at most `deadline`, by this node's clock, for a response of at most
+    /// `max_response` bytes. Also returns the peer that responded.
     ///
     /// Dropping the future abandons the call: the stream is reset, the request may have been executed.
     pub async fn call(
@@ -126,31 +126,31 @@ impl Rpc {
         }
     }
 
-    /// Opens a stream on which nothing has been said yet, for [`ask`]: who is at its other end, and which version that
-    /// one speaks, may decide what is asked. Waits as long as the transport does.
+    /// Opens a stream for [`ask`] without sending anything, so that the request can depend on the peer's identity and protocol
+    /// version. Has no timeout beyond the transport's.
     pub async fn connect(&self, to: &PeerAddr) -> Result<(Peer, Stream), NotSent> {
         Ok(self.transport.open_stream(to).await?)
     }
 
-    /// The same for a call, which leaves room for what keeps the cluster together.
+    /// Like [`connect`](Self::connect), but leaves capacity for the cluster's own traffic.
     pub(crate) async fn connect_as_call(&self, to: &PeerAddr) -> Result<(Peer, Stream), NotSent> {
         Ok(self.transport.open_stream_for_call(to).await?)
     }
 
-    /// Whether a new stream says no more of the peer than one that was used before.
+    /// Whether streams open without a response from the peer, so that a new one proves no more than a reused one.
     pub(super) fn opens_unheard(&self) -> bool {
         self.transport.opens_unheard()
     }
 
-    /// A place for a call to a service, or for a proposal if none is named. Waits while so many are under way that the peer would
-    /// have no streams left for others. To be held as long as the stream is in use.
+    /// Acquires a permit for a call to `service`, or for a proposal if `None`. Waits while so many are in flight that the peer
+    /// would have no streams left for others. Hold it as long as the stream is in use.
     pub(crate) async fn acquire(&self, to: &PeerAddr, service: Option<&str>) -> Permit {
         self.limits.acquire(to.addr, service).await
     }
 }
 
-/// One request and its response on a stream that was just [connected](Rpc::connect), without a deadline. `is_sent` is
-/// set once the request may be executed: look at it when the future is dropped.
+/// Sends one request on a newly [connected](Rpc::connect) stream and reads its response, without a deadline. Sets `is_sent` once
+/// the request may be executed. Check it if the future is dropped.
 pub async fn ask(
     mut stream: Stream,
     kind: StreamKind,
@@ -166,13 +166,13 @@ pub async fn ask(
         .await
         .map_err(NotSent::Broken)?;
     *is_sent = !mutated(Mutant::LostTakenForNotSent);
-    // A peer that has answered already may refuse our end of the stream; its answer counts all the same.
+    // A peer that has already responded may have stopped reading. Its response is still valid.
     let _ = stream.send.shutdown().await;
     let response = read_frame(&mut *stream.recv, max_response).await;
     Ok(response.map_err(Lost::Broken)?)
 }
 
-/// Reads the request of a stream that was [accepted](super::accept), at most `max_request` bytes and `deadline`.
+/// Reads a request of at most `max_request` bytes from an [accepted](super::accept) stream, within `deadline`.
 pub async fn read_request(
     environment: &Environment,
     stream: &mut Stream,
@@ -185,9 +185,9 @@ pub async fn read_request(
         .unwrap_or(Err(FrameError::TimedOut))
 }
 
-/// Whether nobody waits for the response any more, as far as is known here.
+/// Whether the caller is known to have stopped waiting for the response.
 pub fn is_abandoned(stream: &mut Stream) -> bool {
-    // To write nothing fails like any other write.
+    // An empty write fails like any other on a reset stream.
     matches!(stream.send.write(&[]).now_or_never(), Some(Err(_)))
 }
 
@@ -202,7 +202,7 @@ pub async fn respond_on(
     sent.await.unwrap_or(Err(FrameError::TimedOut))
 }
 
-/// Sends the response and ends the stream, within `deadline`: a caller that does not read holds nobody up for longer.
+/// Sends the response and closes the stream. `deadline` bounds the wait for a caller that does not read.
 pub async fn respond(
     environment: &Environment,
     mut stream: Stream,
@@ -219,7 +219,7 @@ pub async fn respond(
         .unwrap_or(Err(FrameError::TimedOut))
 }
 
-/// Serves one call: [`read_request`], the handler (as long as it likes), [`respond`].
+/// Serves one call: [`read_request`], the handler (without a timeout), then [`respond`].
 pub async fn serve<H, F>(
     environment: &Environment,
     mut stream: Stream,
@@ -253,7 +253,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(10);
 
-    /// Hands out one prepared stream; after that nobody is there.
+    /// Hands out one prepared stream, and is unreachable afterwards.
     struct OneStream(Mutex<Option<Stream>>);
 
     impl OneStream {

@@ -1,4 +1,4 @@
-//! The head of a stream: what it is for, and in which version.
+//! The header of a stream: its kind and protocol version.
 
 use std::io;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::runtime::Environment;
 use crate::transport::Stream;
 use crate::types::versions::VersionRange;
 
-/// What a stream is for: its first byte. Values never change their meaning; 0 is never used.
+/// The purpose of a stream, sent as its first byte. A value is never reused, and 0 is never used.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum StreamKind {
@@ -20,33 +20,33 @@ pub enum StreamKind {
     Call = 2,
     /// A node's tags, pulled when their gossiped version differs.
     Tags = 3,
-    /// A proposal of the application, handed to the leader.
+    /// An application's proposal, forwarded to the leader.
     Propose = 4,
     /// A non-member that follows the shard map.
     Observe = 5,
-    /// A client's request, which the node that gets it delivers to the owner.
+    /// A client's request, which the receiving node forwards to the owner.
     ClientCall = 6,
-    /// What a node is at the moment; clients may ask, too.
+    /// A node's current status. Open to clients.
     Status = 7,
-    /// Weights of all shards, handed to the leader.
+    /// The weights of all shards, forwarded to the leader.
     Weights = 8,
-    /// What keeps shards from a node: handed to the leader by nodes, asked for by clients.
+    /// Cordons: nodes forward changes to the leader, and clients request them.
     Cordon = 9,
-    /// What a node's clock shows; clients may ask, too. Since version 2.
+    /// A reading of a node's clock. Open to clients. Since version 2.
     Clock = 10,
-    /// The shard map in force, for clients. Since version 2.
+    /// The committed shard map, for clients. Since version 2.
     Map = 11,
-    /// A byte stream to an [extension](crate::node::extension). Only nodes that have the extension open one, to such nodes.
+    /// A byte stream to an [extension](crate::node::extension). Used only between nodes that have the extension.
     Extension = 12,
-    /// What has changed the shard map; clients may ask, too. Since version 2.
+    /// The history of the shard map. Open to clients. Since version 2.
     History = 13,
-    /// An operator's order; a node passes it on to the leader. Since version 2.
+    /// An operator's order, which a node forwards to the leader. Since version 2.
     Order = 14,
-    /// The leader says that the node is to leave. Since version 2.
+    /// The leader's instruction to a node to leave. Since version 2.
     Leave = 15,
-    /// What has happened on the node; clients may ask, too. Since version 2.
+    /// A node's event log. Open to clients. Since version 2.
     Events = 16,
-    /// How much work the shards of the node have made. Since version 2.
+    /// The load of a node's shards. Since version 2.
     Load = 17,
     /// A request to connect this stream with one to a third node. Since version 4.
     Relay = 18,
@@ -96,7 +96,7 @@ impl StreamKind {
     }
 }
 
-/// Why a stream that a peer opened is not taken.
+/// Why an incoming stream is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AcceptError {
     /// A kind that this release does not have.
@@ -105,10 +105,10 @@ pub enum AcceptError {
     /// A version of the protocol that this node does not speak.
     #[error("stream of protocol version {0}, which this node does not speak")]
     UnknownVersion(u8),
-    /// The peer opened it and then sent too little.
+    /// The peer closed the stream before its header was complete.
     #[error("the stream ended within its header")]
     CutOff,
-    /// The peer opened it and then sent nothing in time.
+    /// The header did not arrive in time.
     #[error("the stream's header did not arrive in time")]
     TimedOut,
     /// The stream broke.
@@ -116,7 +116,7 @@ pub enum AcceptError {
     Broken(io::ErrorKind),
 }
 
-/// Writes the head of a stream that was just opened together with the first frame.
+/// Writes the header of a new stream together with its first frame.
 pub(crate) async fn open_with(
     stream: &mut Stream,
     kind: StreamKind,
@@ -126,12 +126,12 @@ pub(crate) async fn open_with(
     write_frame_after(&mut *stream.send, &header(kind, version), frame).await
 }
 
-/// The head of a stream: kind, version.
+/// The header of a stream: kind, version.
 pub(super) fn header(kind: StreamKind, version: u8) -> [u8; 2] {
     [kind as u8, version]
 }
 
-/// Reads the head of a stream that a peer opened in one of the versions that this node speaks, waiting at most `deadline` for it by the node's clock.
+/// Reads the header of an incoming stream, which must be in one of `versions`. Waits at most `deadline` by the node's clock.
 ///
 /// On an error the stream is dropped, which the opener sees as a reset.
 pub async fn accept(

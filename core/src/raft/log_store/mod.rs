@@ -1,7 +1,7 @@
-//! The log, the vote and where they belong, behind openraft's storage traits.
+//! The log, the vote and the log's origin.
 //!
-//! The log is served from memory, which [`compaction`](super::compaction) bounds. A durable store has a [`Journal`] beside
-//! it: every change goes there too, in the same order, and counts once it is on the disk. A store in memory has none.
+//! Reads are served from memory, which [`compaction`](super::compaction) bounds. A durable store also writes every change to a
+//! [`Journal`], in the same order, and acknowledges it once it is on disk. An in-memory store has no journal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -25,19 +25,19 @@ mod snapshots;
 
 pub(super) use snapshots::SavedSnapshot;
 
-/// Most bytes of entries in one AppendEntries, unless a single entry is larger.
+/// Maximum bytes of entries in one AppendEntries, unless a single entry is larger.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
-/// What an entry takes in memory besides its payload, about.
+/// The approximate memory that an entry takes besides its payload.
 const ENTRY_OVERHEAD: usize = 256;
 
-/// Everything of a raft member that must survive a restart. Clones are the same store.
+/// The state of a raft member that must survive a restart. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stores {
     contents: Arc<Mutex<Contents>>,
     durable: Option<Durable>,
 }
 
-/// The disk under a durable store.
+/// The on-disk part of a durable store.
 #[derive(Clone, Debug)]
 struct Durable {
     journal: Arc<Journal>,
@@ -50,21 +50,21 @@ struct Contents {
     vote: Option<Vote>,
     is_saving_vote: bool,
     entries: BTreeMap<u64, LogEntry>,
-    /// Entries before this index would survive.
+    /// Entries before this index are durable.
     flushed: u64,
-    /// As `flushed`, when the store was opened.
+    /// The value of `flushed` when the store was opened.
     found: u64,
-    /// What was cut off then.
+    /// The size of the torn tail that was truncated at that time.
     torn_bytes: u64,
-    /// Appends that do not survive yet: the index after the last entry, and whom to tell. Oldest first.
+    /// Appends that are not durable yet, oldest first: the index after the last entry, and the callback.
     flushing: VecDeque<(u64, Option<IOFlushed<TypeConfig>>)>,
-    /// Entries from here on were appended since the last [`Stores::take_new_entries`].
+    /// Entries from this index on were appended since the last [`Stores::take_new_entries`].
     unseen_from: u64,
     /// Invariant: the sum of [`size`] over `entries`.
     bytes: usize,
-    /// Bytes that have ever been appended.
+    /// Total bytes ever appended.
     appended: u64,
-    /// So many of them had been when the snapshot was kept.
+    /// The value of `appended` when the snapshot was saved.
     covered: u64,
     purged: Option<LogId>,
     committed: Option<LogId>,
@@ -89,7 +89,7 @@ impl Contents {
         entry.is_some_and(|entry| entry.log_id == *id)
     }
 
-    /// Whether there is this snapshot, or a newer one.
+    /// Whether the store has this snapshot or a newer one.
     fn holds_snapshot(&self, meta: &SnapshotMeta) -> bool {
         let present = self.snapshot.as_ref().map(|snapshot| &snapshot.meta);
         present.is_some_and(|present| present.last_log_id > meta.last_log_id || present == meta)
@@ -112,7 +112,7 @@ fn identify(id: &LogId) -> (LogIndex, Term) {
 }
 
 impl Stores {
-    /// Empty stores, which live as long as the process.
+    /// Creates an empty in-memory store.
     pub(crate) fn in_memory() -> Self {
         Self::default()
     }
@@ -121,7 +121,7 @@ impl Stores {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A durable store that holds what was read.
+    /// Creates a durable store from a replayed log.
     pub(super) fn durable(
         journal: Journal,
         store: StoreId,
@@ -143,7 +143,7 @@ impl Stores {
             covered: covered as u64,
             entries,
             purged: head.purged,
-            // Others may have committed what this log holds no more; it will be told again.
+            // The commit index may point past the end of this log. The leader will send it again.
             committed: head.committed.min(head.last),
             snapshot,
             ..Contents::default()
@@ -155,14 +155,14 @@ impl Stores {
         }
     }
 
-    /// Writes what is not written yet and refuses every change from then on. Blocks. Without effect in memory.
+    /// Flushes pending writes and rejects all later changes. Blocks. Has no effect on an in-memory store.
     pub(crate) fn close(&self) {
         if let Some(durable) = &self.durable {
             durable.journal.close();
         }
     }
 
-    /// Sees to it that what was queued is written.
+    /// Starts writing the queued records.
     fn kick(&self, durable: &Durable) {
         let stores = self.clone();
         durable
@@ -182,14 +182,14 @@ impl Stores {
         }
     }
 
-    /// Returns when all that was changed so far is durable.
+    /// Queues `record`, if any, and waits until all changes so far are durable.
     async fn flush(&self, durable: &Durable, record: Option<LogRecord>) -> io::Result<()> {
         let done = durable.journal.push_and_sync(record)?;
         self.kick(durable);
         done.await
     }
 
-    /// Rolls over at another size, for tests.
+    /// Overrides the segment size, for tests.
     #[cfg(test)]
     pub(super) fn roll_at(&self, bytes: u64) {
         if let Some(durable) = &self.durable {
@@ -197,7 +197,7 @@ impl Stores {
         }
     }
 
-    /// The entries that were appended since the last look, as (index, term).
+    /// The index and term of each entry that was appended since the last call.
     pub(crate) fn take_new_entries(&self) -> Vec<(LogIndex, Term)> {
         let mut contents = self.contents();
         let unseen = contents.entries.range(contents.unseen_from..);
@@ -206,7 +206,7 @@ impl Stores {
         unseen
     }
 
-    /// Whether the log holds this entry. What was purged counts as held: its term is not known any more.
+    /// Whether the log holds this entry. Purged entries count as held, because their terms are no longer known.
     pub(crate) fn holds(&self, index: LogIndex, term: Term) -> bool {
         let contents = self.contents();
         let purged = contents
@@ -216,7 +216,7 @@ impl Stores {
         purged || entry.is_some_and(|entry| identify(&entry.log_id) == (index, term))
     }
 
-    /// How long it takes at present until entries are durable; no time in memory.
+    /// The typical recent time to make entries durable. Zero for an in-memory store.
     pub(super) fn sync_latency(&self) -> Duration {
         let durable = self.durable.as_ref();
         durable.map_or(Duration::ZERO, |durable| durable.journal.sync_latency())
@@ -233,7 +233,7 @@ impl Stores {
         (contents.vote.clone(), contents.committed)
     }
 
-    /// Whether this very entry is in the log.
+    /// Whether the log has an entry with this index and term.
     #[cfg(test)]
     pub(super) fn holds_entry(&self, id: &LogId) -> bool {
         self.contents().holds_entry(id)
@@ -270,7 +270,7 @@ impl Stores {
         self.contents().flushed == 0
     }
 
-    /// What of the log is durable.
+    /// How much of the log is durable.
     pub(crate) fn durability(&self) -> Durability {
         let contents = self.contents();
         Durability {
@@ -280,12 +280,12 @@ impl Stores {
         }
     }
 
-    /// Notes what was cut off when the store was opened.
+    /// Records the size of the torn tail that was truncated when the store was opened.
     pub(super) fn set_torn_bytes(&self, bytes: u64) {
         self.contents().torn_bytes = bytes;
     }
 
-    /// One append has reached the disk: appends do so in their order.
+    /// Completes the oldest pending append. Appends become durable in order.
     fn flushed_one(&self) {
         let mut contents = self.contents();
         let Some((end, callback)) = contents.flushing.pop_front() else {
@@ -304,29 +304,29 @@ impl Stores {
         contents.last().and(contents.origin)
     }
 
-    /// The same, unless the log holds only this node's own initialisation, which is no cluster yet (rule B3).
+    /// The log's cluster, unless the log holds only this node's own initialisation, which is not a cluster yet (rule B3).
     pub(crate) fn established_cluster(&self) -> Option<ClusterId> {
         let contents = self.contents();
         let (last, origin) = (contents.last()?, contents.origin?);
         (!origin.own || last.index > 0).then_some(origin.cluster)
     }
 
-    /// Says where the log that begins now belongs.
+    /// Records the cluster of a log that is about to get its first entry.
     pub(super) fn save_origin(&self, origin: Origin) -> io::Result<()> {
         self.contents().origin = Some(origin);
         match &self.durable {
-            // Before the entries that follow: they are durable only with it.
+            // Queued before the entries, so they cannot be durable without it.
             Some(durable) => durable.journal.push(LogRecord::Origin(origin)),
             None => Ok(()),
         }
     }
 
-    /// The last entry that is gone.
+    /// The last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.contents().purged
     }
 
-    /// All that there is now. Blocks if the snapshot is in a file.
+    /// A copy of the store's current contents. Blocks if the snapshot is in a file.
     pub(super) fn image(&self) -> io::Result<StoreImage> {
         let contents = self.contents();
         let head = Head {
@@ -350,7 +350,7 @@ impl Stores {
         })
     }
 
-    /// What the entries take, and what all have taken that were appended since the snapshot was kept, also those that are gone.
+    /// The size of the entries in memory, and the bytes appended since the snapshot was saved, including removed entries.
     pub(super) fn log_bytes(&self) -> (usize, u64) {
         let contents = self.contents();
         (contents.bytes, contents.appended - contents.covered)
@@ -386,8 +386,8 @@ impl RaftLogReader<TypeConfig> for Stores {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let contents = self.contents();
         if contents.purged.is_some_and(|purged| start <= purged.index) {
-            // After an error openraft drops entries that a stream to a member still goes through. Sent what comes after them,
-            // the member would have a hole in its log.
+            // After an error, openraft may purge entries that a replication stream is still reading. Returning the later ones
+            // would leave a hole in the member's log.
             return Ok(Vec::new());
         }
         let mut bytes = 0;
@@ -556,7 +556,7 @@ mod tests {
         durable::open(&files, &owner, StoreId(1)).unwrap().1
     }
 
-    /// A store on a disk that takes its time.
+    /// A store on a slow disk.
     fn slow() -> (SimDisk, Stores) {
         let disk = SimDisk::new();
         disk.slow_down(FSYNC);
@@ -564,13 +564,13 @@ mod tests {
         (disk, stores)
     }
 
-    /// What is there after a loss of power.
+    /// The store's contents after a power loss.
     fn cut_power(disk: &SimDisk) -> Stores {
         disk.cut_power(Unsynced::Lost);
         open(disk)
     }
 
-    /// Appends entries of a term; answered once they are acknowledged.
+    /// Appends entries of a term. The result resolves once they are acknowledged.
     async fn append(stores: &Stores, term: u64, indexes: std::ops::Range<u64>) -> Acknowledged {
         let (sender, acknowledged) = TypeConfig::oneshot();
         let entries = indexes.map(|index| LogEntry {

@@ -1,4 +1,4 @@
-//! The snapshot beside the log: in memory, or a file that is on the disk before the log may forget what it holds.
+//! Stores the latest snapshot, in memory or in a file. The file is durable before the entries that it covers may be purged.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use crate::raft::types::{SnapshotMeta, snapshot_number};
 use crate::runtime::Environment;
 use crate::wal::snapshot_file;
 
-/// A snapshot as it is kept.
+/// A snapshot and its metadata.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct SavedSnapshot {
     pub(in crate::raft) meta: SnapshotMeta,
@@ -24,7 +24,7 @@ impl Contents {
 }
 
 impl Stores {
-    /// The latest snapshot. That of a durable store is read when its bytes are.
+    /// The latest snapshot. A durable store reads its bytes from disk on demand.
     pub(in crate::raft) fn snapshot(&self) -> Option<SavedSnapshot> {
         self.contents().snapshot.clone()
     }
@@ -34,7 +34,7 @@ impl Stores {
         self.store_snapshot(snapshot, false).await
     }
 
-    /// The same, also if the present one ends with the same entry.
+    /// Like [`save_snapshot`](Self::save_snapshot), but also replaces a snapshot that ends with the same entry.
     pub(in crate::raft) async fn replace_snapshot(
         &self,
         snapshot: SavedSnapshot,
@@ -50,7 +50,7 @@ impl Stores {
             }
             return Ok(());
         };
-        // What the log said before the snapshot was taken must not be younger than it.
+        // Earlier changes of the log must be durable before the snapshot is.
         self.flush(&durable, None).await?;
         let environment = Environment::current();
         let delay = durable.journal.files.delay();
@@ -74,7 +74,7 @@ impl Stores {
         let journal = &durable.journal;
         let _alone = lock(&journal.snapshots);
         journal.check()?;
-        // One that was read at the start is installed, and would be written again.
+        // At startup openraft installs the snapshot that was just read from disk. Do not write it again.
         if !replaces && self.contents().holds_snapshot(&snapshot.meta) {
             return Ok(());
         }

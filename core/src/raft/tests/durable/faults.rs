@@ -99,7 +99,10 @@ fn a_full_disk_ends_the_store_and_with_room_again_it_goes_on() {
             };
             full += 1;
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-            assert!(error.to_string().contains("make room"), "{error}");
+            assert!(
+                error.to_string().contains("free some disk space"),
+                "{error}"
+            );
             let kept = (
                 history.durable,
                 history.states.len(),
