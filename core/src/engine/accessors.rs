@@ -98,16 +98,18 @@ impl Engine {
 
     /// The proposal that this node has drained for, if it has drained for the latest.
     pub fn acked(&self) -> Option<LogIndex> {
-        let latest = self.pending.as_ref().map(|pending| &pending.map);
-        let drained = |map: &Arc<ShardMap>| {
-            #[cfg(funk_mutants)]
-            if mutated(Mutant::EarlierDrainsForgotten) && self.serving.has_drained_latest_step() {
-                return true;
-            }
-            let me = &self.config.instance;
-            mutated(Mutant::AckBeforeDrain) || self.serving.is_within(me, map)
-        };
-        latest.filter(|map| drained(map)).map(|map| map.index())
+        let map = &self.pending.as_ref()?.map;
+        let has_drained = self.serving.is_within(&self.config.instance, map);
+        (has_drained || self.faulty_ack()).then(|| map.index())
+    }
+
+    /// Deliberate faults that acknowledge too early. Always `false` in ordinary builds.
+    fn faulty_ack(&self) -> bool {
+        #[cfg(funk_mutants)]
+        if mutated(Mutant::EarlierDrainsForgotten) {
+            return self.serving.has_drained_latest_step();
+        }
+        mutated(Mutant::AckBeforeDrain)
     }
 
     /// The map in force, if this node serves all that it owns in it and keeps; else 0 (rule M8).

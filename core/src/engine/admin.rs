@@ -8,17 +8,21 @@ use crate::types::orders::StandingOrder;
 impl Engine {
     /// What has become of an order that this node was given, if it leads.
     pub fn progress(&self, order: &Order) -> Progress {
-        let Some(leading) = self.leading.as_ref().filter(|leading| leading.is_ready()) else {
+        let Some(leader) = self
+            .leader_state
+            .as_ref()
+            .filter(|leader| leader.is_ready())
+        else {
             return Progress::Unknown;
         };
         if let Err(refusal) = self.check_order(order) {
             return Progress::Refused(refusal);
         }
-        let stands = self.standing(order).is_none();
+        let is_recorded = self.entry_to_propose(order).is_none();
         match order {
             Order::StepDown { .. } => Progress::Going,
             Order::Remove { node } => {
-                let is_gone = stands
+                let is_gone = is_recorded
                     && !self.raft.has(node)
                     && self.committed.member(node).is_none()
                     && self.pending.is_none()
@@ -29,16 +33,16 @@ impl Engine {
                     Progress::Going
                 }
             }
-            Order::Pin { shard, .. } if stands => {
+            Order::Pin { shard, .. } if is_recorded => {
                 let owner = self.committed.owner(*shard).map(|owner| &owner.node);
                 let is_there = owner == self.orders.pins.get(shard);
                 // If the map is right as it is, the node cannot have the shard at present.
-                match is_there || self.pending.is_none() && leading.is_at_rest() {
+                match is_there || self.pending.is_none() && leader.is_settled() {
                     true => Progress::Done,
                     false => Progress::Stands,
                 }
             }
-            _ if stands => Progress::Done,
+            _ if is_recorded => Progress::Done,
             _ => Progress::Going,
         }
     }
@@ -48,21 +52,21 @@ impl Engine {
             return;
         }
         if let Order::StepDown { to } = &order {
-            return self.hand_leadership_on(to.as_ref());
+            return self.transfer_leadership(to.as_ref());
         }
-        let standing = self.standing(&order);
-        self.with_leading(|leading, cx, out, _| {
+        let entry_to_propose = self.entry_to_propose(&order);
+        self.with_leader_state(|leader, cx, out, _| {
             if let Order::Remove { node } = order {
-                leading.handle_removal(cx, node);
+                leader.handle_removal(cx, node);
             }
-            if let Some(order) = standing {
-                leading.propose_order(cx, LogMessage::Ordered(order), out);
+            if let Some(order) = entry_to_propose {
+                leader.propose_order(cx, LogMessage::Ordered(order), out);
             }
         });
     }
 
     /// What has to go into the log for it; `None`: nothing, or it is there.
-    fn standing(&self, order: &Order) -> Option<StandingOrder> {
+    fn entry_to_propose(&self, order: &Order) -> Option<StandingOrder> {
         let pinned = |shard| self.orders.pins.get(shard);
         match order {
             Order::Pin { shard, node } => {
@@ -116,7 +120,10 @@ impl Engine {
             Order::Unpin { shard } => is_shard(shard)?,
             Order::Remove { node } => {
                 // Nobody may know it any more, since it has been removed just now.
-                let is_removed = self.leading.as_ref().is_some_and(|l| l.has_removed(node));
+                let is_removed = self
+                    .leader_state
+                    .as_ref()
+                    .is_some_and(|l| l.has_removed(node));
                 is_node(node).or_else(|error| if is_removed { Ok(()) } else { Err(error) })?;
             }
             Order::Admit { node } if !self.orders.has_room_for(node) => {
@@ -129,7 +136,7 @@ impl Engine {
             }
             Order::Freeze | Order::Thaw | Order::Admit { .. } | Order::StepDown { .. } => {}
         }
-        let message = self.standing(order).map(LogMessage::Ordered);
+        let message = self.entry_to_propose(order).map(LogMessage::Ordered);
         match message.is_some_and(|message| message.version() > self.version) {
             true => Err(OrderError::OlderNodes),
             false => Ok(()),

@@ -205,7 +205,7 @@ impl RaftMembers {
     }
 
     /// Whether a leader that knew the other decides as it did: entries come and are stored all the time.
-    pub(super) fn says_the_same_as(&self, other: &Self) -> bool {
+    pub(super) fn is_equivalent_to(&self, other: &Self) -> bool {
         let caught_up = |id: &RaftId| self.has_caught_up(id) == other.has_caught_up(id);
         self.voters == other.voters
             && self.members == other.members

@@ -51,11 +51,11 @@ pub(super) fn bootstrap_config(config: &EngineConfig) -> BootstrapConfig {
 
 impl Engine {
     /// A gap between two inputs that is longer than any timer: this process did not run.
-    pub(super) fn note_stall(&mut self, now: Time) {
+    pub(super) fn detect_suspension(&mut self, now: Time) {
         let stalled = now.since(self.now) > self.config.settings.timing.ping * 2;
-        if let Some(leading) = self.leading.as_mut().filter(|_| stalled) {
+        if let Some(leader) = self.leader_state.as_mut().filter(|_| stalled) {
             // A leader that hears no quorum sends no pings and may rest for long: then silence proves nothing either.
-            if leading.handle_stall(now) {
+            if leader.handle_suspension(now) {
                 self.counters.add("stalls while leading");
             }
         }
@@ -66,7 +66,7 @@ impl Engine {
     /// All addresses to join by.
     pub(super) fn seeds(&self) -> Vec<SocketAddr> {
         let given = self.config.settings.seeds.iter();
-        given.chain(&self.looked_up).copied().collect()
+        given.chain(&self.resolved_seeds).copied().collect()
     }
 
     /// The machine has another address.
@@ -96,7 +96,7 @@ impl Engine {
                         version,
                     });
                 }
-                MembershipOutput::Event(event) => self.show_member_event(event),
+                MembershipOutput::Event(event) => self.emit_member_event(event),
                 MembershipOutput::ForeignCluster { node, cluster } => {
                     self.meet_foreign_cluster(node, cluster)
                 }
@@ -108,10 +108,11 @@ impl Engine {
         }
         // A suspicion is no event, but calls that wait for the suspect are given up.
         let revision = self.membership.revision();
-        self.routes_changed |= std::mem::replace(&mut self.shown_members, revision) != revision;
+        self.routes_changed |=
+            std::mem::replace(&mut self.published_revision, revision) != revision;
     }
 
-    fn show_member_event(&mut self, event: MemberEvent) {
+    fn emit_member_event(&mut self, event: MemberEvent) {
         match event {
             MemberEvent::Joined(instance) => self.emit(Event::NodeJoined(instance)),
             MemberEvent::Left(instance) => self.emit(Event::NodeLeft(instance)),
@@ -140,7 +141,7 @@ impl Engine {
         if self.log == Some(LogState::OnlyOwnInitialisation) {
             self.counters.add("own initialisations abandoned");
             self.log = None;
-            self.leading = None;
+            self.leader_state = None;
             self.abandoning = true;
             self.outputs.push_back(Output::AbandonLog);
         }
@@ -217,7 +218,7 @@ impl Engine {
     /// Raft messages of this cluster, and of no other, are acceptable from now on.
     fn accept(&mut self, cluster: ClusterId) {
         if self.cluster != Some(cluster) {
-            if self.terms_of.replace(cluster) != Some(cluster) {
+            if self.term_cluster.replace(cluster) != Some(cluster) {
                 // Terms of another cluster say nothing here, where they begin anew: whoever led one that came to nothing
                 // would not take itself for the leader until the terms had caught up. Those of the same cluster are
                 // remembered, also by a new store: grants of older ones are still under way (rule L1).
@@ -257,8 +258,8 @@ impl Engine {
         self.abandoning = false;
         self.raft = RaftMembers::default();
         self.leadership = Leadership::default();
-        self.leading = None;
-        self.catching_up = CatchingUp::default();
+        self.leader_state = None;
+        self.catch_up = CatchUp::default();
         self.set_leader(None);
         self.membership.set_store(self.now, store);
         self.bootstrap.handle_store_replaced(self.now, store);
@@ -283,9 +284,9 @@ impl Engine {
     pub(super) fn handle_clock_jump(&mut self) {
         self.counters.add("clock jumps");
         self.cap_lease(Time::default());
-        self.stamps_from = self.now;
-        if let Some(leading) = &mut self.leading {
-            leading.handle_clock_jump(self.now);
+        self.min_valid_stamp = self.now;
+        if let Some(leader) = &mut self.leader_state {
+            leader.handle_clock_jump(self.now);
         }
     }
 
@@ -305,30 +306,30 @@ impl Engine {
     }
 
     /// The time to leave is up.
-    pub(super) fn handle_put_down(&mut self) {
+    pub(super) fn handle_shutdown_timeout(&mut self) {
         self.handle_leave();
-        self.in_a_hurry = true;
+        self.shutdown_timed_out = true;
     }
 
     /// Rule S7: a node that leaves puts its shards down by itself when its lease has lapsed, and when its time is up.
-    pub(super) fn put_down(&mut self) {
-        let has_to = self.in_a_hurry || !self.lease.is_valid(self.now);
-        if self.is_leaving() && !self.departed && has_to && !self.serving.is_put_down() {
-            let steps = self.serving.put_down();
-            self.take_steps(steps);
+    pub(super) fn release_if_leaving(&mut self) {
+        let has_to = self.shutdown_timed_out || !self.lease.is_valid(self.now);
+        if self.is_leaving() && !self.departed && has_to && !self.serving.is_released() {
+            let steps = self.serving.release_all();
+            self.apply_steps(steps);
         }
     }
 
     /// When a node that leaves stops to wait for a leader that could dismiss it, unless it is leased anew (rule M13).
-    pub(super) fn goes_alone_at(&self) -> Option<Time> {
+    pub(super) fn exit_alone_at(&self) -> Option<Time> {
         let since = self.leaving_since.filter(|_| !self.departed)?;
         let unleased = self.lease.view().until.max(since);
         Some(unleased + self.config.settings.timing.gossip_suspect)
     }
 
     /// Whether a node that leaves has to go without a leader's word: nobody is there who stays.
-    fn goes_alone(&self) -> bool {
-        self.goes_alone_at().is_some_and(|at| at <= self.now)
+    fn must_exit_alone(&self) -> bool {
+        self.exit_alone_at().is_some_and(|at| at <= self.now)
             && !self.others().any(Member::is_present)
     }
 
@@ -357,13 +358,13 @@ impl Engine {
         }
         self.leaving_since.get_or_insert(self.now);
         self.cap_lease(Time::default());
-        self.leading = None;
+        self.leader_state = None;
         self.emit(Event::Superseded { by });
         self.outputs.push_back(Output::Left);
     }
 
     /// Leadership goes to this node, or else to whoever has the most of the log.
-    pub(super) fn hand_leadership_on(&mut self, to: Option<&NodeId>) {
+    pub(super) fn transfer_leadership(&mut self, to: Option<&NodeId>) {
         if let Some(to) = self.successor(to).cloned() {
             self.outputs.push_back(Output::TransferLeadership(to));
         }
@@ -371,14 +372,14 @@ impl Engine {
 
     /// The live voter that stays and has the most of the log, or `to`, if it is one.
     pub(super) fn successor(&self, to: Option<&NodeId>) -> Option<&RaftId> {
-        let leading = self.leading.as_ref()?;
+        let leader = self.leader_state.as_ref()?;
         let members = self.membership.members();
         let stays = |id: &&RaftId| {
             let member = members.get(&id.node);
             id.node != self.config.instance.node
                 && to.is_none_or(|to| id.node == *to)
-                && member.is_none_or(|member| !member.is_going())
-                && leading.answers(&id.node, self.now, &self.config.settings.timing)
+                && member.is_none_or(|member| !member.is_leaving_or_left())
+                && leader.answers(&id.node, self.now, &self.config.settings.timing)
         };
         let progress = |id: &&RaftId| {
             let matched = self.raft.matched.get(*id).copied();
@@ -392,7 +393,7 @@ impl Engine {
         self.emit(Event::Stopping);
         self.set_state(NodeState::Stopping);
         self.cap_lease(Time::default());
-        self.leading = None;
+        self.leader_state = None;
         self.departed = true;
         self.set_state(NodeState::Invalid);
     }
@@ -403,7 +404,7 @@ impl Engine {
         if matches!(self.state, NodeState::Invalid) {
             return;
         }
-        let role = self.present_role();
+        let role = self.current_role();
         if role != self.role {
             self.emit(Event::RoleChanged {
                 from: self.role,
@@ -412,7 +413,7 @@ impl Engine {
             self.role = role;
         }
         if self.is_leaving() {
-            self.go_out();
+            self.drive_shutdown();
             return self.set_state(NodeState::Stopping);
         }
         if self.state == NodeState::Starting {
@@ -421,46 +422,46 @@ impl Engine {
         let joined = self.state != NodeState::Joining
             || (self.role != Role::Unknown && self.leader.is_some());
         if joined {
-            self.set_state(self.present_state());
+            self.set_state(self.current_state());
         }
     }
 
     /// A node that leaves goes once its shards are put down, if nothing else is held against it, or it cannot wait.
-    fn go_out(&mut self) {
-        let leading = self.leading.as_ref();
-        let is_last = leading.is_some_and(|leading| leading.has_seen_off(self.now));
-        let is_alone = self.goes_alone();
+    fn drive_shutdown(&mut self) {
+        let leader = self.leader_state.as_ref();
+        let is_last = leader.is_some_and(|leader| leader.is_shutdown_notice_over(self.now));
+        let is_alone = self.must_exit_alone();
         let all_left = || {
             !self
                 .others()
                 .any(|member| member.state == MemberState::Failed)
         };
         self.dismissed |= is_last || (is_alone && all_left());
-        if self.serving.is_empty() && (self.dismissed || is_alone || self.in_a_hurry) {
+        if self.serving.is_empty() && (self.dismissed || is_alone || self.shutdown_timed_out) {
             return self.depart();
         }
-        self.lead_out();
+        self.transfer_leadership_before_exit();
     }
 
     /// A leader that leaves hands leadership on once its own shards are gone.
-    fn lead_out(&mut self) {
+    fn transfer_leadership_before_exit(&mut self) {
         let owns = |map: &ShardMap| map.member(&self.config.instance.node).is_some();
         let empty = self.pending.is_none() && !owns(&self.committed) && self.serving.is_empty();
-        let leading = self.leading.as_ref();
-        if empty && leading.is_some_and(|leading| leading.may_hand_on(self.now)) {
-            self.hand_leadership_on(None);
+        let leader = self.leader_state.as_ref();
+        if empty && leader.is_some_and(|leader| leader.may_transfer_leadership(self.now)) {
+            self.transfer_leadership(None);
             let again = self.now + self.config.settings.timing.election_max * 2;
-            self.leading
+            self.leader_state
                 .iter_mut()
-                .for_each(|leading| leading.handed_on(again));
+                .for_each(|leader| leader.defer_next_transfer(again));
         }
     }
 
-    fn present_role(&self) -> Role {
+    fn current_role(&self) -> Role {
         let node = &self.config.instance.node;
         if self.config.settings.kind == MemberKind::NonMember {
             Role::NonMember
-        } else if self.leading.is_some() {
+        } else if self.leader_state.is_some() {
             Role::Leader
         } else if self.raft.voters.iter().flatten().any(|id| id.node == *node) {
             Role::Follower
@@ -471,7 +472,7 @@ impl Engine {
         }
     }
 
-    fn present_state(&self) -> NodeState {
+    fn current_state(&self) -> NodeState {
         if self.leader.is_none() {
             return NodeState::Voting;
         }

@@ -6,7 +6,7 @@
 //! goes back. Nothing in here fails because of a peer: bad messages are counted and dropped.
 //!
 //! The engine owns small machines, each a file and each testable alone: [`membership`] and [`bootstrap`] (who is
-//! there), `lease` and `serving` (what this node may answer), `leading` with [`placement`] and `raft_members`
+//! there), `lease` and `serving` (what this node may answer), `leader` with [`placement`] and `raft_members`
 //! (what a leader decides). [`replicated`] is run by the raft state machine; its results come in as inputs.
 //!
 //! This module is public for simulators and fuzzers. It is not covered by semantic versioning.
@@ -65,13 +65,13 @@ use crate::types::time::Time;
 use crate::types::versions;
 use bootstrap::Bootstrap;
 use leader::flaps::Flaps;
-use leader::{Context, Leading};
+use leader::{Context, LeaderState};
 use log::state::{Change, Pending, Replicated};
 use membership::{Member, MemberEvent, MemberState, Membership, MembershipOutput};
-use owner::catch_up::CatchingUp;
+use owner::catch_up::CatchUp;
 use owner::lease::Lease;
 use owner::serving::{Serving, Steps};
-use timeout_scale::Pacing;
+use timeout_scale::TimeoutScaler;
 use timer::{Alarm, earliest};
 
 /// What an engine is told at its birth and keeps.
@@ -117,8 +117,8 @@ pub struct Engine {
     /// Newest term seen anywhere: in raft, in pings, in pongs.
     newest_term: Term,
     /// The cluster whose terms those are.
-    terms_of: Option<ClusterId>,
-    leading: Option<Leading>,
+    term_cluster: Option<ClusterId>,
+    leader_state: Option<LeaderState>,
     raft: RaftMembers,
 
     /// The version that the cluster has reached, by the log.
@@ -134,9 +134,9 @@ pub struct Engine {
     unready_since: Option<Time>,
     lease: Lease,
     /// Grants for earlier stamps do not count: the clocks parted meanwhile (rule L0).
-    stamps_from: Time,
+    min_valid_stamp: Time,
     serving: Serving,
-    catching_up: CatchingUp,
+    catch_up: CatchUp,
     /// The proposal that was acknowledged last, so that the acknowledgement is sent once at once and then with pongs.
     announced_ack: Option<LogIndex>,
 
@@ -146,7 +146,7 @@ pub struct Engine {
     /// Since when it wants to leave.
     leaving_since: Option<Time>,
     /// It has to go as soon as its shards are put down.
-    in_a_hurry: bool,
+    shutdown_timed_out: bool,
     /// Nothing is held against its going, but what it has still to put down.
     dismissed: bool,
     departed: bool,
@@ -154,12 +154,12 @@ pub struct Engine {
     replaced_until: Option<Time>,
     routes_changed: bool,
     /// The revision of the members that was shown last.
-    shown_members: u64,
-    shown_lease: LeaseView,
-    watch: stall::Watch,
-    pacing: Pacing,
+    published_revision: u64,
+    published_lease: LeaseView,
+    stall_detector: stall::StallDetector,
+    scaler: TimeoutScaler,
     /// Addresses behind the names among the seeds.
-    looked_up: Vec<SocketAddr>,
+    resolved_seeds: Vec<SocketAddr>,
 }
 
 impl Engine {
@@ -183,8 +183,8 @@ impl Engine {
             abandoning: false,
             leadership: Leadership::default(),
             newest_term: Term(0),
-            terms_of: None,
-            leading: None,
+            term_cluster: None,
+            leader_state: None,
             raft: RaftMembers::default(),
             version: versions::FIRST,
             epochs_after: Epoch(0),
@@ -195,24 +195,24 @@ impl Engine {
             flaps: Flaps::default(),
             unready_since: None,
             lease: Lease::default(),
-            stamps_from: Time::default(),
+            min_valid_stamp: Time::default(),
             serving: Serving::default(),
-            catching_up: CatchingUp::default(),
+            catch_up: CatchUp::default(),
             announced_ack: None,
             state: NodeState::Starting,
             role: Role::Unknown,
             leader: None,
             leaving_since: None,
-            in_a_hurry: false,
+            shutdown_timed_out: false,
             departed: false,
             replaced_until: None,
             dismissed: false,
             routes_changed: true,
-            shown_members: 0,
-            shown_lease: LeaseView::default(),
-            watch: stall::Watch::new(now),
-            pacing: Pacing::new(&config.settings.timing, now),
-            looked_up: Vec::new(),
+            published_revision: 0,
+            published_lease: LeaseView::default(),
+            stall_detector: stall::StallDetector::new(now),
+            scaler: TimeoutScaler::new(&config.settings.timing, now),
+            resolved_seeds: Vec::new(),
             config,
         }
     }
@@ -224,7 +224,7 @@ impl Engine {
             "the lease clock went back from {:?} to {now:?}",
             self.now
         );
-        self.note_stall(now);
+        self.detect_suspension(now);
         self.now = now.max(self.now);
         if self.state == NodeState::Invalid {
             return;
@@ -232,10 +232,10 @@ impl Engine {
         if self.replaced_until.is_some() {
             return self.handle_input_when_replaced(input);
         }
-        let is_news = self.is_news(&input);
+        let is_relevant = self.is_relevant(&input);
         self.dispatch(input);
-        if let Some(leading) = self.leading.as_mut().filter(|_| is_news) {
-            leading.note_news();
+        if let Some(leader) = self.leader_state.as_mut().filter(|_| is_relevant) {
+            leader.mark_dirty();
         }
         self.follow_up();
         if cfg!(debug_assertions) {
@@ -259,19 +259,19 @@ impl Engine {
         let later = |at: Option<Time>, timer| due(at.filter(|&at| at > self.now), timer);
         if self.replaced_until.is_some() {
             let gossip = due(self.membership.poll_timeout(), Timer::Gossip);
-            return earliest([gossip, later(self.replaced_until, Timer::ReplacedNodeStops)]);
+            return earliest([gossip, later(self.replaced_until, Timer::StopReplacedNode)]);
         }
-        let lapse = self.lease.view().until;
+        let expiry = self.lease.view().until;
         earliest([
             due(self.membership.poll_timeout(), Timer::Gossip),
-            due(self.bootstrap.poll_timeout(), Timer::Founding),
-            self.leading.as_ref().and_then(Leading::next_timer),
-            due(self.serving.poll_timeout(), Timer::AcquireAgain),
-            due(self.catching_up.poll_timeout(), Timer::CatchingUpIsGivenUp),
-            later(Some(lapse), Timer::LeaseLapses),
-            later(self.goes_alone_at(), Timer::GoesAlone),
-            later(self.unready_at(), Timer::UnreadyIsTold),
-            self.standstill_timer(),
+            due(self.bootstrap.poll_timeout(), Timer::Bootstrap),
+            self.leader_state.as_ref().and_then(LeaderState::next_timer),
+            due(self.serving.poll_timeout(), Timer::AcquireRetry),
+            due(self.catch_up.poll_timeout(), Timer::CatchUpTimeout),
+            later(Some(expiry), Timer::LeaseExpiry),
+            later(self.exit_alone_at(), Timer::ExitAlone),
+            later(self.unready_at(), Timer::ReportUnready),
+            self.stall_timer(),
         ])
     }
 
@@ -290,15 +290,15 @@ impl Engine {
                 .is_none_or(|pending| pending.map.index() > self.committed.index())
         );
         assert!(
-            self.leading
+            self.leader_state
                 .as_ref()
-                .is_none_or(|leading| leading.term() <= self.newest_term)
+                .is_none_or(|leader| leader.term() <= self.newest_term)
         );
         assert!(self.leadership.term <= self.newest_term);
     }
 
     /// Whether a leader may come to other conclusions by this. What arrives all the time seldom is news.
-    fn is_news(&self, input: &Input) -> bool {
+    fn is_relevant(&self, input: &Input) -> bool {
         match input {
             // Timers, pongs and gossip say themselves when they bring any.
             Input::Tick
@@ -307,7 +307,7 @@ impl Engine {
                 message: Message::Pong(_) | Message::PacedPong(..) | Message::Gossip(_),
                 ..
             } => false,
-            Input::RaftMembers(raft) => !raft.says_the_same_as(&self.raft),
+            Input::RaftMembers(raft) => !raft.is_equivalent_to(&self.raft),
             _ => true,
         }
     }
@@ -319,31 +319,33 @@ impl Engine {
             Input::Leadership(leadership) => self.handle_leadership(leadership),
             Input::Applied { term, change, .. } => self.handle_applied(term, change),
             Input::Installed(replicated) => self.handle_installed(replicated),
-            Input::Behind(index) => self.catching_up.handle_behind(index),
+            Input::Behind(index) => self.catch_up.handle_behind(index),
             Input::CaughtUp(index) => {
-                let due = self.catching_up.handle_caught_up(index);
+                let due = self.catch_up.handle_caught_up(index);
                 self.acquire(due);
             }
             Input::RaftMembers(raft) => self.handle_raft_members(raft),
             Input::QuorumAck { term, sent_at } => {
-                if let Some(leading) = self
-                    .leading
+                if let Some(leader) = self
+                    .leader_state
                     .as_mut()
-                    .filter(|leading| leading.term() == term)
+                    .filter(|leader| leader.term() == term)
                 {
-                    let late = mutated(Mutant::QuorumWhenAnswered);
-                    leading.handle_quorum_ack(if late { self.now } else { sent_at });
+                    if mutated(Mutant::QuorumWhenAnswered) {
+                        return leader.handle_quorum_ack(self.now);
+                    }
+                    leader.handle_quorum_ack(sent_at);
                 }
             }
             Input::MembersChanged { done } => {
-                if let Some(leading) = &mut self.leading {
-                    leading.handle_members_changed(self.now, done, &self.config.settings.timing);
+                if let Some(leader) = &mut self.leader_state {
+                    leader.handle_members_changed(self.now, done, &self.config.settings.timing);
                 }
             }
             Input::ClockJumped => self.handle_clock_jump(),
             Input::Drained(shards) => {
                 let steps = self.serving.drained(&shards);
-                self.take_steps(steps);
+                self.apply_steps(steps);
             }
             Input::Acquired { shards, failed } => self.handle_acquired(&shards, &failed),
             Input::TagsPulled {
@@ -354,7 +356,7 @@ impl Engine {
             Input::DiskTakes(span) => self.handle_disk(span),
             Input::Moved(addr) => self.handle_moved(addr),
             Input::LookedUp(addresses) => {
-                self.looked_up = addresses;
+                self.resolved_seeds = addresses;
                 if self.state != NodeState::Starting && !self.is_leaving() {
                     self.membership.join(self.now, &self.seeds());
                 }
@@ -373,20 +375,20 @@ impl Engine {
             Input::ForeignCluster { node, cluster } => {
                 self.membership.report_foreign(self.now, &node, cluster);
             }
-            Input::SetWeights(weights) => self.with_leading(|leading, cx, _, counters| {
-                leading.handle_weights(cx, weights, counters);
+            Input::SetWeights(weights) => self.with_leader_state(|leader, cx, _, counters| {
+                leader.handle_weights(cx, weights, counters);
             }),
-            Input::SetCordon { node, cordon } => self.with_leading(|leading, cx, out, _| {
-                leading.handle_cordon(cx, node, cordon, out);
+            Input::SetCordon { node, cordon } => self.with_leader_state(|leader, cx, out, _| {
+                leader.handle_cordon(cx, node, cordon, out);
             }),
-            Input::SetLoads(loads) => self.with_leading(|leading, cx, _, counters| {
-                leading.handle_loads(cx, loads, counters);
+            Input::SetLoads(loads) => self.with_leader_state(|leader, cx, _, counters| {
+                leader.handle_loads(cx, loads, counters);
             }),
             Input::Order(order) => self.handle_order(order),
             Input::Ready(ready) => self.handle_ready(ready),
             Input::Leave => self.handle_leave(),
-            Input::PutDown => self.handle_put_down(),
-            Input::StepDown => self.hand_leadership_on(None),
+            Input::PutDown => self.handle_shutdown_timeout(),
+            Input::StepDown => self.transfer_leadership(None),
             Input::Stop => self.handle_stop(),
         }
     }
@@ -397,7 +399,7 @@ impl Engine {
             // Not before the first input, which may say what cluster the node belongs to: that is told when it joins.
             self.membership.join(self.now, &self.seeds());
         }
-        self.tell_readiness();
+        self.publish_readiness();
         self.membership.handle_timeout(self.now);
         self.drain_membership();
         if self.replaced_until.is_some() {
@@ -405,17 +407,17 @@ impl Engine {
         }
         self.drive_bootstrap();
         let steps = self.serving.handle_timeout(self.now);
-        self.take_steps(steps);
-        self.give_up_catching_up();
-        self.keep_pace();
-        self.drive_leading();
+        self.apply_steps(steps);
+        self.check_catch_up_timeout();
+        self.update_timeout_scale();
+        self.drive_leader();
         self.serve_own_shards();
-        self.put_down();
-        self.show_lease();
+        self.release_if_leaving();
+        self.publish_lease();
         self.announce_ack();
         self.update_state();
-        self.watch_standstill();
-        self.show_routes();
+        self.check_for_stall();
+        self.publish_routes();
     }
 
     fn emit(&mut self, event: Event) {
@@ -436,14 +438,14 @@ impl Engine {
     }
 
     /// A newer term than the one this node leads in deposes it.
-    fn see_term(&mut self, term: Term) {
+    fn observe_term(&mut self, term: Term) {
         self.newest_term = self.newest_term.max(term);
         if self
-            .leading
+            .leader_state
             .as_ref()
-            .is_some_and(|leading| leading.term() < self.newest_term)
+            .is_some_and(|leader| leader.term() < self.newest_term)
         {
-            self.leading = None;
+            self.leader_state = None;
             self.counters.add("deposed by a newer term");
         }
     }
@@ -458,15 +460,15 @@ impl Engine {
     // Leading.
 
     /// Runs `act` on the leader's state, if this node leads, with a view of everything else.
-    fn with_leading(
+    fn with_leader_state(
         &mut self,
-        act: impl FnOnce(&mut Leading, &Context<'_>, &mut VecDeque<Output>, &mut Counters),
+        act: impl FnOnce(&mut LeaderState, &Context<'_>, &mut VecDeque<Output>, &mut Counters),
     ) {
         let own_acked = self.acked();
         let own_served = self.served();
         let own_unacquirable: Vec<ShardId> = self.serving.unacquirable().collect();
-        let own_caught_up = self.is_owner() || self.catching_up.is_over();
-        let Some(leading) = &mut self.leading else {
+        let own_caught_up = self.is_owner() || self.catch_up.is_caught_up();
+        let Some(leader) = &mut self.leader_state else {
             return;
         };
         let context = Context {
@@ -491,7 +493,7 @@ impl Engine {
             raft: &self.raft,
             alarm: Alarm::default(),
         };
-        act(leading, &context, &mut self.outputs, &mut self.counters);
+        act(leader, &context, &mut self.outputs, &mut self.counters);
     }
 
     // Who may have shards.
@@ -504,23 +506,23 @@ impl Engine {
     fn set_orders(&mut self, orders: Arc<Orders>) {
         self.orders = orders;
         self.routes_changed = true;
-        if let Some(leading) = &mut self.leading {
-            leading.reconsider();
+        if let Some(leader) = &mut self.leader_state {
+            leader.reconsider();
         }
     }
 
     /// Rule M11: who drops out of the map, if not because it was to.
     fn count_flaps(&mut self, next: &ShardMap) {
         let (cordons, members) = (&self.cordons, self.membership.members());
-        let meant = |instance: &Instance| {
+        let is_planned = |instance: &Instance| {
             let member = members.get(&instance.node);
-            let leaves =
-                member.is_some_and(|member| member.is_going() && member.instance == *instance);
+            let leaves = member
+                .is_some_and(|member| member.is_leaving_or_left() && member.instance == *instance);
             leaves || cordons.get(&instance.node) == Some(&Cordon::Drained)
         };
         let settle = self.config.settings.timing.settle_joins;
         let flaps = &mut self.flaps;
-        flaps.handle_committed(self.now, &self.committed, next, settle, meant);
+        flaps.handle_committed(self.now, &self.committed, next, settle, is_planned);
     }
 
     fn handle_ready(&mut self, ready: bool) {
@@ -536,19 +538,19 @@ impl Engine {
     }
 
     /// Rule M10: what has not been ready for a while is said in gossip, and at once when it is ready again.
-    fn tell_readiness(&mut self) {
+    fn publish_readiness(&mut self) {
         let ready = self.unready_at().is_none_or(|at| self.now < at);
         self.membership.set_ready(self.now, ready);
     }
 
-    fn drive_leading(&mut self) {
-        if let Some(leading) = self.leading.as_mut().filter(|_| self.routes_changed) {
-            leading.note_news();
+    fn drive_leader(&mut self) {
+        if let Some(leader) = self.leader_state.as_mut().filter(|_| self.routes_changed) {
+            leader.mark_dirty();
         }
-        self.with_leading(Leading::drive);
+        self.with_leader_state(LeaderState::drive);
     }
 
-    fn show_routes(&mut self) {
+    fn publish_routes(&mut self) {
         if !std::mem::take(&mut self.routes_changed) {
             return;
         }
@@ -562,11 +564,11 @@ impl Engine {
             .iter()
             .map(|(node, member)| (node.clone(), addr(member)))
             .collect();
-        let followed = self.leadership.leader.as_ref().map(|id| &id.node);
+        let reported_applied = self.leadership.leader.as_ref().map(|id| &id.node);
         let is_unreachable = |member: &&Member| match member.state {
             MemberState::Alive | MemberState::Leaving => false,
             // Gossip doubts it, but raft hears it: calls and proposals that wait for it are not given up.
-            MemberState::Suspect => followed != Some(&member.instance.node),
+            MemberState::Suspect => reported_applied != Some(&member.instance.node),
             MemberState::Failed | MemberState::Left => true,
         };
         let unreachable = self
@@ -577,7 +579,7 @@ impl Engine {
             .map(|member| member.instance.node.clone())
             .collect();
         let members = self.membership.members().iter();
-        let leaving = members.filter(|(_, member)| member.is_going());
+        let leaving = members.filter(|(_, member)| member.is_leaving_or_left());
         let leaving = leaving.map(|(node, _)| node.clone()).collect();
         self.outputs.push_back(Output::Routes(Routes {
             map: self.committed.clone(),

@@ -39,7 +39,7 @@ impl Engine {
     fn risk(&self, voters: &BTreeSet<RaftId>, fault_tolerance: u32) -> Option<String> {
         // The leader has the new configuration before anybody else.
         let is_changing = self
-            .leading
+            .leader_state
             .as_ref()
             .is_some_and(|l| l.is_changing_members());
         if is_changing || self.raft.voters.len() > 1 {
@@ -63,9 +63,9 @@ impl Engine {
             let votes = voters.iter().any(|id| id.node == member.instance.node);
             member.kind == MemberKind::Voter && member.is_present() && !votes
         };
-        let has_free_place = voters.len() < self.config.settings.voters;
+        let has_vacancy = voters.len() < self.config.settings.voters;
         let waiting = self.membership.members().values().find(waits_for_vote);
-        let waiting = waiting.filter(|_| has_free_place)?;
+        let waiting = waiting.filter(|_| has_vacancy)?;
         Some(format!("{} has no vote yet", waiting.instance.node))
     }
 
@@ -73,9 +73,9 @@ impl Engine {
     fn is_live(&self, id: &RaftId) -> bool {
         let timing = &self.config.settings.timing;
         let answers = || {
-            let leading = self.leading.as_ref();
+            let leader = self.leader_state.as_ref();
             id.node == self.config.instance.node
-                || leading.is_none_or(|leading| leading.answers(&id.node, self.now, timing))
+                || leader.is_none_or(|leader| leader.answers(&id.node, self.now, timing))
         };
         let member = self.membership.members().get(&id.node);
         member.is_some_and(|member| member.is_present() && member.store == id.store) && answers()

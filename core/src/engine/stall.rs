@@ -10,39 +10,39 @@ use crate::types::stall::Standstill;
 use crate::types::time::Time;
 
 /// How long nothing may happen before it is looked into, and how often it is looked at from then on.
-const LOOK_EVERY: Duration = Duration::from_secs(8);
+const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 /// How long before each diagnosis the voters are probed directly, and how often.
-const PROBE_FOR: Duration = Duration::from_secs(4);
+const PROBE_WINDOW: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has missed so many of them is unreachable.
 const MISSED_PROBES: u32 = 3;
 /// Most members that are probed.
 const MAX_PROBED: usize = 9;
 /// When the same reason is told again; twice as long each time.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
-const TELL_AGAIN_MAX: Duration = Duration::from_secs(3_600);
+const REPORT_BACKOFF: Duration = Duration::from_secs(60);
+const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 
 /// When the node is looked at, and what was found.
 #[derive(Debug)]
-pub(super) struct Watch {
-    look_at: Time,
+pub(super) struct StallDetector {
+    check_at: Time,
     probe_at: Time,
     /// Direct probes sent to each node since the last diagnosis.
     probes: BTreeMap<NodeId, u32>,
     found: Option<Standstill>,
-    tell_again_at: Time,
-    tell_again: Duration,
+    report_at: Time,
+    report_backoff: Duration,
 }
 
-impl Watch {
+impl StallDetector {
     pub(super) fn new(now: Time) -> Self {
         Self {
-            look_at: now + LOOK_EVERY,
-            probe_at: now + (LOOK_EVERY - PROBE_FOR),
+            check_at: now + CHECK_INTERVAL,
+            probe_at: now + (CHECK_INTERVAL - PROBE_WINDOW),
             probes: BTreeMap::new(),
             found: None,
-            tell_again_at: now,
-            tell_again: TELL_AGAIN,
+            report_at: now,
+            report_backoff: REPORT_BACKOFF,
         }
     }
 }
@@ -50,43 +50,47 @@ impl Watch {
 impl Engine {
     /// What the node waits for, if it has waited for long.
     pub fn standstill(&self) -> Option<&Standstill> {
-        self.watch.found.as_ref()
+        self.stall_detector.found.as_ref()
     }
 
-    fn is_on_its_way(&self) -> bool {
+    fn is_waiting_for_leader(&self) -> bool {
         matches!(self.state, NodeState::Joining | NodeState::Voting)
     }
 
-    pub(super) fn standstill_timer(&self) -> Option<(Time, Timer)> {
-        let waits = self.is_on_its_way();
-        let at = self.watch.look_at.min(self.watch.probe_at);
-        waits.then_some((at, Timer::StandstillIsTold))
+    pub(super) fn stall_timer(&self) -> Option<(Time, Timer)> {
+        let waits = self.is_waiting_for_leader();
+        let at = self
+            .stall_detector
+            .check_at
+            .min(self.stall_detector.probe_at);
+        waits.then_some((at, Timer::StallCheck))
     }
 
-    pub(super) fn watch_standstill(&mut self) {
-        if !self.is_on_its_way() {
-            self.watch = Watch::new(self.now);
+    pub(super) fn check_for_stall(&mut self) {
+        if !self.is_waiting_for_leader() {
+            self.stall_detector = StallDetector::new(self.now);
             return;
         }
-        if self.now < self.watch.look_at {
+        if self.now < self.stall_detector.check_at {
             return self.probe_possible_leaders();
         }
         let found = self.diagnose();
-        self.watch.look_at = self.now + LOOK_EVERY;
-        self.watch.probe_at = self.watch.look_at - PROBE_FOR;
-        self.watch.probes.clear();
-        let is_news = found != self.watch.found;
-        if is_news {
-            self.watch.tell_again = TELL_AGAIN;
+        self.stall_detector.check_at = self.now + CHECK_INTERVAL;
+        self.stall_detector.probe_at = self.stall_detector.check_at - PROBE_WINDOW;
+        self.stall_detector.probes.clear();
+        let has_changed = found != self.stall_detector.found;
+        if has_changed {
+            self.stall_detector.report_backoff = REPORT_BACKOFF;
         }
         if let Some(standstill) = &found
-            && (is_news || self.now >= self.watch.tell_again_at)
+            && (has_changed || self.now >= self.stall_detector.report_at)
         {
-            self.watch.tell_again_at = self.now + self.watch.tell_again;
-            self.watch.tell_again = (self.watch.tell_again * 2).min(TELL_AGAIN_MAX);
+            self.stall_detector.report_at = self.now + self.stall_detector.report_backoff;
+            self.stall_detector.report_backoff =
+                (self.stall_detector.report_backoff * 2).min(REPORT_BACKOFF_MAX);
             self.emit(Event::StandsStill(standstill.clone()));
         }
-        self.watch.found = found;
+        self.stall_detector.found = found;
     }
 
     /// Other nodes that gossip sees and that could lead: the voters, or all that may vote if this node knows no voters.
@@ -104,26 +108,26 @@ impl Engine {
 
     /// Gossip hides a cut link, because it also probes through other members.
     fn probe_possible_leaders(&mut self) {
-        if self.now < self.watch.probe_at {
+        if self.now < self.stall_detector.probe_at {
             return;
         }
-        self.watch.probe_at = self.now + PROBE_INTERVAL;
+        self.stall_detector.probe_at = self.now + PROBE_INTERVAL;
         let nodes = self.possible_leaders().into_iter();
         let nodes: Vec<NodeId> = nodes.map(|member| member.instance.node.clone()).collect();
         for node in nodes {
             self.membership.probe_directly(&node);
-            *self.watch.probes.entry(node).or_default() += 1;
+            *self.stall_detector.probes.entry(node).or_default() += 1;
         }
         self.drain_membership();
     }
 
     /// Possible leaders that are alive, and have answered none of the direct probes.
     fn unreachable(&self) -> Option<Standstill> {
-        let since = self.watch.look_at - PROBE_FOR;
+        let since = self.stall_detector.check_at - PROBE_WINDOW;
         let alive = self.possible_leaders().into_iter();
         let alive = alive.filter(|member| member.state == MemberState::Alive);
         let nodes = alive.map(|member| &member.instance.node).filter(|node| {
-            self.watch.probes.get(*node) >= Some(&MISSED_PROBES)
+            self.stall_detector.probes.get(*node) >= Some(&MISSED_PROBES)
                 && !self.membership.has_answered(node, since)
         });
         let nodes: Vec<NodeId> = nodes.cloned().collect();

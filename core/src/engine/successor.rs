@@ -25,7 +25,7 @@ impl Engine {
             let probe = self.config.settings.timing.gossip_probe;
             self.replaced_until = Some(self.now + probe * NOTIFY_FOR_PROBES);
             self.cap_lease(Time::default());
-            self.leading = None;
+            self.leader_state = None;
             self.emit(Event::ClusterReplaced { by: other });
             self.set_state(NodeState::Stopping);
             self.membership.announce_replaced(self.now, other);

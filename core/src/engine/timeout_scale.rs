@@ -14,107 +14,111 @@ use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::Timing;
 
 /// How often the pace is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the given times must have been enough before they are taken again. Machines are often busy just once, when a cluster
 /// starts.
-const QUIET: Duration = Duration::from_secs(5);
+const FAST_RECOVERY_DELAY: Duration = Duration::from_secs(5);
 /// For how long a node does without that short cut if it had to slow down again within this time.
-const RELAPSE_COUNTS: Duration = Duration::from_secs(600);
+const RELAPSE_WINDOW: Duration = Duration::from_secs(600);
 /// How long any faster pace must have been enough otherwise.
-const CALM: Duration = Duration::from_secs(60);
+const SPEED_UP_DELAY: Duration = Duration::from_secs(60);
 /// The same for the fastest pace: machines that stall now and then lose their leader with it.
-const CALM_FOR_FASTEST: Duration = Duration::from_secs(600);
+const SPEED_UP_DELAY_BELOW_ONE: Duration = Duration::from_secs(600);
 /// How many election timeouts may pass without a leader before a slower pace is tried.
-const ELECTIONS: u32 = 4;
+const MAX_LEADERLESS_TIMEOUTS: u32 = 4;
 /// How long given times must have been too short before it is said, and when it is said again.
-const TOO_SHORT_FOR: Duration = Duration::from_secs(8);
-const SAY_AGAIN: Duration = Duration::from_secs(3_600);
+const WARNING_DELAY: Duration = Duration::from_secs(8);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// What the engine keeps of its pace.
 #[derive(Debug)]
-pub(super) struct Pacing {
-    given: Timing,
+pub(super) struct TimeoutScaler {
+    configured: Timing,
     pace: TimeoutScale,
     /// By the pings of the leader.
-    leaders: Option<TimeoutScale>,
+    leader_scale: Option<TimeoutScale>,
     /// Since when there has been no leader at this pace, though there could be one.
     leaderless_since: Option<Time>,
     /// How long this node's disk takes.
     disk: Duration,
     /// How long the slowest other voter took to answer, at the last look.
     round_trip: Duration,
-    look_at: Time,
+    update_at: Time,
     /// Since when a faster pace would have been enough, and which.
-    calm: Option<(Time, TimeoutScale)>,
+    faster_since: Option<(Time, TimeoutScale)>,
     /// When it last took a faster pace.
     sped_up_at: Option<Time>,
     /// Since when the given times would have been enough.
-    quiet_since: Option<Time>,
-    /// Until when [`QUIET`] is not enough.
-    wary_until: Time,
+    unscaled_since: Option<Time>,
+    /// Until when [`FAST_RECOVERY_DELAY`] is not enough.
+    no_fast_recovery_until: Time,
     /// The pace and the round trip that the shell was told.
-    shown: (TimeoutScale, Duration),
+    published: (TimeoutScale, Duration),
     /// The given times are too short: when that is to be said.
-    too_short: Option<Time>,
+    warn_at: Option<Time>,
 }
 
-impl Pacing {
-    pub(super) fn new(given: &Timing, now: Time) -> Self {
+impl TimeoutScaler {
+    pub(super) fn new(configured: &Timing, now: Time) -> Self {
         Self {
-            given: given.clone(),
+            configured: configured.clone(),
             pace: TimeoutScale::GIVEN,
-            leaders: None,
+            leader_scale: None,
             leaderless_since: None,
             disk: Duration::ZERO,
             round_trip: Duration::ZERO,
-            look_at: now,
-            calm: None,
+            update_at: now,
+            faster_since: None,
             sped_up_at: None,
-            quiet_since: None,
-            wary_until: now,
-            shown: (TimeoutScale::GIVEN, Duration::ZERO),
-            too_short: None,
+            unscaled_since: None,
+            no_fast_recovery_until: now,
+            published: (TimeoutScale::GIVEN, Duration::ZERO),
+            warn_at: None,
         }
     }
 
     /// The pace to take now, if `wanted` is enough: a slower one at once, a faster one once it has been enough for long. For a node that
     /// `follows`, its leader has done the waiting.
     fn next(&mut self, now: Time, wanted: TimeoutScale, follows: bool) -> TimeoutScale {
-        self.quiet_since = self
-            .quiet_since
+        self.unscaled_since = self
+            .unscaled_since
             .or(Some(now))
             .filter(|_| wanted <= TimeoutScale::GIVEN);
         if wanted >= self.pace {
-            self.calm = None;
+            self.faster_since = None;
             return wanted;
         }
-        let calm = self.calm.filter(|(_, slowest)| *slowest < self.pace);
-        let (since, slowest) = calm.unwrap_or((now, wanted));
+        let faster_since = self
+            .faster_since
+            .filter(|(_, slowest)| *slowest < self.pace);
+        let (since, slowest) = faster_since.unwrap_or((now, wanted));
         let slowest = slowest.max(wanted);
-        self.calm = Some((since, slowest));
-        let is_quiet = self.quiet_since.is_some_and(|since| now >= since + QUIET);
-        let target = if now >= since + CALM_FOR_FASTEST {
+        self.faster_since = Some((since, slowest));
+        let has_recovered = self
+            .unscaled_since
+            .is_some_and(|since| now >= since + FAST_RECOVERY_DELAY);
+        let target = if now >= since + SPEED_UP_DELAY_BELOW_ONE {
             slowest
-        } else if follows || is_quiet && now >= self.wary_until {
+        } else if follows || has_recovered && now >= self.no_fast_recovery_until {
             wanted.max(TimeoutScale::GIVEN)
-        } else if now >= since + CALM {
+        } else if now >= since + SPEED_UP_DELAY {
             slowest.max(TimeoutScale::GIVEN)
         } else {
             return self.pace;
         };
         // What was last heard is as old as the slower pace allows. After a larger step it would count as silence.
-        let step = self.pace.stretch(self.given.election_max);
+        let step = self.pace.stretch(self.configured.election_max);
         match self.sped_up_at.is_some_and(|at| now < at + step) {
             true => self.pace,
             false => target.max(self.pace.twice_as_fast()).min(self.pace),
         }
     }
 
-    fn take(&mut self, now: Time, pace: TimeoutScale) {
+    fn set(&mut self, now: Time, pace: TimeoutScale) {
         if pace < self.pace {
             self.sped_up_at = Some(now);
-        } else if self.sped_up_at.is_some_and(|at| now < at + RELAPSE_COUNTS) {
-            self.wary_until = now + RELAPSE_COUNTS;
+        } else if self.sped_up_at.is_some_and(|at| now < at + RELAPSE_WINDOW) {
+            self.no_fast_recovery_until = now + RELAPSE_WINDOW;
         }
         self.pace = pace;
     }
@@ -123,130 +127,130 @@ impl Pacing {
 impl Engine {
     /// The pace at which the protocol runs at present.
     pub fn pace(&self) -> TimeoutScale {
-        self.pacing.pace
+        self.scaler.pace
     }
 
     /// How long the slowest other voter takes to answer, and this node's disk to write.
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(&self) -> (Duration, Duration) {
-        (self.pacing.round_trip, self.pacing.disk)
+        (self.scaler.round_trip, self.scaler.disk)
     }
 
     /// How long an answer takes this node.
     pub(super) fn slowness(&self) -> Duration {
-        self.pacing.round_trip + self.pacing.disk
+        self.scaler.round_trip + self.scaler.disk
     }
 
     pub(super) fn handle_disk(&mut self, takes: Duration) {
-        self.pacing.disk = takes;
+        self.scaler.disk = takes;
     }
 
     /// The leader's heartbeats come at this interval, if it said so.
     pub(super) fn follow_heartbeat(&mut self, heartbeat: Option<Duration>) {
-        let given = self.pacing.given.heartbeat;
-        let leaders = heartbeat.map(|heartbeat| TimeoutScale::of(heartbeat, given));
-        if self.pacing.leaders != leaders {
-            self.pacing.leaders = leaders;
-            self.pacing.look_at = self.now;
+        let configured = self.scaler.configured.heartbeat;
+        let leader_scale = heartbeat.map(|heartbeat| TimeoutScale::of(heartbeat, configured));
+        if self.scaler.leader_scale != leader_scale {
+            self.scaler.leader_scale = leader_scale;
+            self.scaler.update_at = self.now;
         }
     }
 
-    pub(super) fn keep_pace(&mut self) {
-        if self.now < self.pacing.look_at {
+    pub(super) fn update_timeout_scale(&mut self) {
+        if self.now < self.scaler.update_at {
             return;
         }
-        // A longer promise that is not used within the time of a lease is withdrawn (`outlive_leases`).
+        // A longer promise that is not used within the time of a lease is withdrawn (`expire_earlier_leases`).
         let Timing {
             leader_bound,
             lease,
             ..
         } = self.config.settings.timing;
-        self.pacing.look_at = self.now + LOOK_EVERY.min(leader_bound + lease);
-        let heartbeat = self.pacing.given.heartbeat;
-        self.pacing.round_trip = self.membership.slowest_round_trip();
-        if self.pacing.round_trip > heartbeat {
-            self.membership.check_slow_answers(heartbeat);
+        self.scaler.update_at = self.now + UPDATE_INTERVAL.min(leader_bound + lease);
+        let heartbeat = self.scaler.configured.heartbeat;
+        self.scaler.round_trip = self.membership.slowest_round_trip();
+        if self.scaler.round_trip > heartbeat {
+            self.membership.recheck_slow_voters(heartbeat);
             self.drain_membership();
         }
         let slowness = self.slowness();
-        if !self.pacing.given.adaptive {
-            self.judge_given_times(slowness);
-            return self.show_pace();
+        if !self.scaler.configured.adaptive {
+            self.check_configured_timeouts(slowness);
+            return self.publish_scale();
         }
         let own = TimeoutScale::holding(slowness, heartbeat);
-        let others = match &self.leading {
-            Some(leading) => {
+        let others = match &self.leader_state {
+            Some(leader) => {
                 let dead_after = self.config.settings.timing.dead_after;
-                TimeoutScale::holding(leading.slowest(self.now, dead_after), heartbeat)
+                TimeoutScale::holding(leader.slowest(self.now, dead_after), heartbeat)
             }
-            None if self.leader.is_some() => self.pacing.leaders.unwrap_or(self.pacing.pace),
-            None => self.pace_without_leader(),
+            None if self.leader.is_some() => self.scaler.leader_scale.unwrap_or(self.scaler.pace),
+            None => self.scale_without_leader(),
         };
         if self.leader.is_some() {
-            self.pacing.leaderless_since = None;
+            self.scaler.leaderless_since = None;
         }
-        let follows = self.leading.is_none() && self.leader.is_some();
-        let next = self.pacing.next(self.now, own.max(others), follows);
-        self.take_pace(next);
-        self.show_pace();
+        let follows = self.leader_state.is_none() && self.leader.is_some();
+        let next = self.scaler.next(self.now, own.max(others), follows);
+        self.apply_scale(next);
+        self.publish_scale();
     }
 
-    fn pace_without_leader(&mut self) -> TimeoutScale {
+    fn scale_without_leader(&mut self) -> TimeoutScale {
         // One that votes alone waits for nobody's disk (rule P6a says for whom).
         let votes_alone = self.raft.voters.iter().all(|voters| voters.len() == 1);
         if votes_alone || !self.sees_majority() {
-            self.pacing.leaderless_since = None;
-            return self.pacing.pace;
+            self.scaler.leaderless_since = None;
+            return self.scaler.pace;
         }
-        let since = *self.pacing.leaderless_since.get_or_insert(self.now);
-        if self.now < since + self.config.settings.timing.election_max * ELECTIONS {
-            return self.pacing.pace;
+        let since = *self.scaler.leaderless_since.get_or_insert(self.now);
+        if self.now < since + self.config.settings.timing.election_max * MAX_LEADERLESS_TIMEOUTS {
+            return self.scaler.pace;
         }
-        self.pacing.leaderless_since = None;
-        self.pacing.pace.slower()
+        self.scaler.leaderless_since = None;
+        self.scaler.pace.slower()
     }
 
     /// A leader that promises more must have said so in the log first.
-    fn take_pace(&mut self, pace: TimeoutScale) {
-        if pace == self.pacing.pace {
+    fn apply_scale(&mut self, pace: TimeoutScale) {
+        if pace == self.scaler.pace {
             return;
         }
-        let timing = self.pacing.given.at(pace);
-        if let Some(leading) = &mut self.leading
-            && !leading.promise(timing.lease_spans())
+        let timing = self.scaler.configured.at(pace);
+        if let Some(leader) = &mut self.leader_state
+            && !leader.promise(timing.lease_spans())
         {
             return;
         }
-        self.pacing.take(self.now, pace);
+        self.scaler.set(self.now, pace);
         self.membership.set_pace(pace);
         self.bootstrap.set_timing(timing.clone());
         self.config.settings.timing = timing;
         self.counters.add("changes of pace");
         // The others must hear of it before they miss a heartbeat.
-        if let Some(leading) = &mut self.leading {
-            leading.ping_at_once();
+        if let Some(leader) = &mut self.leader_state {
+            leader.ping_now();
         }
     }
 
-    fn show_pace(&mut self) {
-        let (pace, round_trip) = (self.pacing.pace, self.pacing.round_trip);
-        let (shown_pace, shown) = self.pacing.shown;
-        if pace != shown_pace || round_trip.abs_diff(shown) > shown / 4 {
-            self.pacing.shown = (pace, round_trip);
+    fn publish_scale(&mut self) {
+        let (pace, round_trip) = (self.scaler.pace, self.scaler.round_trip);
+        let (published_scale, published) = self.scaler.published;
+        if pace != published_scale || round_trip.abs_diff(published) > published / 4 {
+            self.scaler.published = (pace, round_trip);
             self.outputs.push_back(Output::Pace { pace, round_trip });
         }
     }
 
     /// Times that somebody chose are kept, and he is told if they cannot hold.
-    fn judge_given_times(&mut self, slowness: Duration) {
-        let holds = self.pacing.given.heartbeat * 3 / 2;
+    fn check_configured_timeouts(&mut self, slowness: Duration) {
+        let holds = self.scaler.configured.heartbeat * 3 / 2;
         if slowness <= holds {
-            self.pacing.too_short = None;
+            self.scaler.warn_at = None;
             return;
         }
-        let first = self.now + TOO_SHORT_FOR;
-        if self.now >= *self.pacing.too_short.get_or_insert(first) {
-            self.pacing.too_short = Some(self.now + SAY_AGAIN);
+        let first = self.now + WARNING_DELAY;
+        if self.now >= *self.scaler.warn_at.get_or_insert(first) {
+            self.scaler.warn_at = Some(self.now + WARNING_INTERVAL);
             self.emit(Event::TimesTooShort { slowness, holds });
         }
     }

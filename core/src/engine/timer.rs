@@ -11,45 +11,45 @@ pub enum Timer {
     /// Gossip sends, asks or sweeps.
     Gossip,
     /// The founding of a cluster goes on.
-    Founding,
+    Bootstrap,
     /// This node's lease lapses.
-    LeaseLapses,
+    LeaseExpiry,
     /// A shard that could not be acquired is tried again.
-    AcquireAgain,
+    AcquireRetry,
     /// The replicated state has been behind the log for too long.
-    CatchingUpIsGivenUp,
+    CatchUpTimeout,
     /// A node that leaves goes without being dismissed.
-    GoesAlone,
+    ExitAlone,
     /// Services have not been ready for so long that it is told.
-    UnreadyIsTold,
+    ReportUnready,
     /// It is time to say what the node waits for.
-    StandstillIsTold,
+    StallCheck,
     /// A node of a replaced cluster has told the others, and stops.
-    ReplacedNodeStops,
+    StopReplacedNode,
     /// The leader pings.
     Ping,
     /// An entry of the leader's seems lost.
-    ProposeAgain,
+    ProposalRetry,
     /// The raft group may be changed again.
-    ChangeMembersAgain,
+    MemberChangeRetry,
     /// Leases that earlier leaders granted have lapsed.
-    EarlierLeasesLapsed,
+    EarlierLeasesExpiry,
     /// A silent node may be excused.
-    LeaseOfSilentLapses,
+    SilentNodeLeaseExpiry,
     /// A node counts as dead if it stays silent.
-    FallsSilent,
+    LivenessTimeout,
     /// A node has had its time to apply a proposal.
-    ApplyIsOverdue,
+    ApplyTimeout,
     /// A node has had its time to drain.
-    DrainIsGivenUp,
+    DrainTimeout,
     /// Changes that came shortly after one another become one map.
-    ChangesSettle,
+    SettleDelay,
     /// A node that came and went too often may have shards again.
-    FlapIsForgiven,
+    FlapBackoff,
     /// A hand-over has had its time.
-    HandOverIsGivenUp,
+    HandOverTimeout,
     /// A shard may leave, or come back to, where it was held or kept away.
-    PinExpires,
+    PinExpiry,
 }
 
 /// The earliest of several timers, collected while questions are answered whose answer time alone will change.

@@ -9,7 +9,7 @@ use crate::types::timing::Timing;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backoff {
     next: Time,
-    span: Duration,
+    delay: Duration,
     first: Duration,
     last: Duration,
 }
@@ -18,7 +18,7 @@ impl Backoff {
     pub(super) fn new(timing: &Timing, now: Time) -> Self {
         Self {
             next: now,
-            span: timing.ping,
+            delay: timing.ping,
             first: timing.ping,
             last: timing.gossip_probe.max(timing.ping),
         }
@@ -29,15 +29,15 @@ impl Backoff {
         if now < self.next {
             return false;
         }
-        self.next = now + self.span;
-        self.span = (self.span * 2).min(self.last);
+        self.next = now + self.delay;
+        self.delay = (self.delay * 2).min(self.last);
         true
     }
 
     /// Due at once again.
     pub(super) fn reset(&mut self, now: Time) {
         self.next = now;
-        self.span = self.first;
+        self.delay = self.first;
     }
 
     pub(super) fn next(&self) -> Time {

@@ -7,14 +7,14 @@ use rand_chacha::rand_core::Rng;
 
 use super::{
     Backoff, Bootstrap, BootstrapMessage, BootstrapOutput, CandidateView, Invite, MAX_SET_MEMBERS,
-    Refusal, Status, is_later_run, peer_addr,
+    Refusal, Status, is_later_incarnation, peer_addr,
 };
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
 use crate::types::peer::Peer;
 
 /// Invitations without a promise after which another candidate is preferred, if there is one.
-const PATIENCE: u32 = 12;
+const MAX_INVITE_ROUNDS: u32 = 12;
 
 /// Started sets that are remembered: each stands for a log that was thrown away.
 const MAX_STARTED_SETS: usize = 16;
@@ -37,8 +37,8 @@ impl Bootstrap {
         if self.log.is_some() {
             return;
         }
-        if self.own.as_ref().is_some_and(|own| !own.started) && !self.own_set_holds() {
-            self.give_own_set_up();
+        if self.own.as_ref().is_some_and(|own| !own.started) && !self.is_own_set_valid() {
+            self.abort_own_set();
         }
         if self.own.is_none() && self.may_choose() {
             self.choose();
@@ -56,14 +56,14 @@ impl Bootstrap {
     }
 
     fn may_choose(&self) -> bool {
-        let in_sight = self.candidates().count() + 1;
+        let visible = self.candidates().count() + 1;
         self.may_initiate()
-            && in_sight >= usize::from(self.config.expect)
+            && visible >= usize::from(self.config.expect)
             && self.now >= self.settles_at()
     }
 
     /// The set may still start: its members are those that were chosen.
-    fn own_set_holds(&self) -> bool {
+    fn is_own_set_valid(&self) -> bool {
         let Some(own) = &self.own else { return false };
         let same = |chosen: &CandidateView| self.view.get(&chosen.instance.node) == Some(chosen);
         self.may_initiate() && own.others.values().all(same)
@@ -72,7 +72,7 @@ impl Bootstrap {
     fn choose(&mut self) {
         let size = usize::from(self.config.expect).min(MAX_SET_MEMBERS);
         let mut candidates: Vec<&CandidateView> = self.candidates().collect();
-        candidates.sort_by_key(|view| self.shunned.contains_key(&view.instance.node));
+        candidates.sort_by_key(|view| self.unresponsive.contains_key(&view.instance.node));
         let others = candidates
             .into_iter()
             .take(size - 1)
@@ -95,7 +95,10 @@ impl Bootstrap {
             return;
         };
         let missing = own.others.len() - own.promised.len();
-        if missing == 0 || (missing == 1 && mutated(Mutant::BootstrapWithoutAllPromises)) {
+        if mutated(Mutant::BootstrapWithoutAllPromises) && missing == 1 {
+            return self.start();
+        }
+        if missing == 0 {
             return self.start();
         }
         let others = own.others.len();
@@ -105,15 +108,15 @@ impl Bootstrap {
             return;
         }
         own.rounds += 1;
-        if own.rounds > PATIENCE && spare {
+        if own.rounds > MAX_INVITE_ROUNDS && spare {
             let silent = own
                 .others
                 .keys()
                 .filter(|node| !own.promised.contains(*node));
-            let until = self.now + self.config.timing.gossip_probe * PATIENCE;
-            self.shunned
+            let until = self.now + self.config.timing.gossip_probe * MAX_INVITE_ROUNDS;
+            self.unresponsive
                 .extend(silent.map(|node| (node.clone(), until)));
-            return self.give_own_set_up();
+            return self.abort_own_set();
         }
         self.invite();
     }
@@ -164,7 +167,7 @@ impl Bootstrap {
     }
 
     /// The set will never be started: its members need not wait.
-    pub(super) fn give_own_set_up(&mut self) {
+    pub(super) fn abort_own_set(&mut self) {
         let Some(own) = self.own.take_if(|own| !own.started) else {
             return;
         };
@@ -194,9 +197,9 @@ impl Bootstrap {
         }
         self.counters.add("bootstrap invitations refused");
         if matches!(reason, Refusal::Initialised(_) | Refusal::NoCandidate) {
-            let until = self.now + self.busy_span();
+            let until = self.now + self.busy_duration();
             self.busy.insert(from.instance.clone(), until);
-            self.give_own_set_up();
+            self.abort_own_set();
         }
     }
 
@@ -237,7 +240,7 @@ impl Bootstrap {
         let is_promised = self.promised.as_ref().map(|promised| promised.cluster) == Some(cluster);
         if view.is_present && view.instance == *initiator {
             Status::Pending
-        } else if is_later_run(view, initiator.boot) && !is_promised {
+        } else if is_later_incarnation(view, initiator.boot) && !is_promised {
             Status::Unpromised
         } else {
             Status::Uninitialised

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Backoff, Bootstrap, BootstrapMessage, BootstrapOutput, CandidateView, Invite, MAX_SET_MEMBERS,
-    Refusal, Status, is_later_run, peer_addr,
+    Refusal, Status, is_later_incarnation, peer_addr,
 };
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
@@ -18,7 +18,7 @@ pub(super) struct Promised {
     pub(super) members: Vec<RaftId>,
     voters: usize,
     /// Members whose logs are not of this set, said after the initiator was gone.
-    empty_handed: BTreeSet<NodeId>,
+    without_log: BTreeSet<NodeId>,
     pub(super) asks: Backoff,
 }
 
@@ -28,7 +28,7 @@ impl Bootstrap {
             return self.counters.add("bootstrap messages dropped");
         }
         let cluster = invite.cluster;
-        let answer = match self.reason_to_refuse(from, &invite) {
+        let answer = match self.reason_to_reject(from, &invite) {
             Some(reason) => BootstrapMessage::Refuse { cluster, reason },
             None => {
                 self.promise(from, invite);
@@ -55,7 +55,7 @@ impl Bootstrap {
             && invite.addr == self.config.addr
     }
 
-    fn reason_to_refuse(&mut self, from: &Peer, invite: &Invite) -> Option<Refusal> {
+    fn reason_to_reject(&mut self, from: &Peer, invite: &Invite) -> Option<Refusal> {
         if let Some(log) = self.log {
             return Some(Refusal::Initialised(log.cluster));
         }
@@ -100,14 +100,14 @@ impl Bootstrap {
         if self.promised.as_ref().is_some_and(again) {
             return;
         }
-        self.give_own_set_up();
+        self.abort_own_set();
         self.counters.add("bootstrap promises");
         self.promised = Some(Promised {
             cluster: invite.cluster,
             initiator: from.instance.clone(),
             voters: usize::from(invite.voters),
             members: invite.members,
-            empty_handed: BTreeSet::new(),
+            without_log: BTreeSet::new(),
             asks: Backoff::new(&self.config.timing, self.now),
         });
         // The first question is for when the cluster has not come by then.
@@ -122,7 +122,7 @@ impl Bootstrap {
             return true;
         };
         !view.is_present
-            || is_later_run(view, promised.initiator.boot)
+            || is_later_incarnation(view, promised.initiator.boot)
             || view.raft_id() != promised.members[0]
     }
 
@@ -145,7 +145,7 @@ impl Bootstrap {
             return;
         };
         if !gone {
-            promised.empty_handed.clear();
+            promised.without_log.clear();
         }
         if promised.asks.fire(self.now) {
             self.ask(gone);
@@ -155,15 +155,15 @@ impl Bootstrap {
     /// Nobody who is there has a log of the set.
     fn may_fence(&self, promised: &Promised) -> bool {
         let fenced = !promised.members.contains(&self.raft_id());
-        let silent = |view: &&CandidateView| !promised.empty_handed.contains(&view.instance.node);
+        let silent = |view: &&CandidateView| !promised.without_log.contains(&view.instance.node);
         !fenced
             && !self.fencing
             && self.heard.is_none()
-            && self.members_in_sight(promised).find(silent).is_none()
+            && self.visible_members(promised).find(silent).is_none()
     }
 
     /// The other members of the set that still have the store with which they are in it.
-    fn members_in_sight(&self, promised: &Promised) -> impl Iterator<Item = &CandidateView> {
+    fn visible_members(&self, promised: &Promised) -> impl Iterator<Item = &CandidateView> {
         self.others()
             .filter(|view| promised.members.contains(&view.raft_id()))
     }
@@ -179,7 +179,7 @@ impl Bootstrap {
         };
         let initiator = &promised.initiator.node;
         let targets: Vec<PeerAddr> = self
-            .members_in_sight(promised)
+            .visible_members(promised)
             .filter(|view| gone || view.instance.node == *initiator)
             .map(peer_addr)
             .collect();
@@ -218,13 +218,13 @@ impl Bootstrap {
             }
             Status::Void | Status::Unpromised => self.counters.add("bootstrap messages dropped"),
             Status::Uninitialised if gone => {
-                promised.empty_handed.insert(node);
+                promised.without_log.insert(node);
             }
             Status::Initialised(other) if gone && other != cluster => {
-                promised.empty_handed.insert(node);
+                promised.without_log.insert(node);
             }
             Status::Uninitialised | Status::Initialised(_) | Status::Pending => {
-                promised.empty_handed.remove(&node);
+                promised.without_log.remove(&node);
             }
         }
     }

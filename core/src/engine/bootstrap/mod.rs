@@ -170,7 +170,7 @@ pub struct Bootstrap {
     /// Candidates that asked not to be waited for, and until when that counts.
     busy: BTreeMap<Instance, Time>,
     /// Members that did not answer an invitation, and until when others are preferred.
-    shunned: BTreeMap<NodeId, Time>,
+    unresponsive: BTreeMap<NodeId, Time>,
     mismatches: BTreeMap<Instance, u16>,
 
     own: Option<OwnSet>,
@@ -203,7 +203,7 @@ impl Bootstrap {
             candidates: Vec::new(),
             settled_since: now,
             busy: BTreeMap::new(),
-            shunned: BTreeMap::new(),
+            unresponsive: BTreeMap::new(),
             mismatches: BTreeMap::new(),
             own: None,
             started_sets: VecDeque::new(),
@@ -261,7 +261,7 @@ impl Bootstrap {
                 let known = self.view.get(&from.instance.node);
                 if known.is_some_and(|view| view.instance == from.instance) {
                     self.busy
-                        .insert(from.instance.clone(), now + self.busy_span());
+                        .insert(from.instance.clone(), now + self.busy_duration());
                 } else {
                     self.counters.add("bootstrap messages dropped");
                 }
@@ -336,13 +336,13 @@ impl Bootstrap {
     pub fn withdraw(&mut self, now: Time) {
         self.now = now;
         self.withdrawn = true;
-        self.give_own_set_up();
+        self.abort_own_set();
     }
 
     /// Others reach this node at another address from now on. Those who were invited from the old one are invited again.
     pub fn set_addr(&mut self, addr: SocketAddr) {
         self.config.addr = addr;
-        self.give_own_set_up();
+        self.abort_own_set();
     }
 
     /// All waits are those of these times from now on.
@@ -360,12 +360,12 @@ impl Bootstrap {
     fn drive(&mut self) {
         let now = self.now;
         self.busy.retain(|_, until| *until > now);
-        self.shunned.retain(|_, until| *until > now);
+        self.unresponsive.retain(|_, until| *until > now);
         if self.is_idle() {
             return;
         }
-        self.note_candidates();
-        self.note_mismatches();
+        self.update_candidates();
+        self.update_mismatches();
         self.drive_promised();
         self.drive_own_set();
         self.drive_notice();
@@ -376,7 +376,7 @@ impl Bootstrap {
         self.withdrawn || self.config.expect == 0 || self.log.is_some_and(|log| !log.only_own)
     }
 
-    fn note_candidates(&mut self) {
+    fn update_candidates(&mut self) {
         let candidates: Vec<_> = self
             .candidates()
             .map(|view| (view.instance.clone(), view.store))
@@ -406,7 +406,7 @@ impl Bootstrap {
         self.candidates().any(|view| view.instance.node < *node)
     }
 
-    fn note_mismatches(&mut self) {
+    fn update_mismatches(&mut self) {
         let mismatches: BTreeMap<Instance, u16> = self
             .others()
             .filter(|view| view.expect != 0 && view.expect != self.config.expect)
@@ -463,7 +463,7 @@ impl Bootstrap {
 
     /// When the candidates now in sight may be relied on to be all.
     fn settles_at(&self) -> Time {
-        let settled = self.settled_since + self.settle_span();
+        let settled = self.settled_since + self.settle_duration();
         if self.config.expect != 1 {
             return settled;
         }
@@ -472,15 +472,15 @@ impl Bootstrap {
         let timing = &self.config.timing;
         match timing.discovery_duration(self.config.has_seeds, is_unknown) {
             Duration::ZERO => self.started,
-            span => settled.max(self.started + span),
+            duration => settled.max(self.started + duration),
         }
     }
 
-    fn settle_span(&self) -> Duration {
+    fn settle_duration(&self) -> Duration {
         self.config.timing.settle_joins + self.config.timing.gossip_probe
     }
 
-    fn busy_span(&self) -> Duration {
+    fn busy_duration(&self) -> Duration {
         self.config.timing.gossip_probe * 5
     }
 
@@ -513,6 +513,6 @@ fn peer_addr(view: &CandidateView) -> PeerAddr {
 }
 
 /// Where the run of a name stands against the one that is meant.
-fn is_later_run(view: &CandidateView, boot: BootId) -> bool {
+fn is_later_incarnation(view: &CandidateView, boot: BootId) -> bool {
     view.instance.boot > boot
 }

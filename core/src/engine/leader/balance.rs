@@ -3,15 +3,15 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::eligible::{Nodes, is_in};
+use super::eligible::{Nodes, is_in_committed_map};
 use super::pending::Pin;
-use super::{Context, Leading, Weights};
+use super::{Context, LeaderState, Weights};
 use crate::engine::Counters;
 use crate::engine::io::Output;
 use crate::engine::log::entry::LogMessage;
 use crate::engine::map::encoding::encode_assignment_in;
 use crate::engine::map::placement::avoid::avoid_nodes;
-use crate::engine::map::placement::relief::is_worth_it;
+use crate::engine::map::placement::relief::is_worth_rebalancing;
 use crate::engine::map::placement::{Candidate, limit_moves, place_by};
 use crate::engine::timer::Timer;
 use crate::testing::mutants::{Mutant, mutated};
@@ -21,20 +21,20 @@ use crate::types::shard_map::{Assignment, ShardMap};
 
 /// What the committed map was found to need no change for.
 #[derive(Debug)]
-pub(super) struct RightFor {
+pub(super) struct SettledFor {
     nodes: Nodes,
     /// Only as long as shards are being handed over: voluntary moves wait for the end of that.
     until_served: bool,
 }
 
-impl RightFor {
+impl SettledFor {
     /// Whether nobody may have anything.
-    pub(super) fn is_for_nobody(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.nodes == Nodes::default()
     }
 }
 
-impl Leading {
+impl LeaderState {
     /// The application wants these weights: they come into force with the next map.
     pub(in crate::engine) fn handle_weights(
         &mut self,
@@ -66,17 +66,23 @@ impl Leading {
 
     pub(super) fn drive_idle(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
         let nodes = self.nodes(cx);
-        if nodes.wanted.is_empty() && !self.nobody_stays(cx) {
+        if nodes.wanted.is_empty() && !self.all_are_leaving(cx) {
             return;
         }
-        let keepers = nodes.keepers.iter().filter(|keeper| is_in(cx, keeper));
+        let keepers = nodes
+            .keepers
+            .iter()
+            .filter(|keeper| is_in_committed_map(cx, keeper));
         let wanted = nodes.wanted.iter().map(|candidate| &candidate.instance);
         let instances: BTreeSet<Instance> = wanted.chain(keepers).cloned().collect();
         if std::mem::take(&mut self.reconsider) {
-            self.right_for = None;
+            self.settled_for = None;
         }
-        self.right_for.take_if(|right| right.nodes != nodes);
-        let until_served = self.right_for.as_ref().map(|right| right.until_served);
+        self.settled_for.take_if(|settled| settled.nodes != nodes);
+        let until_served = self
+            .settled_for
+            .as_ref()
+            .map(|settled| settled.until_served);
         if until_served.is_some_and(|until_served| !until_served || self.is_handing_over(cx)) {
             self.settle_at = None;
             return;
@@ -94,17 +100,17 @@ impl Leading {
             return;
         }
         self.settle_at = None;
-        let most = match held != instances || self.is_off_balance(cx, &nodes) {
+        let max_moves = match held != instances || self.is_off_balance(cx, &nodes) {
             true => self.budget(cx),
             false => 0,
         };
-        let assignment = self.next_assignment(cx, &nodes, most);
+        let assignment = self.next_assignment(cx, &nodes, max_moves);
         if changes(&assignment, cx.committed) {
             let reason = self.reason(cx, &held, &instances, &nodes.wanted);
             self.propose_assignment(cx, &assignment, &reason, out);
         } else {
             let until_served = cx.settings.max_moves.is_some() && self.is_handing_over(cx);
-            self.right_for = Some(RightFor {
+            self.settled_for = Some(SettledFor {
                 nodes,
                 until_served,
             });
@@ -112,22 +118,22 @@ impl Leading {
     }
 
     /// Rule M16: whether the leader goes by the work that shards make. Weights that were set by hand take precedence.
-    pub(super) fn goes_by_loads(&self, cx: &Context<'_>) -> bool {
-        let by_hand = match &self.weights {
+    pub(super) fn uses_measured_loads(&self, cx: &Context<'_>) -> bool {
+        let manual = match &self.weights {
             Some(weights) => weights.is_some(),
             None => cx.committed.weights().is_some(),
         };
-        cx.settings.balance == Balance::Measured && !by_hand
+        cx.settings.balance == Balance::Measured && !manual
     }
 
     /// Whether shards may move only to spread the load better. Measured loads are never the same twice: then it has to be worth it.
     fn is_off_balance(&self, cx: &Context<'_>, nodes: &Nodes) -> bool {
-        if !self.goes_by_loads(cx) || mutated(Mutant::EveryLoadMovesShards) {
+        if !self.uses_measured_loads(cx) || mutated(Mutant::EveryLoadMovesShards) {
             return true;
         }
         self.loads.as_ref().is_some_and(|loads| {
             let best = self.next_assignment(cx, nodes, usize::MAX);
-            is_worth_it(loads, cx.committed, &best, &nodes.wanted)
+            is_worth_rebalancing(loads, cx.committed, &best, &nodes.wanted)
         })
     }
 
@@ -160,12 +166,12 @@ impl Leading {
             .settle_at
             .map_or(cx.now + settle, |at| at.min(cx.now + settle));
         self.settle_at = Some(settle_at);
-        cx.alarm.set(settle_at, Timer::ChangesSettle);
+        cx.alarm.set(settle_at, Timer::SettleDelay);
         cx.now >= settle_at
     }
 
     /// Whether the owner of a pinned shard is still there to hold on to it. Wakes when it may be no more.
-    fn holds_on(&self, cx: &Context<'_>, shard: ShardId) -> bool {
+    fn is_owner_alive(&self, cx: &Context<'_>, shard: ShardId) -> bool {
         let Some(owner) = cx.committed.owner(shard) else {
             return false;
         };
@@ -174,13 +180,13 @@ impl Leading {
             let heard = self.followers.get(owner).and_then(|f| f.heard);
             let since = heard.unwrap_or_default().max(self.awake_since);
             let silent_at = since + cx.settings.timing.dead_after;
-            cx.alarm.set(silent_at, Timer::FallsSilent);
+            cx.alarm.set(silent_at, Timer::LivenessTimeout);
         }
         alive
     }
 
     /// The next map: of the shards whose owner could keep them at most so many move.
-    fn next_assignment(&self, cx: &Context<'_>, nodes: &Nodes, most: usize) -> Assignment {
+    fn next_assignment(&self, cx: &Context<'_>, nodes: &Nodes, max_moves: usize) -> Assignment {
         let shards = if cx.committed.shards() == 0 {
             cx.settings.shards
         } else {
@@ -203,14 +209,14 @@ impl Leading {
                 pinned.insert(*shard);
             }
         }
-        let by_hand = match &self.weights {
+        let manual = match &self.weights {
             Some(weights) => weights.as_ref(),
             None => cx.committed.weights(),
         };
-        let loads = self.loads.as_ref().filter(|_| self.goes_by_loads(cx));
-        let weights = loads.or(by_hand);
+        let loads = self.loads.as_ref().filter(|_| self.uses_measured_loads(cx));
+        let weights = loads.or(manual);
         let mut assignment = place_by(weights, cx.committed, shards, wanted, &pinned);
-        limit_moves(&mut assignment, cx.committed, wanted, most);
+        limit_moves(&mut assignment, cx.committed, wanted, max_moves);
         for (shard, node) in ordered {
             if let Some(worker) = assignment.worker_of(node) {
                 assignment.owners[shard.0 as usize] = worker;
@@ -224,7 +230,7 @@ impl Leading {
             self.avoid.iter().map(|(&shard, (node, _))| (shard, node)),
         );
         // What was measured is for this leader alone.
-        assignment.weights = by_hand.cloned();
+        assignment.weights = manual.cloned();
         assignment
     }
 
@@ -233,19 +239,18 @@ impl Leading {
         match cx.settings.max_moves {
             _ if cx.orders.frozen && !mutated(Mutant::FrozenShardsMove) => 0,
             // Nothing is measured yet: by numbers alone all would move that an earlier leader has placed by their work.
-            _ if self.goes_by_loads(cx) && self.loads.is_none() => 0,
+            _ if self.uses_measured_loads(cx) && self.loads.is_none() => 0,
             None => usize::MAX,
             Some(_) if self.is_handing_over(cx) => 0,
-            Some(most) => most as usize,
+            Some(max_moves) => max_moves as usize,
         }
     }
 
     /// Whether a live node does not serve yet what the map in force gives it. Not for longer than an `acquire` hook
     /// may take: a node that cannot say so, or cannot acquire, must not hold up the others for ever.
     fn is_handing_over(&self, cx: &Context<'_>) -> bool {
-        let give_up =
-            self.in_force_since.max(self.awake_since) + cx.settings.timing.acquire_timeout;
-        if cx.now >= give_up {
+        let deadline = self.committed_at.max(self.awake_since) + cx.settings.timing.acquire_timeout;
+        if cx.now >= deadline {
             return false;
         }
         let serves = |instance: &Instance| {
@@ -260,7 +265,7 @@ impl Leading {
         let mut members = cx.committed.members().iter();
         let waits = !members.all(|member| serves(&member.instance));
         if waits {
-            cx.alarm.set(give_up, Timer::HandOverIsGivenUp);
+            cx.alarm.set(deadline, Timer::HandOverTimeout);
         }
         waits
     }
@@ -273,13 +278,13 @@ impl Leading {
             let here = cx.committed.members().iter().map(|m| &m.instance);
             let keeps = |instance: &&Instance| {
                 cx.cordons.contains_key(&instance.node)
-                    && self.newest_run(cx, &instance.node) == **instance
+                    && self.newest_incarnation(cx, &instance.node) == **instance
                     && self.is_wanted(cx, instance)
             };
             nodes.keepers.extend(here.filter(keeps).cloned());
         }
-        let most = self.budget(cx);
-        let assignment = self.next_assignment(cx, &nodes, most);
+        let max_moves = self.budget(cx);
+        let assignment = self.next_assignment(cx, &nodes, max_moves);
         self.propose_assignment(cx, &assignment, reason, out);
     }
 
@@ -310,7 +315,7 @@ impl Leading {
         let held: Vec<ShardId> = self.pins.iter().filter_map(held).collect();
         for shard in held {
             // Whoever would not let go of it is gone: it need not wait.
-            any |= !self.holds_on(cx, shard) && self.pins.remove(&shard).is_some();
+            any |= !self.is_owner_alive(cx, shard) && self.pins.remove(&shard).is_some();
         }
         let pins = self.pins.values_mut().chain(self.benched.values_mut());
         for pin in pins.filter(|pin| !pin.expired && pin.until <= now) {
@@ -328,7 +333,7 @@ impl Leading {
             .map(|pin| pin.until)
             .chain(self.avoid.values().map(|&(_, until)| until))
             .min();
-        cx.alarm.set(next, Timer::PinExpires);
+        cx.alarm.set(next, Timer::PinExpiry);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Context, Leading};
+use super::{Context, LeaderState};
 use crate::engine::map::placement::Candidate;
 use crate::engine::timer::Timer;
 use crate::types::cordons::Cordon;
@@ -20,11 +20,11 @@ pub(super) struct Nodes {
 }
 
 /// What a node that is there and has caught up may have.
-enum Part {
+enum Eligibility {
     /// Its part.
     Wanted,
     /// Its part, but only if nobody else is there: it came and went too often (rule M11).
-    Waits,
+    Flapping,
     /// The same: its services are not ready (rule M10).
     Unready,
     /// What it has.
@@ -33,7 +33,7 @@ enum Part {
     Nothing,
 }
 
-impl Leading {
+impl LeaderState {
     /// Who should own shards: live members of the raft group that are not leaving and have caught up, and of which
     /// nothing else is known that keeps shards from them. What only the cluster itself found out does not count if
     /// otherwise nobody would be left: first those share that came and went too often, then those that are not ready.
@@ -45,18 +45,18 @@ impl Leading {
             let instance = if node == cx.me.node {
                 cx.me.clone()
             } else {
-                self.newest_run(cx, &node)
+                self.newest_incarnation(cx, &node)
             };
             if !self.is_wanted(cx, &instance) {
                 continue;
             }
             let capacity = capacity(cx, &instance);
-            match self.part(cx, &instance) {
-                Part::Wanted => wanted.push(Candidate { instance, capacity }),
-                Part::Waits => held_back.push(Candidate { instance, capacity }),
-                Part::Unready => unready.push(Candidate { instance, capacity }),
-                Part::Keeps => drop(keepers.insert(instance)),
-                Part::Nothing => {}
+            match self.eligibility(cx, &instance) {
+                Eligibility::Wanted => wanted.push(Candidate { instance, capacity }),
+                Eligibility::Flapping => held_back.push(Candidate { instance, capacity }),
+                Eligibility::Unready => unready.push(Candidate { instance, capacity }),
+                Eligibility::Keeps => drop(keepers.insert(instance)),
+                Eligibility::Nothing => {}
             }
         }
         let mut by_need = [wanted, held_back, unready].into_iter();
@@ -67,20 +67,20 @@ impl Leading {
     }
 
     /// Rules M9 to M11.
-    fn part(&self, cx: &Context<'_>, instance: &Instance) -> Part {
+    fn eligibility(&self, cx: &Context<'_>, instance: &Instance) -> Eligibility {
         let gossip = cx.members.get(&instance.node);
-        let said = gossip.filter(|member| member.instance == *instance);
-        let ready = said.is_none_or(|member| member.ready);
+        let reported = gossip.filter(|member| member.instance == *instance);
+        let ready = reported.is_none_or(|member| member.ready);
         match cx.cordons.get(&instance.node) {
-            Some(Cordon::Cordoned) if ready => Part::Keeps,
-            Some(_) => Part::Nothing,
-            None if !ready => Part::Unready,
-            None if is_in(cx, instance) => Part::Wanted,
+            Some(Cordon::Cordoned) if ready => Eligibility::Keeps,
+            Some(_) => Eligibility::Nothing,
+            None if !ready => Eligibility::Unready,
+            None if is_in_committed_map(cx, instance) => Eligibility::Wanted,
             None => {
                 let settle = cx.settings.timing.settle_joins;
                 let until = cx.flaps.waits_until(cx.now, &instance.node, settle);
-                cx.alarm.set(until, Timer::FlapIsForgiven);
-                until.map_or(Part::Wanted, |_| Part::Waits)
+                cx.alarm.set(until, Timer::FlapBackoff);
+                until.map_or(Eligibility::Wanted, |_| Eligibility::Flapping)
             }
         }
     }
@@ -99,7 +99,7 @@ impl Leading {
         let follower = self.followers.get(instance);
         let heard = follower.and_then(|follower| follower.heard);
         let caught_up = follower.is_some_and(|follower| follower.applied.0 >= cx.committed.index());
-        let says_goodbye = cx.members.get(&instance.node).is_some_and(|member| {
+        let is_leaving = cx.members.get(&instance.node).is_some_and(|member| {
             let going = matches!(member.state, MemberState::Leaving | MemberState::Left);
             member.kind == MemberKind::NonMember || (going && member.instance == *instance)
         });
@@ -108,14 +108,14 @@ impl Leading {
         if alive {
             let since = heard.unwrap_or_default().max(self.awake_since);
             let silent_at = since + cx.settings.timing.dead_after;
-            cx.alarm.set(silent_at, Timer::FallsSilent);
+            cx.alarm.set(silent_at, Timer::LivenessTimeout);
         }
-        alive && !says_goodbye && !self.excused.contains(instance)
+        alive && !is_leaving && !self.excused.contains(instance)
     }
 }
 
 /// Whether the map in force names the run.
-pub(super) fn is_in(cx: &Context<'_>, instance: &Instance) -> bool {
+pub(super) fn is_in_committed_map(cx: &Context<'_>, instance: &Instance) -> bool {
     let member = cx.committed.member(&instance.node);
     member.is_some_and(|member| member.instance == *instance)
 }
@@ -123,9 +123,9 @@ pub(super) fn is_in(cx: &Context<'_>, instance: &Instance) -> bool {
 /// What the node says of itself as this run; if it is not heard of yet, what the map says of the run before.
 fn capacity(cx: &Context<'_>, instance: &Instance) -> u32 {
     let gossip = cx.members.get(&instance.node);
-    let said = gossip.filter(|member| member.instance == *instance);
+    let reported = gossip.filter(|member| member.instance == *instance);
     let map = cx.committed.member(&instance.node);
-    let capacity = said.map(|member| member.capacity);
+    let capacity = reported.map(|member| member.capacity);
     let capacity = capacity.or(map.map(|member| member.capacity));
     capacity.unwrap_or(1).clamp(1, MAX_CAPACITY)
 }

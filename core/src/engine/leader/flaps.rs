@@ -19,24 +19,24 @@ const FLAP_DOUBLINGS: usize = 6;
 /// The longest wait, in `settle_joins`.
 pub const FLAP_MOST: u32 = 1 << FLAP_DOUBLINGS;
 /// Flaps that are remembered of each node: one more would change nothing.
-const REMEMBERED: usize = FLAP_LIMIT + FLAP_DOUBLINGS;
+const MAX_REMEMBERED_FLAPS: usize = FLAP_LIMIT + FLAP_DOUBLINGS;
 
 /// When which node dropped out of the map.
 #[derive(Debug, Default)]
 pub(crate) struct Flaps {
-    /// Invariant: at most `REMEMBERED` for each, in order; as many nodes as maps of one window name.
+    /// Invariant: at most `MAX_REMEMBERED_FLAPS` for each, in order; as many nodes as maps of one window name.
     by_node: BTreeMap<NodeId, VecDeque<Time>>,
 }
 
 impl Flaps {
-    /// Another map is in force. `meant`: whoever went because it was to go does not count.
+    /// Another map is in force. `is_planned`: whoever went because it was to go does not count.
     pub(crate) fn handle_committed(
         &mut self,
         now: Time,
         before: &ShardMap,
         after: &ShardMap,
         settle: Duration,
-        meant: impl Fn(&Instance) -> bool,
+        is_planned: impl Fn(&Instance) -> bool,
     ) {
         self.by_node.retain(|_, times| {
             times.retain(|&at| now < at + FLAP_WINDOW);
@@ -47,7 +47,7 @@ impl Flaps {
             let stays = after
                 .member(&instance.node)
                 .is_some_and(|member| member.instance == *instance);
-            if !stays && !meant(instance) {
+            if !stays && !is_planned(instance) {
                 self.count(now, &instance.node, settle);
             }
         }
@@ -60,7 +60,7 @@ impl Flaps {
             return;
         }
         times.push_back(now);
-        if times.len() > REMEMBERED {
+        if times.len() > MAX_REMEMBERED_FLAPS {
             times.pop_front();
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{Context, Leading};
+use super::{Context, LeaderState};
 use crate::engine::io::Output;
 use crate::engine::message::Pong;
 use crate::types::ids::{BootId, Instance, LogIndex, NodeId};
@@ -12,7 +12,7 @@ use crate::types::timing::Timing;
 
 /// A decision looks at every node, and after a new map every node has news. So between two rounds of pings the leader acts at once on
 /// no more pongs than take this many looks; the others wait for the next round. In a cluster of a dozen nodes none ever does.
-const MAX_URGENT_LOOKS: usize = 1_024;
+const MAX_URGENT_NODE_VISITS: usize = 1_024;
 
 /// One run of another node, as the leader knows it in this term.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Follower {
     /// Newest stamp on its clock, and when that pong came here.
     pub(super) stamp: Option<(Time, Time)>,
     /// When all that it was granted has certainly lapsed (rule L2): the pong that was echoed, and the lease of that time.
-    pub(super) lapses_at: Option<Time>,
+    pub(super) lease_expires_at: Option<Time>,
     /// How long answers take it (rule L7).
     pub(super) slowness: Duration,
     /// Latest proposal it has applied, and since when this is known.
@@ -35,21 +35,21 @@ pub(super) struct Follower {
     pub(super) barred: Option<LogIndex>,
 }
 
-impl Leading {
+impl LeaderState {
     /// The runs of a node that have answered in this term, oldest first, and when each did last.
-    pub(super) fn heard_runs(&self, node: &NodeId) -> impl Iterator<Item = (BootId, Time)> {
+    pub(super) fn heard_incarnations(&self, node: &NodeId) -> impl Iterator<Item = (BootId, Time)> {
         let oldest = Instance {
             node: node.clone(),
             boot: BootId(0),
         };
-        let runs = self.followers.range(oldest..);
-        let runs = runs.take_while(move |(run, _)| run.node == *node);
-        runs.filter_map(|(run, follower)| Some((run.boot, follower.heard?)))
+        let incarnations = self.followers.range(oldest..);
+        let incarnations = incarnations.take_while(move |(instance, _)| instance.node == *node);
+        incarnations.filter_map(|(instance, follower)| Some((instance.boot, follower.heard?)))
     }
 
     /// When any run of the node answered last.
     pub(super) fn last_heard(&self, node: &NodeId) -> Option<Time> {
-        self.heard_runs(node).map(|(_, heard)| heard).max()
+        self.heard_incarnations(node).map(|(_, heard)| heard).max()
     }
 
     /// Whether the node answered a ping lately.
@@ -74,8 +74,8 @@ impl Leading {
         out: &mut VecDeque<Output>,
     ) {
         let follower = self.followers.entry(from.clone()).or_default();
-        let said = |f: &Follower| (f.applied.0, f.acked, f.served);
-        let before = said(follower);
+        let progress = |f: &Follower| (f.applied.0, f.acked, f.served);
+        let before = progress(follower);
         let was_silent = follower
             .heard
             .is_none_or(|heard| cx.now >= heard + cx.settings.timing.dead_after);
@@ -91,18 +91,18 @@ impl Leading {
         if pong.term == self.term {
             follower.acked = follower.acked.max(pong.acked);
         }
-        if was_silent || before != said(follower) || !pong.unacquirable.is_empty() {
-            self.pongs_with_news += 1;
+        if was_silent || before != progress(follower) || !pong.unacquirable.is_empty() {
+            self.relevant_pongs += 1;
             // The shards of a hand-over are not served until the last acknowledgement is acted on.
             let has_acked = follower.acked == cx.pending.map(|pending| pending.map.index());
             let is_last = has_acked && self.awaited.remove(from) && self.awaited.is_empty();
-            let urgent = (MAX_URGENT_LOOKS / cx.members.len().max(1)).max(1);
-            self.has_news |= is_last || self.pongs_with_news <= urgent;
+            let urgent = (MAX_URGENT_NODE_VISITS / cx.members.len().max(1)).max(1);
+            self.dirty |= is_last || self.relevant_pongs <= urgent;
         }
         follower.slowness = slowness;
-        let first = follower.lapses_at.is_none() && follower.barred.is_none();
-        self.keep_away(cx, from, &pong.unacquirable);
-        if first && self.acts(cx) {
+        let first = follower.lease_expires_at.is_none() && follower.barred.is_none();
+        self.avoid_owner(cx, from, &pong.unacquirable);
+        if first && self.is_active(cx) {
             // Its first lease in this term: every millisecond until it is granted is unserved time.
             self.ping(cx, &from.node, from.clone(), out);
         }

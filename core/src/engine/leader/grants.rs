@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::{Context, Leading, names};
+use super::{Context, LeaderState, is_in_map};
 use crate::engine::io::Output;
 use crate::engine::message::{Grant, Message, Ping};
 use crate::testing::mutants::{Mutant, mutated};
@@ -12,7 +12,7 @@ use crate::types::ids::{Instance, NodeId, PeerAddr};
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-impl Leading {
+impl LeaderState {
     /// Every raft member, whoever is in the map, and whoever waits to be told that it may go.
     pub(super) fn ping_targets(&self, cx: &Context<'_>) -> BTreeSet<NodeId> {
         let raft = cx.raft.members.keys().map(|id| &id.node);
@@ -35,14 +35,14 @@ impl Leading {
 
     pub(super) fn ping_all(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
         for node in self.ping_targets(cx) {
-            let instance = self.newest_run(cx, &node);
+            let instance = self.newest_incarnation(cx, &node);
             self.ping(cx, &node, instance, out);
         }
     }
 
     /// The newest run known of a node: from its own pongs, from gossip, or from the map.
-    pub(super) fn newest_run(&self, cx: &Context<'_>, node: &NodeId) -> Instance {
-        let heard = self.heard_runs(node).map(|(boot, _)| boot);
+    pub(super) fn newest_incarnation(&self, cx: &Context<'_>, node: &NodeId) -> Instance {
+        let heard = self.heard_incarnations(node).map(|(boot, _)| boot);
         let gossip = cx.members.get(node).map(|member| member.instance.boot);
         let map = cx.committed.member(node).map(|member| member.instance.boot);
         Instance {
@@ -63,12 +63,15 @@ impl Leading {
             return;
         };
         let grant = self.grant(cx, &instance);
-        let owns = names(cx.committed, node) || cx.pending.is_some_and(|p| names(&p.map, node));
+        let owns =
+            is_in_map(cx.committed, node) || cx.pending.is_some_and(|p| is_in_map(&p.map, node));
         let is_needed = in_raft.is_some()
-            && self.sees_off_until.is_none()
+            && self.shutdown_notice_until.is_none()
             && !self.may_exit_as_voters.contains(node);
-        let dismissed =
-            !owns && !is_needed || mutated(Mutant::GoesWithItsShards) && self.nobody_stays(cx);
+        let mut dismissed = !owns && !is_needed;
+        if mutated(Mutant::GoesWithItsShards) {
+            dismissed |= self.all_are_leaving(cx);
+        }
         let Some(cluster) = cx.cluster else { return };
         let ping = Ping {
             cluster,
@@ -88,18 +91,21 @@ impl Leading {
 
     /// A grant for the newest stamp, unless the node is silent or barred. Remembers when it has certainly lapsed (rule L2).
     pub(super) fn grant(&mut self, cx: &Context<'_>, instance: &Instance) -> Option<Grant> {
-        if !self.acts(cx) || !self.is_alive(cx, instance) {
+        if !self.is_active(cx) || !self.is_alive(cx, instance) {
             return None;
         }
-        let lease = self.spans(&cx.settings.timing).lease;
+        let lease = self.lease_durations(&cx.settings.timing).lease;
         let follower = self.followers.get_mut(instance)?;
         let (stamp, received) = follower.stamp?;
-        let excused = self.excused.contains(instance);
-        if follower.barred.is_some() && !(excused && mutated(Mutant::GrantsToTheExcused)) {
+        let mut is_barred = follower.barred.is_some();
+        if mutated(Mutant::GrantsToTheExcused) {
+            is_barred &= !self.excused.contains(instance);
+        }
+        if is_barred {
             return None;
         }
-        let lapses_at = received + starred(&cx.settings.timing, lease);
-        follower.lapses_at = follower.lapses_at.max(Some(lapses_at));
+        let lease_expires_at = received + with_drift(&cx.settings.timing, lease);
+        follower.lease_expires_at = follower.lease_expires_at.max(Some(lease_expires_at));
         Some(Grant {
             stamp,
             map: cx.committed.index(),
@@ -112,50 +118,69 @@ impl Leading {
         if instance == cx.me {
             return true;
         }
-        let newer = self
-            .heard_runs(&instance.node)
+        let mut is_superseded = self
+            .heard_incarnations(&instance.node)
             .any(|(boot, _)| boot > instance.boot);
+        if mutated(Mutant::OlderRunAlive) {
+            is_superseded = false;
+        }
         let heard = self
             .followers
             .get(instance)
             .and_then(|follower| follower.heard);
         let since = heard.unwrap_or_default().max(self.awake_since);
-        (!newer || mutated(Mutant::OlderRunAlive)) && cx.now < since + cx.settings.timing.dead_after
+        !is_superseded && cx.now < since + cx.settings.timing.dead_after
     }
 
     /// Rules L2 and L4: when the lease of a silent run has certainly lapsed.
-    pub(super) fn lapses_at(&self, cx: &Context<'_>, instance: &Instance) -> Time {
-        if mutated(Mutant::CommitWithoutLeaseWait) {
-            return cx.now;
-        }
-        let timing = &cx.settings.timing;
-        let (previous, spans) = match &self.ready {
+    pub(super) fn lease_expires_at(&self, cx: &Context<'_>, instance: &Instance) -> Time {
+        let (previous_leader, spans) = match &self.ready {
             Some(ready) => (ready.previous.as_ref(), ready.spans),
-            None => (None, self.promised),
+            None => (None, self.logged_limit),
         };
-        let inherited = if mutated(Mutant::InheritedLeasesForgotten) {
-            Duration::ZERO
+        // L4: the previous leader may serve itself for `B` after this leader's election, and grant `L` until then.
+        let inherited = match previous_leader == Some(instance) {
+            true => spans.leader_bound,
+            false => spans.leader_bound + spans.lease,
+        };
+        let inherited_until = self.elected_at + with_drift(&cx.settings.timing, inherited);
+        // L2: the grants of this term.
+        let follower = self.followers.get(instance);
+        let granted_until = follower
+            .and_then(|f| f.lease_expires_at)
+            .unwrap_or_default();
+        let expires_at = inherited_until.max(granted_until);
+
+        self.faulty_expiry(cx, spans.lease, granted_until)
+            .unwrap_or(expires_at)
+    }
+
+    /// Deliberate faults that override [`lease_expires_at`](Self::lease_expires_at). Always `None` in ordinary builds.
+    fn faulty_expiry(
+        &self,
+        cx: &Context<'_>,
+        lease: Duration,
+        granted_until: Time,
+    ) -> Option<Time> {
+        let inheriting = |duration| {
+            granted_until.max(self.elected_at + with_drift(&cx.settings.timing, duration))
+        };
+        if mutated(Mutant::CommitWithoutLeaseWait) {
+            Some(cx.now)
+        } else if mutated(Mutant::InheritedLeasesForgotten) {
+            Some(inheriting(Duration::ZERO))
         } else if mutated(Mutant::InheritedLeasesTooShort) {
-            spans.lease
-        } else if previous == Some(instance) {
-            spans.leader_bound
+            Some(inheriting(lease))
         } else {
-            spans.leader_bound + spans.lease
-        };
-        let granted = self
-            .followers
-            .get(instance)
-            .and_then(|follower| follower.lapses_at);
-        let inherited = self.elected_at + starred(timing, inherited);
-        inherited.max(granted.unwrap_or_default())
+            None
+        }
     }
 }
 
 /// `span*`: how long it takes until the span has passed on everybody's clock.
-fn starred(timing: &Timing, span: Duration) -> Duration {
+fn with_drift(timing: &Timing, duration: Duration) -> Duration {
     if mutated(Mutant::LapseWithoutStar) {
-        span
-    } else {
-        timing.starred(span)
+        return duration;
     }
+    timing.starred(duration)
 }

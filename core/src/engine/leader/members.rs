@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{Context, Leading, names, raft_members};
+use super::{Context, LeaderState, is_in_map, raft_members};
 use crate::engine::io::Output;
 use crate::engine::log::entry::LogMessage;
 use crate::engine::membership::Member;
@@ -12,9 +12,9 @@ use crate::types::cordons::Cordon;
 use crate::types::ids::{Instance, NodeId};
 
 /// For how long an order to remove a node counts, if it is not repeated.
-const REMOVAL_COUNTS: Duration = Duration::from_secs(5);
+const REMOVAL_ORDER_TTL: Duration = Duration::from_secs(5);
 
-impl Leading {
+impl LeaderState {
     /// Rule M9: it goes into the log. Whether it got there is seen when it is applied; whoever asked asks again.
     pub(in crate::engine) fn handle_cordon(
         &mut self,
@@ -23,7 +23,7 @@ impl Leading {
         cordon: Option<Cordon>,
         out: &mut VecDeque<Output>,
     ) {
-        if self.acts(cx) && cx.cordons.get(&node).copied() != cordon {
+        if self.is_active(cx) && cx.cordons.get(&node).copied() != cordon {
             let message = LogMessage::NodeCordoned { node, cordon };
             out.push_back(Output::Propose {
                 term: self.term,
@@ -39,7 +39,7 @@ impl Leading {
         message: LogMessage,
         out: &mut VecDeque<Output>,
     ) {
-        if self.acts(cx) {
+        if self.is_active(cx) {
             out.push_back(Output::Propose {
                 term: self.term,
                 message,
@@ -50,7 +50,7 @@ impl Leading {
     /// Rule M15: a node that is gone need not be waited for.
     pub(in crate::engine) fn handle_removal(&mut self, cx: &Context<'_>, node: NodeId) {
         self.removed.retain(|_, until| cx.now < *until);
-        self.removed.insert(node, cx.now + REMOVAL_COUNTS);
+        self.removed.insert(node, cx.now + REMOVAL_ORDER_TTL);
     }
 
     pub(in crate::engine) fn has_removed(&self, node: &NodeId) -> bool {
@@ -60,14 +60,15 @@ impl Leading {
     /// A cordon ends with its node: one that has left, or was forgotten, begins anew if it ever comes back.
     pub(super) fn clear_cordons(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
         let in_raft = |node: &NodeId| cx.raft.has(node);
-        if cx.cordons.is_empty() || cx.now < self.next_clearing || !in_raft(&cx.me.node) {
+        if cx.cordons.is_empty() || cx.now < self.next_cordon_cleanup || !in_raft(&cx.me.node) {
             return;
         }
         let is_there = |node: &NodeId| cx.members.get(node).is_some_and(Member::is_present);
-        let gone = |node: &&NodeId| !in_raft(node) && !is_there(node) && !names(cx.committed, node);
+        let gone =
+            |node: &&NodeId| !in_raft(node) && !is_there(node) && !is_in_map(cx.committed, node);
         let gone: Vec<NodeId> = cx.cordons.keys().filter(gone).cloned().collect();
         for node in gone {
-            self.next_clearing = cx.now + cx.settings.timing.election_max;
+            self.next_cordon_cleanup = cx.now + cx.settings.timing.election_max;
             self.handle_cordon(cx, node, None, out);
         }
     }
@@ -80,7 +81,7 @@ impl Leading {
         if cx.now < self.change_members_at {
             return cx
                 .alarm
-                .set(self.change_members_at, Timer::ChangeMembersAgain);
+                .set(self.change_members_at, Timer::MemberChangeRetry);
         }
         let Some(ready_at) = self.ready.as_ref().map(|ready| ready.since) else {
             return;
@@ -98,7 +99,7 @@ impl Leading {
             )
         };
         let owns = |node: &NodeId| {
-            names(cx.committed, node) || cx.pending.is_some_and(|p| names(&p.map, node))
+            is_in_map(cx.committed, node) || cx.pending.is_some_and(|p| is_in_map(&p.map, node))
         };
         let answers = |instance: &Instance| {
             let heard = self.followers.get(instance).and_then(|f| f.heard);

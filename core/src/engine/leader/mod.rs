@@ -22,11 +22,11 @@ use crate::types::timing::{LeaseSpans, Timing};
 use flaps::Flaps;
 
 /// How long a shard is kept away from a node that could not acquire it.
-const AVOID_FOR: Duration = Duration::from_secs(60);
+const AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// Epochs of a new cluster begin before this one, in the year 2220: then all of them fit into the 53 bits of a number in JSON,
 /// however long the cluster lives.
-const LAST_EPOCHS_BEGIN: u64 = 7_900_000_000_000_000;
+const MAX_EPOCH_BASE: u64 = 7_900_000_000_000_000;
 
 mod balance;
 mod eligible;
@@ -100,29 +100,29 @@ struct Ready {
 
 /// A leader's state, from the deciding vote to the end of its term.
 #[derive(Debug)]
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     term: Term,
     /// `t` of rule L4: read after the deciding vote had arrived.
     elected_at: Time,
     /// Once this leader's own `LeaderOpened` was applied (rule P1).
     ready: Option<Ready>,
     /// The longest times that it may promise: those that the log says (rule L7).
-    promised: LeaseSpans,
+    logged_limit: LeaseSpans,
     /// What its next `LeaderOpened` says.
-    to_promise: LeaseSpans,
+    next_limit: LeaseSpans,
     /// What it promises at present, and since when it has promised no more than that.
-    given: LeaseSpans,
-    given_since: Time,
+    granting: LeaseSpans,
+    granting_since: Time,
     /// For how long the next leader would wait, by the log.
-    said: LeaseSpans,
+    successor_wait: LeaseSpans,
     /// It said that longer leases have lapsed, and that has not been applied yet.
-    outlives: bool,
+    expiry_in_flight: bool,
     /// `q` of rule L3.
     quorum_at: Option<Time>,
     /// Answers to heartbeats sent before this do not count: the clocks parted meanwhile (rule L0).
     quorum_floor: Time,
     /// When a leader that leaves may offer leadership to another node again.
-    hand_on_at: Time,
+    next_transfer_at: Time,
     /// Silence is counted from here at the earliest: until then this node itself did not run.
     awake_since: Time,
     followers: BTreeMap<Instance, Follower>,
@@ -130,20 +130,20 @@ pub(super) struct Leading {
     /// Live runs whose acknowledgement of the pending proposal was missing at the last decision.
     awaited: BTreeSet<Instance>,
     /// Since the last round of pings.
-    pongs_with_news: usize,
+    relevant_pongs: usize,
     next_ping: Time,
     /// Whether it acted when it was last driven (rule L3): otherwise only a quorum's answer wakes it, not a ping.
-    acting: bool,
+    active: bool,
     /// All may go: the others are told until then, when this node goes itself (rule M13).
-    sees_off_until: Option<Time>,
+    shutdown_notice_until: Option<Time>,
     in_flight: Option<InFlight>,
     /// When the pending proposal of this term was applied here.
     pending_since: Time,
     /// Members wanted other than those of the map: when to act on it (rule M4).
     settle_at: Option<Time>,
     /// The members for which the committed map was found to need no change.
-    right_for: Option<balance::RightFor>,
-    /// Something changed that may make `right_for` untrue: look at the map again.
+    settled_for: Option<balance::SettledFor>,
+    /// Something changed that may make `settled_for` untrue: look at the map again.
     reconsider: bool,
     pins: BTreeMap<ShardId, Pin>,
     /// Runs that gain nothing for a while, because they still hold on to what they lost before (rule P4).
@@ -156,9 +156,9 @@ pub(super) struct Leading {
     /// Dead nodes that an operator removes, and until when that counts: whoever ordered it orders it again.
     removed: BTreeMap<NodeId, Time>,
     /// When cordons of nodes that are gone may be taken away again: the last time it may have been in vain.
-    next_clearing: Time,
+    next_cordon_cleanup: Time,
     /// When the map in force was applied here, or this leader became ready.
-    in_force_since: Time,
+    committed_at: Time,
     changing_members: bool,
     /// Voters that are leaving and keep their votes (rule M5).
     may_exit_as_voters: BTreeSet<NodeId>,
@@ -168,38 +168,38 @@ pub(super) struct Leading {
     holds_version_back: bool,
     /// Something came that may change what is to be done. Most of what a leader hears, hundreds of times a second, are
     /// answers that only say that all is as it was: for those nothing is thought over.
-    has_news: bool,
+    dirty: bool,
     /// When waiting alone changes what is to be done, and why.
     next_timer: Option<(Time, Timer)>,
 }
 
-impl Leading {
+impl LeaderState {
     pub(super) fn new(term: Term, now: Time, spans: LeaseSpans) -> Self {
         Self {
             term,
             elected_at: now,
             ready: None,
-            promised: spans,
-            to_promise: spans,
-            given: spans,
-            given_since: now,
-            said: spans,
-            outlives: false,
+            logged_limit: spans,
+            next_limit: spans,
+            granting: spans,
+            granting_since: now,
+            successor_wait: spans,
+            expiry_in_flight: false,
             quorum_at: None,
             quorum_floor: Time::default(),
-            hand_on_at: now,
+            next_transfer_at: now,
             awake_since: now,
             followers: BTreeMap::new(),
             excused: BTreeSet::new(),
             awaited: BTreeSet::new(),
-            pongs_with_news: 0,
+            relevant_pongs: 0,
             next_ping: now,
-            acting: false,
-            sees_off_until: None,
+            active: false,
+            shutdown_notice_until: None,
             in_flight: None,
             pending_since: now,
             settle_at: None,
-            right_for: None,
+            settled_for: None,
             reconsider: false,
             pins: BTreeMap::new(),
             benched: BTreeMap::new(),
@@ -207,13 +207,13 @@ impl Leading {
             weights: None,
             loads: None,
             removed: BTreeMap::new(),
-            next_clearing: now,
-            in_force_since: now,
+            next_cordon_cleanup: now,
+            committed_at: now,
             changing_members: false,
             may_exit_as_voters: BTreeSet::new(),
             change_members_at: now,
             holds_version_back: false,
-            has_news: true,
+            dirty: true,
             next_timer: None,
         }
     }
@@ -227,56 +227,59 @@ impl Leading {
     }
 
     /// Rule L3: until when this leader may act and serve its own shards; `None` before it is ready.
-    pub(super) fn acts_until(&self, timing: &Timing) -> Option<Time> {
-        let early = mutated(Mutant::ServesBeforeReady) || mutated(Mutant::GrantsBeforeReady);
-        if self.ready.is_none() && !early {
+    pub(super) fn active_until(&self, timing: &Timing) -> Option<Time> {
+        let mut is_ready = self.is_ready();
+        // Deliberate faults.
+        is_ready |= mutated(Mutant::ServesBeforeReady) || mutated(Mutant::GrantsBeforeReady);
+        if !is_ready {
             return None;
         }
-        self.quorum_at.map(|q| q + self.spans(timing).leader_bound)
+        self.quorum_at
+            .map(|q| q + self.lease_durations(timing).leader_bound)
     }
 
     /// What this leader promises at present.
-    fn spans(&self, timing: &Timing) -> LeaseSpans {
+    fn lease_durations(&self, timing: &Timing) -> LeaseSpans {
         let wanted = timing.lease_spans();
         if mutated(Mutant::LongerLeasesUnsaid) {
             return wanted;
         }
-        wanted.shortest(self.promised)
+        wanted.shortest(self.logged_limit)
     }
 
     /// Whether it may promise these times. If not, the log is to say so soon.
     pub(super) fn promise(&mut self, spans: LeaseSpans) -> bool {
-        let is_said = self.is_ready() && self.promised.longest(spans) == self.promised;
-        if is_said || mutated(Mutant::LongerLeasesUnsaid) {
+        let is_logged = self.is_ready() && self.logged_limit.longest(spans) == self.logged_limit;
+        if is_logged || mutated(Mutant::LongerLeasesUnsaid) {
             return true;
         }
-        self.to_promise = self.to_promise.longest(spans);
-        self.has_news = true;
+        self.next_limit = self.next_limit.longest(spans);
+        self.dirty = true;
         false
     }
 
-    fn acts(&self, cx: &Context<'_>) -> bool {
+    fn is_active(&self, cx: &Context<'_>) -> bool {
         if mutated(Mutant::GrantWithoutQuorum) {
             return self.is_ready();
         }
-        self.acts_until(&cx.settings.timing)
+        self.active_until(&cx.settings.timing)
             .is_some_and(|until| cx.now < until)
     }
 
     /// What is to be done is thought over with the next [`drive`](Self::drive).
-    pub(super) fn note_news(&mut self) {
-        self.has_news = true;
+    pub(super) fn mark_dirty(&mut self) {
+        self.dirty = true;
     }
 
     /// Whether the map in force was found to need no change.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.right_for.is_some() && !self.reconsider && self.in_flight.is_none()
+    pub(super) fn is_settled(&self) -> bool {
+        self.settled_for.is_some() && !self.reconsider && self.in_flight.is_none()
     }
 
     /// Looks at the map again, though it was right for the nodes that there are.
     pub(super) fn reconsider(&mut self) {
         self.reconsider = true;
-        self.has_news = true;
+        self.dirty = true;
     }
 
     pub(super) fn handle_quorum_ack(&mut self, sent_at: Time) {
@@ -294,11 +297,11 @@ impl Leading {
     ) {
         let now = cx.now;
         self.in_flight = None;
-        self.said = spans;
-        if !self.outlives {
-            self.promised = self.to_promise.shortest(spans);
+        self.successor_wait = spans;
+        if !self.expiry_in_flight {
+            self.logged_limit = self.next_limit.shortest(spans);
             // About to be given: it does not count as run out before it was.
-            self.given = self.given.longest(self.promised);
+            self.granting = self.granting.longest(self.logged_limit);
         }
         if self.ready.is_some() {
             // Sent again, because the first was slow or longer times are promised: the first says who led before.
@@ -310,7 +313,7 @@ impl Leading {
             spans,
         });
         self.awake_since = now;
-        self.in_force_since = now;
+        self.committed_at = now;
         self.next_ping = now;
     }
 
@@ -322,7 +325,7 @@ impl Leading {
 
     pub(super) fn handle_committed(&mut self, now: Time, before: &ShardMap, map: &ShardMap) {
         self.in_flight = None;
-        self.in_force_since = now;
+        self.committed_at = now;
         self.weights
             .take_if(|weights| weights.as_ref() == map.weights());
         self.excused.clear();
@@ -340,10 +343,10 @@ impl Leading {
         self.reconsider = true;
     }
 
-    pub(super) fn handle_earlier_lapsed(&mut self) {
+    pub(super) fn handle_earlier_leases_expired(&mut self) {
         self.in_flight = None;
-        self.outlives = false;
-        self.said = self.promised;
+        self.expiry_in_flight = false;
+        self.successor_wait = self.logged_limit;
     }
 
     /// The cluster has reached another version, or epochs begin elsewhere.
@@ -362,9 +365,9 @@ impl Leading {
 
     /// The machine stood still until now: what others did not say meanwhile proves nothing. Answers whether it
     /// should have acted.
-    pub(super) fn handle_stall(&mut self, now: Time) -> bool {
+    pub(super) fn handle_suspension(&mut self, now: Time) -> bool {
         self.awake_since = now;
-        self.acting
+        self.active
     }
 
     /// The machine slept: what was heard before proves nothing about a quorum now (rule L0).
@@ -375,20 +378,20 @@ impl Leading {
     }
 
     /// Whether a leader that leaves may (again) try to hand leadership on.
-    pub(super) fn may_hand_on(&self, now: Time) -> bool {
-        self.is_ready() && now >= self.hand_on_at
+    pub(super) fn may_transfer_leadership(&self, now: Time) -> bool {
+        self.is_ready() && now >= self.next_transfer_at
     }
 
     /// Leadership was offered to another node; if nothing comes of it, it is offered again at this time.
-    pub(super) fn handed_on(&mut self, again: Time) {
-        self.hand_on_at = again;
+    pub(super) fn defer_next_transfer(&mut self, again: Time) {
+        self.next_transfer_at = again;
     }
 
     /// Shards that their owner could not acquire go to another node.
-    fn keep_away(&mut self, cx: &Context<'_>, owner: &Instance, shards: &[ShardId]) {
+    fn avoid_owner(&mut self, cx: &Context<'_>, owner: &Instance, shards: &[ShardId]) {
         for &shard in shards {
             if shard.0 < cx.committed.shards() && cx.committed.owner(shard) == Some(owner) {
-                let avoided = (owner.node.clone(), cx.now + AVOID_FOR);
+                let avoided = (owner.node.clone(), cx.now + AVOID_DURATION);
                 self.reconsider |= self.avoid.insert(shard, avoided).is_none();
             }
         }
@@ -410,11 +413,11 @@ impl Leading {
             self.next_timer = cx.alarm.next();
             return;
         }
-        self.note_given(cx);
-        let acted = self.acting;
-        self.acting = self.acts(cx);
-        self.see_off(cx);
-        if !self.pings() {
+        self.record_lease_durations(cx);
+        let was_active = self.active;
+        self.active = self.is_active(cx);
+        self.drive_cluster_shutdown(cx);
+        if !self.should_ping() {
             self.next_timer = None;
             return;
         }
@@ -422,16 +425,16 @@ impl Leading {
             // Raft's heartbeats keep the same beat (rule L8).
             self.next_ping = cx.now.next_multiple_of(cx.settings.timing.ping);
             self.ping_all(cx, out);
-            self.pongs_with_news = 0;
+            self.relevant_pongs = 0;
             // What time alone changes, silence above all, is seen now at the latest.
-            self.has_news = true;
+            self.dirty = true;
         }
-        if !self.acting {
+        if !self.active {
             self.next_timer = None;
             return;
         }
         let is_due = self.next_timer.is_some_and(|(at, _)| at <= cx.now);
-        if !std::mem::take(&mut self.has_news) && acted && !is_due {
+        if !std::mem::take(&mut self.dirty) && was_active && !is_due {
             return;
         }
         self.decide(cx, out, counters);
@@ -442,19 +445,19 @@ impl Leading {
     fn decide(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>, counters: &mut Counters) {
         self.drive_members(cx, out);
         self.clear_cordons(cx, out);
-        self.keep_away(cx, cx.me, cx.own_unacquirable);
+        self.avoid_owner(cx, cx.me, cx.own_unacquirable);
         self.expire(cx);
         if let Some(in_flight) = &self.in_flight {
             if cx.now < in_flight.retry_at {
-                return cx.alarm.set(in_flight.retry_at, Timer::ProposeAgain);
+                return cx.alarm.set(in_flight.retry_at, Timer::ProposalRetry);
             }
             self.in_flight = None;
         }
         match cx.pending {
-            _ if self.promise_longer(cx, out) => {}
+            _ if self.propose_longer_leases(cx, out) => {}
             _ if self.raise_version(cx, out, counters) => {}
             _ if self.begin_epochs(cx, out) => {}
-            _ if self.outlive_leases(cx, out) => {}
+            _ if self.expire_earlier_leases(cx, out) => {}
             // P5: acknowledgements given to another leader do not count here.
             Some(pending) if pending.term != self.term => self.propose(cx, "a new leader", out),
             Some(pending) => self.drive_pending(cx, pending, out, counters),
@@ -469,72 +472,72 @@ impl Leading {
             .as_ref()
             .is_none_or(|entry| entry.retry_at <= cx.now)
         {
-            self.say_promise(cx, out);
+            self.propose_leader_opened(cx, out);
             // Raft refuses a new leader's writes until a first heartbeat is answered, if leadership was handed to
             // it. Nobody is served until this entry is applied, and two of it do no harm: it is repeated soon.
             let retry_at = cx.now + cx.settings.timing.heartbeat;
             self.in_flight = Some(InFlight { retry_at });
         }
         let retry_at = self.in_flight.as_ref().map(|entry| entry.retry_at);
-        cx.alarm.set(retry_at, Timer::ProposeAgain);
+        cx.alarm.set(retry_at, Timer::ProposalRetry);
     }
 
-    fn say_promise(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
-        let (leader, spans) = (cx.me.clone(), self.to_promise);
+    fn propose_leader_opened(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        let (leader, spans) = (cx.me.clone(), self.next_limit);
         self.send(cx, LogMessage::LeaderOpened { leader, spans }, out);
     }
 
     /// Rule L7: longer times stand in the log before they are promised. Whether that is under way.
-    fn promise_longer(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
-        let is_longer = self.promised.longest(self.to_promise) != self.promised;
+    fn propose_longer_leases(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
+        let is_longer = self.logged_limit.longest(self.next_limit) != self.logged_limit;
         // An entry that says less must not come behind the one that says more.
-        let says = is_longer && !self.outlives;
-        if says {
-            self.say_promise(cx, out);
+        let proposes = is_longer && !self.expiry_in_flight;
+        if proposes {
+            self.propose_leader_opened(cx, out);
         }
-        says
+        proposes
     }
 
     /// Pings all with the next [`drive`](Self::drive).
-    pub(super) fn ping_at_once(&mut self) {
+    pub(super) fn ping_now(&mut self) {
         self.next_ping = Time::default();
     }
 
     pub(super) fn next_timer(&self) -> Option<(Time, Timer)> {
-        let ping = self.pings().then_some((self.next_ping, Timer::Ping));
+        let ping = self.should_ping().then_some((self.next_ping, Timer::Ping));
         earliest([ping, self.next_timer])
     }
 
     /// Without a quorum only those are pinged that are to be told that they may go.
-    fn pings(&self) -> bool {
-        self.acting || self.sees_off_until.is_some()
+    fn should_ping(&self) -> bool {
+        self.active || self.shutdown_notice_until.is_some()
     }
 
-    fn note_given(&mut self, cx: &Context<'_>) {
-        let now_given = self.spans(&cx.settings.timing);
-        if now_given.longest(self.given) != now_given {
-            self.given_since = cx.now;
+    fn record_lease_durations(&mut self, cx: &Context<'_>) {
+        let current = self.lease_durations(&cx.settings.timing);
+        if current.longest(self.granting) != current {
+            self.granting_since = cx.now;
         }
-        self.given = now_given;
+        self.granting = current;
     }
 
     /// Once all longer leases have run out, those of earlier leaders and this one's own, later leaders need not wait for them
     /// any more: says so in the log. Whether it did.
-    fn outlive_leases(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
-        // Said once only: see `promise_longer`. Should it be lost, the next leader waits longer.
-        if self.outlives || self.given.longest(self.said) == self.given {
+    fn expire_earlier_leases(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
+        // Said once only: see `propose_longer_leases`. Should it be lost, the next leader waits longer.
+        if self.expiry_in_flight || self.granting.longest(self.successor_wait) == self.granting {
             return false;
         }
-        let longest = self.said.leader_bound + self.said.lease;
-        let since = self.elected_at.max(self.given_since);
-        let lapsed_at = since + cx.settings.timing.starred(longest);
-        if cx.now < lapsed_at && !mutated(Mutant::LapsedAtOnce) {
-            cx.alarm.set(lapsed_at, Timer::EarlierLeasesLapsed);
+        let longest = self.successor_wait.leader_bound + self.successor_wait.lease;
+        let since = self.elected_at.max(self.granting_since);
+        let expires_at = since + cx.settings.timing.starred(longest);
+        if cx.now < expires_at && !mutated(Mutant::LapsedAtOnce) {
+            cx.alarm.set(expires_at, Timer::EarlierLeasesExpiry);
             return false;
         }
-        let (spans, term) = (self.given, self.term);
-        (self.promised, self.to_promise) = (spans, spans);
-        self.outlives = true;
+        let (spans, term) = (self.granting, self.term);
+        (self.logged_limit, self.next_limit) = (spans, spans);
+        self.expiry_in_flight = true;
         self.send(cx, LogMessage::EarlierLeasesLapsed { spans, term }, out);
         true
     }
@@ -552,12 +555,11 @@ impl Leading {
         if wanted <= cx.version {
             return false;
         }
-        let spoken = spoken_by_all(cx);
-        let version = if mutated(Mutant::VersionRaisedEarly) {
-            wanted
-        } else {
-            wanted.min(spoken)
-        };
+        let supported = supported_by_all(cx);
+        let mut version = wanted.min(supported);
+        if mutated(Mutant::VersionRaisedEarly) {
+            version = wanted;
+        }
         if version < wanted && !std::mem::replace(&mut self.holds_version_back, true) {
             counters.add("versions held back until all members speak them");
         }
@@ -589,7 +591,7 @@ impl Leading {
     fn send(&mut self, cx: &Context<'_>, message: LogMessage, out: &mut VecDeque<Output>) {
         let retry_at = cx.now + cx.settings.timing.election_max;
         self.in_flight = Some(InFlight { retry_at });
-        cx.alarm.set(retry_at, Timer::ProposeAgain);
+        cx.alarm.set(retry_at, Timer::ProposalRetry);
         out.push_back(Output::Propose {
             term: self.term,
             message,
@@ -600,17 +602,17 @@ impl Leading {
 /// Microseconds since 1970, by the clock that is furthest ahead: this node's, or any that a node has named its run by. No log
 /// grows by an entry each microsecond, so that a later cluster begins behind this one.
 fn epochs_after(cx: &Context<'_>) -> Epoch {
-    let runs = cx.members.values().map(|member| member.instance.boot.0);
-    let micros = runs.chain([cx.wall_nanos]).map(|nanos| nanos / 1_000);
+    let boots = cx.members.values().map(|member| member.instance.boot.0);
+    let micros = boots.chain([cx.wall_nanos]).map(|nanos| nanos / 1_000);
     // A clock that is centuries ahead says nothing.
-    let sound = micros.filter(|&micros| micros < LAST_EPOCHS_BEGIN);
-    Epoch(sound.max().unwrap_or(0).max(1))
+    let plausible = micros.filter(|&micros| micros < MAX_EPOCH_BASE);
+    Epoch(plausible.max().unwrap_or(0).max(1))
 }
 
 /// The newest version that every raft member and every owner of shards speaks, as far as gossip knows them: one that it
 /// does not know may be of any release. Members that are down count like the others, for they may come back. Before there is a
 /// map one that is not known holds nobody up: its tokens would begin with 1 (rule P7), and it serves nobody yet.
-fn spoken_by_all(cx: &Context<'_>) -> u8 {
+fn supported_by_all(cx: &Context<'_>) -> u8 {
     let raft = cx.raft.members.keys().map(|id| &id.node);
     let pending = cx.pending.map(|pending| pending.map.members());
     let maps = [Some(cx.committed.members()), pending];
@@ -621,16 +623,16 @@ fn spoken_by_all(cx: &Context<'_>) -> u8 {
     } else {
         cx.settings.versions.oldest
     };
-    let spoken = |node: &NodeId| {
+    let supported = |node: &NodeId| {
         let member = cx.members.get(node);
         member.map_or(unknown, |member| member.versions.newest)
     };
     raft.chain(owners.map(|member| &member.instance.node))
-        .map(spoken)
+        .map(supported)
         .min()
         .unwrap_or(cx.settings.versions.oldest)
 }
 
-fn names(map: &ShardMap, node: &NodeId) -> bool {
+fn is_in_map(map: &ShardMap, node: &NodeId) -> bool {
     map.member(node).is_some()
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{Context, Leading};
+use super::{Context, LeaderState};
 use crate::engine::Counters;
 use crate::engine::io::Output;
 use crate::engine::log::entry::LogMessage;
@@ -32,7 +32,7 @@ fn hold(pin: &mut Pin, cx: &Context<'_>) {
     pin.backoff = (backoff * 2).min(DRAIN_BACKOFF_MAX);
 }
 
-impl Leading {
+impl LeaderState {
     pub(super) fn drive_pending(
         &mut self,
         cx: &Context<'_>,
@@ -52,8 +52,8 @@ impl Leading {
             if self.is_silent(cx, instance, index) {
                 let follower = self.followers.entry(instance.clone()).or_default();
                 follower.barred.get_or_insert(cx.committed.index());
-                let lapses_at = self.lapses_at(cx, instance);
-                if cx.now >= lapses_at {
+                let lease_expires_at = self.lease_expires_at(cx, instance);
+                if cx.now >= lease_expires_at {
                     if self.excused.insert(instance.clone()) {
                         counters.add("excused nodes");
                     }
@@ -65,7 +65,7 @@ impl Leading {
                     continue;
                 }
                 all_acked = false;
-                cx.alarm.set(lapses_at, Timer::LeaseOfSilentLapses);
+                cx.alarm.set(lease_expires_at, Timer::SilentNodeLeaseExpiry);
                 continue;
             }
             if !self.excused.contains(instance)
@@ -80,7 +80,7 @@ impl Leading {
             }
             match self.drain_deadline(cx, instance, index) {
                 Some(deadline) if cx.now >= deadline => stuck.push(instance.clone()),
-                deadline => cx.alarm.set(deadline, Timer::DrainIsGivenUp),
+                deadline => cx.alarm.set(deadline, Timer::DrainTimeout),
             }
         }
         if names_excused {
@@ -89,7 +89,7 @@ impl Leading {
             counters.add("drains given up");
             stuck
                 .iter()
-                .for_each(|instance| self.give_drain_up(cx, pending, instance));
+                .for_each(|instance| self.abort_drain(cx, pending, instance));
             self.propose(cx, "shards that do not drain stay", out);
         } else if all_acked {
             self.send(
@@ -109,7 +109,10 @@ impl Leading {
         } else {
             self.followers.get(instance).and_then(|f| f.acked)
         };
-        acked == Some(index) || acked.is_some() && mutated(Mutant::AnyAckCounts)
+        if mutated(Mutant::AnyAckCounts) {
+            return acked.is_some();
+        }
+        acked == Some(index)
     }
 
     /// Rule L5 (a): it answers no pings, or has not applied the proposal within the ack timeout.
@@ -131,9 +134,9 @@ impl Leading {
             .and_then(|follower| follower.heard)
             .unwrap_or_default();
         let silent_at = heard.max(self.awake_since) + cx.settings.timing.dead_after;
-        cx.alarm.set(silent_at, Timer::FallsSilent);
+        cx.alarm.set(silent_at, Timer::LivenessTimeout);
         if applied < index {
-            cx.alarm.set(deadline, Timer::ApplyIsOverdue);
+            cx.alarm.set(deadline, Timer::ApplyTimeout);
         }
         false
     }
@@ -157,7 +160,7 @@ impl Leading {
     /// The shards that the instance loses stay for a while, twice as long at every failure; and the others that it
     /// has stay with them, or the next proposal would take those for the balance's sake and wait for it again.
     /// An instance that loses none still holds on to a shard that it lost in an earlier step: it gains nothing.
-    fn give_drain_up(&mut self, cx: &Context<'_>, pending: &Pending, instance: &Instance) {
+    fn abort_drain(&mut self, cx: &Context<'_>, pending: &Pending, instance: &Instance) {
         let owned: Vec<ShardId> = cx.committed.owned_by(instance).map(|(s, _)| s).collect();
         let lost = |shard: &ShardId| pending.map.owner(*shard) != Some(instance);
         let benched = !owned.iter().any(lost);

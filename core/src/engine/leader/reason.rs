@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Context, Leading};
+use super::{Context, LeaderState};
 use crate::engine::map::placement::Candidate;
 use crate::engine::membership::Member;
 use crate::types::ids::{Instance, NodeId};
 
 /// A reason names no more nodes or shards of a kind than this: there may be thousands.
-const NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
-impl Leading {
+impl LeaderState {
     /// Why shards move, for people: which nodes went or came, and why.
     pub(super) fn reason(
         &self,
@@ -19,7 +19,9 @@ impl Leading {
         next: &BTreeSet<Instance>,
         wanted: &[Candidate],
     ) -> String {
-        let has = |all: &BTreeSet<Instance>, node: &NodeId| all.iter().any(|run| run.node == *node);
+        let has = |all: &BTreeSet<Instance>, node: &NodeId| {
+            all.iter().any(|instance| instance.node == *node)
+        };
         let went = held.difference(next).map(|gone| {
             let node = &gone.node;
             let is_unready = |member: &Member| member.instance == *gone && !member.ready;
@@ -36,19 +38,21 @@ impl Leading {
             };
             format!("{node} {why}")
         });
-        let new = next.difference(held).filter(|run| !has(held, &run.node));
-        let new = some_of(new.map(|run| run.node.to_string()));
+        let new = next
+            .difference(held)
+            .filter(|instance| !has(held, &instance.node));
+        let new = summarise(new.map(|instance| instance.node.to_string()));
         let came = new.map(|new| format!("{new} can take shards"));
         let pinned = self.pinned_by_order(cx, wanted).filter(|(shard, node)| {
             let owner = cx.committed.owner(*shard);
             owner.is_none_or(|owner| owner.node != **node)
         });
         let pinned = pinned.map(|(shard, node)| format!("shard {shard} is pinned to {node}"));
-        let causes = [some_of(went), came, some_of(pinned)];
+        let causes = [summarise(went), came, summarise(pinned)];
         let causes: Vec<String> = causes.into_iter().flatten().collect();
         match (&causes[..], &self.weights) {
             ([], Some(_)) => "new weights".to_owned(),
-            ([], None) if self.goes_by_loads(cx) => "measured load".to_owned(),
+            ([], None) if self.uses_measured_loads(cx) => "measured load".to_owned(),
             ([], None) => "balance".to_owned(),
             _ => causes.join(", "),
         }
@@ -56,8 +60,8 @@ impl Leading {
 }
 
 /// All of them, or the first ones and how many more there are; `None`: there are none.
-fn some_of(mut all: impl Iterator<Item = String>) -> Option<String> {
-    let mut named: Vec<String> = all.by_ref().take(NAMED).collect();
+fn summarise(mut all: impl Iterator<Item = String>) -> Option<String> {
+    let mut named: Vec<String> = all.by_ref().take(MAX_NAMED).collect();
     let more = all.count();
     if more > 0 {
         named.pop();
@@ -72,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_reason_names_all_of_a_few_and_some_of_many() {
-        let names = |count: usize| some_of((1..=count).map(|n| format!("n{n}")));
+        let names = |count: usize| summarise((1..=count).map(|n| format!("n{n}")));
         assert_eq!(names(0), None);
         assert_eq!(names(5).unwrap(), "n1, n2, n3, n4, n5");
         assert_eq!(names(6).unwrap(), "n1, n2, n3, n4 and 2 more");

@@ -3,54 +3,57 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::balance::RightFor;
-use super::{Context, Leading};
+use super::balance::SettledFor;
+use super::{Context, LeaderState};
 use crate::types::events::MemberState;
 use crate::types::ids::{MemberKind, NodeId};
 use crate::types::time::Time;
 
-impl Leading {
+impl LeaderState {
     /// Whether this node leaves, and with it everybody else who could have shards or a vote.
-    pub(super) fn nobody_stays(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn all_are_leaving(&self, cx: &Context<'_>) -> bool {
         !cx.may_own && !others(cx).into_iter().any(|node| self.stays(cx, node))
     }
 
     /// Gossip says who leaves. Who is not known to it, or wrongly held for dead, stays as long as it answers.
     fn stays(&self, cx: &Context<'_>, node: &NodeId) -> bool {
-        let run = self.newest_run(cx, node);
-        let said = cx.members.get(node).filter(|said| said.instance == run);
-        match said.map(|said| said.state) {
+        let instance = self.newest_incarnation(cx, node);
+        let member = cx
+            .members
+            .get(node)
+            .filter(|member| member.instance == instance);
+        match member.map(|member| member.state) {
             Some(MemberState::Alive | MemberState::Suspect) => true,
             Some(MemberState::Leaving | MemberState::Left) => false,
-            Some(MemberState::Failed) | None => self.is_alive(cx, &run),
+            Some(MemberState::Failed) | None => self.is_alive(cx, &instance),
         }
     }
 
     /// Whether the map in force is the last: nobody stays, and nothing is left to be put down. (Shards of an owner that
     /// does not drain are given up after `drain_timeout`, as ever.)
-    fn all_may_go(&self, cx: &Context<'_>) -> bool {
-        let right_for = self.right_for.as_ref();
-        let is_last = right_for.is_some_and(RightFor::is_for_nobody);
-        is_last && cx.pending.is_none() && self.nobody_stays(cx)
+    fn all_may_exit(&self, cx: &Context<'_>) -> bool {
+        let settled_for = self.settled_for.as_ref();
+        let is_last = settled_for.is_some_and(SettledFor::is_empty);
+        is_last && cx.pending.is_none() && self.all_are_leaving(cx)
     }
 
     /// Tells the others that they may go, by several pings, before this node goes itself.
-    pub(super) fn see_off(&mut self, cx: &Context<'_>) {
-        if !self.all_may_go(cx) {
-            self.sees_off_until = None;
+    pub(super) fn drive_cluster_shutdown(&mut self, cx: &Context<'_>) {
+        if !self.all_may_exit(cx) {
+            self.shutdown_notice_until = None;
             return;
         }
         let is_alone = others(cx).is_empty();
-        let takes = if is_alone {
+        let duration = if is_alone {
             Duration::ZERO
         } else {
             cx.settings.timing.dead_after
         };
-        self.sees_off_until.get_or_insert(cx.now + takes);
+        self.shutdown_notice_until.get_or_insert(cx.now + duration);
     }
 
-    pub(in crate::engine) fn has_seen_off(&self, now: Time) -> bool {
-        self.sees_off_until.is_some_and(|until| until <= now)
+    pub(in crate::engine) fn is_shutdown_notice_over(&self, now: Time) -> bool {
+        self.shutdown_notice_until.is_some_and(|until| until <= now)
     }
 }
 

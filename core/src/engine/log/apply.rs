@@ -4,20 +4,20 @@ use crate::engine::*;
 
 impl Engine {
     pub(crate) fn handle_leadership(&mut self, leadership: Leadership) {
-        self.see_term(leadership.term);
+        self.observe_term(leadership.term);
         let leads = leadership.is_leader && leadership.term == self.newest_term;
-        match &self.leading {
-            Some(leading) if leads && leading.term() == leadership.term => {}
+        match &self.leader_state {
+            Some(leader) if leads && leader.term() == leadership.term => {}
             _ if leads => {
                 // Rule L1. Why capping is enough: rule L1a in docs/protocol.md.
                 if !mutated(Mutant::LeaderKeepsGrants) {
                     self.cap_lease(self.now + self.config.settings.timing.leader_bound);
                 }
                 let spans = self.config.settings.timing.lease_spans();
-                self.leading = Some(Leading::new(leadership.term, self.now, spans));
+                self.leader_state = Some(LeaderState::new(leadership.term, self.now, spans));
                 self.counters.add("elected");
             }
-            _ => self.leading = None,
+            _ => self.leader_state = None,
         }
         self.routes_changed |= leadership.term != self.leadership.term;
         self.leadership = leadership;
@@ -32,7 +32,7 @@ impl Engine {
             self.membership.dismiss(node);
         }
         for node in now {
-            self.membership.take_back(node);
+            self.membership.readmit(node);
         }
         self.raft = raft;
     }
@@ -52,14 +52,14 @@ impl Engine {
     }
 
     pub(crate) fn handle_applied(&mut self, term: Term, change: Change) {
-        self.see_term(term);
+        self.observe_term(term);
         if !self.abandoning {
             self.establish();
         }
         let own = self
-            .leading
+            .leader_state
             .as_ref()
-            .is_some_and(|leading| leading.term() == term);
+            .is_some_and(|leader| leader.term() == term);
         match change {
             Change::LeaderOpened {
                 leader,
@@ -67,16 +67,16 @@ impl Engine {
                 spans,
             } => {
                 if own && leader == self.config.instance {
-                    self.with_leading(|leading, cx, _, _| {
-                        leading.handle_opened(cx, previous, spans);
+                    self.with_leader_state(|leader, cx, _, _| {
+                        leader.handle_opened(cx, previous, spans);
                     });
                 }
             }
             Change::EarlierLeasesLapsed => {
                 self.counters.add("leases of other lengths outlived");
-                self.with_leading(|leading, _, _, _| {
+                self.with_leader_state(|leader, _, _, _| {
                     if own {
-                        leading.handle_earlier_lapsed()
+                        leader.handle_earlier_leases_expired()
                     }
                 });
             }
@@ -91,9 +91,9 @@ impl Engine {
                 let index = pending.map.index();
                 self.set_maps(self.committed.clone(), Some(pending));
                 self.emit(Event::MapProposed(index));
-                self.with_leading(|leading, cx, _, _| {
+                self.with_leader_state(|leader, cx, _, _| {
                     if own {
-                        leading.handle_proposed(cx.now)
+                        leader.handle_proposed(cx.now)
                     }
                 });
             }
@@ -102,32 +102,32 @@ impl Engine {
                 let before = self.committed.clone();
                 self.set_maps(map.clone(), None);
                 self.emit(Event::MapCommitted(map.index()));
-                self.with_leading(|leading, cx, _, _| {
-                    leading.handle_committed(cx.now, &before, &map);
+                self.with_leader_state(|leader, cx, _, _| {
+                    leader.handle_committed(cx.now, &before, &map);
                 });
             }
             Change::Void(_) => {
                 self.counters.add("void entries");
-                self.with_leading(|leading, _, _, _| {
+                self.with_leader_state(|leader, _, _, _| {
                     if own {
-                        leading.handle_void()
+                        leader.handle_void()
                     }
                 });
             }
             Change::VersionRaised { version } => {
                 self.version = version;
                 self.counters.add("cluster versions raised");
-                self.with_leading(|leading, _, _, _| {
+                self.with_leader_state(|leader, _, _, _| {
                     if own {
-                        leading.handle_raised()
+                        leader.handle_raised()
                     }
                 });
             }
             Change::EpochsBegin { after } => {
                 self.epochs_after = after;
-                self.with_leading(|leading, _, _, _| {
+                self.with_leader_state(|leader, _, _, _| {
                     if own {
-                        leading.handle_raised()
+                        leader.handle_raised()
                     }
                 });
             }

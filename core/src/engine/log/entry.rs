@@ -140,9 +140,9 @@ enum Body {
 /// How many variants [`Body`] has.
 const TYPES: u8 = 9;
 /// Those that the first version does not have: [`Body::VersionRaised`], [`Body::EpochsBegin`] and [`Body::Ordered`].
-const NOT_IN_FIRST: [u8; 3] = [4, 7, 8];
+const TYPES_AFTER_VERSION_1: [u8; 3] = [4, 7, 8];
 /// The version that first had the last two.
-const SECOND: u8 = 2;
+const VERSION_2: u8 = 2;
 
 impl LogMessage {
     /// The first protocol version that knows it: whoever speaks none that high must not be made to apply it.
@@ -154,7 +154,7 @@ impl LogMessage {
             | Self::NodeCordoned { .. }
             | Self::EarlierLeasesLapsed { .. } => FIRST,
             Self::ProposedShardMap { assignment, .. } => encoding::version_of(assignment),
-            Self::EpochsBegin { .. } | Self::Ordered(_) => SECOND,
+            Self::EpochsBegin { .. } | Self::Ordered(_) => VERSION_2,
             Self::VersionRaised { version } => *version,
         }
     }
@@ -203,8 +203,9 @@ impl LogMessage {
                 newest: versions.newest,
             });
         }
-        let is_unknown =
-            |found: u8| found >= TYPES || (version == FIRST && NOT_IN_FIRST.contains(&found));
+        let is_unknown = |found: u8| {
+            found >= TYPES || (version == FIRST && TYPES_AFTER_VERSION_1.contains(&found))
+        };
         if let Some(&found) = body.first().filter(|&&found| is_unknown(found)) {
             return Err(LogMessageError::UnknownType { found });
         }

@@ -157,11 +157,10 @@ impl Replicated {
     pub fn apply(&mut self, index: LogIndex, term: Term, message: &LogMessage) -> Change {
         match message {
             LogMessage::LeaderOpened { leader, spans } => {
-                self.spans = if mutated(Mutant::EarlierSpansForgotten) {
-                    *spans
-                } else {
-                    self.spans.longest(*spans)
-                };
+                self.spans = self.spans.longest(*spans);
+                if mutated(Mutant::EarlierSpansForgotten) {
+                    self.spans = *spans;
+                }
                 let previous = self
                     .opened
                     .replace((term, leader.clone()))
@@ -203,8 +202,8 @@ impl Replicated {
                 Arc::make_mut(&mut self.orders).apply(order);
                 Change::Ordered(self.orders.clone())
             }
-            LogMessage::EarlierLeasesLapsed { term: said, .. }
-                if *said != term && !mutated(Mutant::LapsedByAnyTerm) =>
+            LogMessage::EarlierLeasesLapsed { term: decided, .. }
+                if *decided != term && !mutated(Mutant::LapsedByAnyTerm) =>
             {
                 Change::Void(VoidReason::OtherTerm)
             }
@@ -316,7 +315,10 @@ impl Replicated {
         } else {
             Epoch(0)
         };
-        if current == given && given != Epoch(0) || mutated(Mutant::StaleProposalsApplied) {
+        if mutated(Mutant::StaleProposalsApplied) {
+            return Ok(());
+        }
+        if current == given && given != Epoch(0) {
             Ok(())
         } else {
             Err(StaleEpoch {

@@ -10,9 +10,9 @@ use crate::types::peer::Peer;
 use crate::types::time::Time;
 
 /// The same foreign cluster is reported by the same node at most this often, in probe intervals.
-const PROBES_A_REFUSAL: u32 = 10;
+const PROBES_PER_REJECTION: u32 = 10;
 /// Nodes of foreign clusters that are kept apart from each other in that.
-const MAX_REFUSALS: usize = 256;
+const MAX_REJECTIONS: usize = 256;
 
 impl Membership {
     /// The cluster of that node, if it is not the one of this node.
@@ -22,7 +22,7 @@ impl Membership {
     }
 
     /// Two clusters of one name never merge. Both are told, and neither believes anything.
-    pub(super) fn refuse(&mut self, from: &Peer, packet: &Packet, cluster: ClusterId) {
+    pub(super) fn reject_foreign(&mut self, from: &Peer, packet: &Packet, cluster: ClusterId) {
         self.counters.add("gossip of another cluster");
         let node = &from.instance.node;
         if !self.report_foreign(self.now, node, cluster) {
@@ -55,12 +55,12 @@ impl Membership {
         cluster: ClusterId,
     ) -> bool {
         self.advance(now);
-        let again = self.timing.probe * PROBES_A_REFUSAL;
-        self.refusals.retain(|_, at| *at + again > self.now);
-        if self.refusals.contains_key(node) || self.refusals.len() >= MAX_REFUSALS {
+        let again = self.timing.probe * PROBES_PER_REJECTION;
+        self.rejections.retain(|_, at| *at + again > self.now);
+        if self.rejections.contains_key(node) || self.rejections.len() >= MAX_REJECTIONS {
             return false;
         }
-        self.refusals.insert(node.clone(), self.now);
+        self.rejections.insert(node.clone(), self.now);
         self.outputs.push_back(MembershipOutput::ForeignCluster {
             node: node.clone(),
             cluster,
@@ -70,14 +70,14 @@ impl Membership {
 
     pub(super) fn handle_message(&mut self, mut message: SwimMessage) {
         let is_undead = message.header.message == Message::TurnUndead;
-        if self.farewell.is_some() {
+        if self.leave_notices.is_some() {
             // Two nodes that both leave would otherwise answer each other's goodbye for ever.
-            let is_goodbye = message
+            let is_leave_notice = message
                 .members
                 .iter()
                 .any(|member| *member.id() == message.header.src && member.state() == State::Down);
-            if !is_undead && !is_goodbye {
-                self.send_goodbye(message.header.src);
+            if !is_undead && !is_leave_notice {
+                self.send_leave_notice(message.header.src);
             }
             return;
         }
@@ -87,7 +87,7 @@ impl Membership {
             // Another run of this node lives, or lived, and this one is not meant.
             self.counters.add("gossip for another run");
             if dst.node == own.node && self.foreign(dst).is_none() {
-                self.hear_of_run(dst.boot);
+                self.observe_own_incarnation(dst.boot);
             }
             return;
         }
@@ -99,11 +99,11 @@ impl Membership {
             }
             message.header.dst = own;
         }
-        if !self.screen(&mut message) {
+        if !self.sanitise(&mut message) {
             return self.counters.add("malformed gossip");
         }
-        if let Some(took) = self.swim.answered_after(self.now, &message) {
-            self.note_round_trip(&message.header.src.node, took);
+        if let Some(took) = self.swim.round_trip_of(self.now, &message) {
+            self.record_round_trip(&message.header.src.node, took);
         }
         let is_feed = message.header.message == Message::Feed;
         self.swim.handle_message(self.now, &message);
@@ -116,14 +116,14 @@ impl Membership {
     }
 
     /// Somebody speaks of a run of this node. Of two runs the newer one stands: everybody else believes it, too.
-    pub(super) fn hear_of_run(&mut self, boot: BootId) {
+    pub(super) fn observe_own_incarnation(&mut self, boot: BootId) {
         if boot > self.instance.boot {
             self.outputs.push_back(MembershipOutput::Superseded(boot));
         }
     }
 
     /// Takes out what must not be believed; whether the rest makes sense.
-    fn screen(&mut self, message: &mut SwimMessage) -> bool {
+    fn sanitise(&mut self, message: &mut SwimMessage) -> bool {
         let own = self.swim.identity().clone();
         let about = match &message.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
@@ -135,7 +135,7 @@ impl Membership {
         if about.is_some_and(|about| about.node == own.node) {
             return false;
         }
-        let mut newest_run = own.boot;
+        let mut newest_incarnation = own.boot;
         let mut room = MAX_KNOWN.saturating_sub(self.known.len());
         let mut dropped = Vec::new();
         message.members.retain(|member| {
@@ -143,7 +143,7 @@ impl Membership {
             let reason = if self.foreign(id).is_some() {
                 Some("gossip about another cluster")
             } else if id.node == own.node {
-                newest_run = newest_run.max(id.boot);
+                newest_incarnation = newest_incarnation.max(id.boot);
                 (*id > own).then_some("gossip about another run of this node")
             } else if !self.known.contains_key(&id.node) {
                 let full = room == 0;
@@ -156,7 +156,7 @@ impl Membership {
             // An earlier self of this node is nothing to remember; whoever speaks of it hears from the present one.
             reason.is_none() && (id.node != own.node || *id == own)
         });
-        self.hear_of_run(newest_run);
+        self.observe_own_incarnation(newest_incarnation);
         let src = &message.header.src;
         let full = self.known.len() >= MAX_KNOWN && !self.known.contains_key(&src.node);
         dropped

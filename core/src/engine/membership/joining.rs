@@ -10,20 +10,20 @@ use rand_chacha::ChaCha8Rng;
 use crate::types::time::Time;
 
 /// Addresses asked in one round while alone.
-const SEEDS_A_ROUND_ALONE: usize = 8;
+const SEEDS_PER_ROUND_ALONE: usize = 8;
 /// Seeds that are no members, asked in one round otherwise.
-const SEEDS_A_ROUND: usize = 2;
+const SEEDS_PER_ROUND: usize = 2;
 /// Addresses of forgotten members that are remembered.
 const MAX_LOST: usize = 32;
 /// Failed members asked in one round.
-const FAILED_A_ROUND: usize = 3;
+const FAILED_PER_ROUND: usize = 3;
 /// While alone the interval doubles this often, from one probe interval.
 const MAX_DOUBLINGS: u32 = 4;
 /// The interval otherwise, in probe intervals. A member that comes back without its memory must be found before it forms a
 /// cluster of its own (rule B5).
-const PROBES_A_ROUND: u32 = 8;
+const PROBES_PER_ROUND: u32 = 8;
 /// A node that is learning asks members for more of them this often in a probe interval.
-const CATCH_UPS_A_PROBE: u32 = 4;
+const CATCH_UPS_PER_PROBE: u32 = 4;
 /// A feed holds a random part of the members. The node stops asking when it could have been told all of them so many times over, and
 /// has learnt nothing.
 const FRUITLESS_CATCH_UPS: u32 = 8;
@@ -82,7 +82,7 @@ impl Joining {
         let wait = if alone {
             self.probe
         } else {
-            self.probe * PROBES_A_ROUND
+            self.probe * PROBES_PER_ROUND
         };
         let at = now + wait;
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
@@ -93,7 +93,7 @@ impl Joining {
         let feeds_for_all = (known / fed.max(SMALLEST_FULL_FEED)).max(1);
         self.catch_ups = FRUITLESS_CATCH_UPS * feeds_for_all as u32;
         self.catch_up
-            .get_or_insert(now + self.probe / CATCH_UPS_A_PROBE);
+            .get_or_insert(now + self.probe / CATCH_UPS_PER_PROBE);
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
@@ -110,7 +110,7 @@ impl Joining {
             self.probe * (1 << (self.rounds_alone - 1).min(MAX_DOUBLINGS))
         } else {
             self.rounds_alone = 0;
-            self.probe * PROBES_A_ROUND
+            self.probe * PROBES_PER_ROUND
         };
         // Nodes that started together must not ask in step for ever.
         let jitter = wait / 1000 * rng.random_range(0..250);
@@ -128,7 +128,7 @@ impl Joining {
         let due = self.catch_up.is_some_and(|at| at <= now);
         if due {
             self.catch_ups = self.catch_ups.saturating_sub(1);
-            let again = now + self.probe / CATCH_UPS_A_PROBE;
+            let again = now + self.probe / CATCH_UPS_PER_PROBE;
             self.catch_up = (self.catch_ups > 0).then_some(again);
         }
         due
@@ -141,9 +141,9 @@ impl Joining {
         is_member: impl Fn(&SocketAddr) -> bool,
     ) -> Vec<SocketAddr> {
         let count = if alone {
-            SEEDS_A_ROUND_ALONE
+            SEEDS_PER_ROUND_ALONE
         } else {
-            SEEDS_A_ROUND
+            SEEDS_PER_ROUND
         };
         let all: Vec<SocketAddr> = self.seeds.iter().chain(&self.lost).copied().collect();
         let turn = (0..all.len()).map(|at| all[(self.cursor + at) % all.len()]);
@@ -157,9 +157,9 @@ impl Joining {
     }
 
     /// Some of the failed members, at random.
-    pub(super) fn some_of<T>(mut failed: Vec<T>, rng: &mut ChaCha8Rng) -> Vec<T> {
+    pub(super) fn sample<T>(mut failed: Vec<T>, rng: &mut ChaCha8Rng) -> Vec<T> {
         let mut chosen = Vec::new();
-        while !failed.is_empty() && chosen.len() < FAILED_A_ROUND {
+        while !failed.is_empty() && chosen.len() < FAILED_PER_ROUND {
             chosen.push(failed.swap_remove(rng.random_range(0..failed.len())));
         }
         chosen
@@ -230,7 +230,7 @@ mod tests {
         let mut joining = Joining::new(PROBE);
         joining.start(Time(0), vec![addr(1)]);
         assert!(joining.begin_round(Time(0), false, &mut rng));
-        assert!(joining.poll_timeout().unwrap() >= Time(0) + PROBE * PROBES_A_ROUND);
+        assert!(joining.poll_timeout().unwrap() >= Time(0) + PROBE * PROBES_PER_ROUND);
         joining.wake(Time(5), true);
         assert_eq!(joining.poll_timeout(), Some(Time(5) + PROBE));
     }

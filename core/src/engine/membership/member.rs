@@ -58,7 +58,7 @@ impl Member {
     }
 
     /// Whether it has announced that it leaves, and may be gone by now.
-    pub(crate) fn is_going(&self) -> bool {
+    pub(crate) fn is_leaving_or_left(&self) -> bool {
         matches!(self.state, MemberState::Leaving | MemberState::Left)
     }
 
@@ -87,8 +87,8 @@ impl Member {
         now: Time,
     ) -> Option<MemberEvent> {
         let mut next = Self::new(identity, state, now);
-        let same_run = next.instance == self.instance;
-        if same_run {
+        let same_incarnation = next.instance == self.instance;
+        if same_incarnation {
             next.tag_version = self.tag_version;
             next.tags = self.tags.clone();
             if state == self.state {
@@ -102,7 +102,7 @@ impl Member {
             (false, _) => None,
             (true, MemberState::Left) => Some(MemberEvent::Left(instance)),
             (true, MemberState::Failed) => Some(MemberEvent::Failed(instance)),
-            (true, _) if !same_run => Some(MemberEvent::Joined(instance)),
+            (true, _) if !same_incarnation => Some(MemberEvent::Joined(instance)),
             (true, _) => self
                 .differs_visibly(&next)
                 .then_some(MemberEvent::Updated(instance)),

@@ -61,7 +61,7 @@ use swim::Swim;
 use tag_pulls::TagPulls;
 
 /// How often goodbyes are repeated while the node is still driven.
-const GOODBYE_ROUNDS: u32 = 3;
+const LEAVE_NOTICE_ROUNDS: u32 = 3;
 
 /// The times of gossip.
 #[derive(Clone, Debug)]
@@ -162,7 +162,7 @@ pub struct Membership {
     profile: Profile,
     next_revision: Time,
     /// Rounds of goodbyes still to come, and when, once the node has left.
-    farewell: Option<(u32, Time)>,
+    leave_notices: Option<(u32, Time)>,
     /// The recovered cluster that has replaced this node's. It is announced with the goodbyes.
     replaced_by: Option<ClusterId>,
 
@@ -183,8 +183,8 @@ pub struct Membership {
     heard: Option<ClusterId>,
     next_sweep: Option<Time>,
     /// When suspects are asked whether they live.
-    next_question: Option<Time>,
-    refusals: BTreeMap<NodeId, Time>,
+    next_suspect_ping: Option<Time>,
+    rejections: BTreeMap<NodeId, Time>,
 
     outputs: VecDeque<MembershipOutput>,
     counters: Counters,
@@ -222,7 +222,7 @@ impl Membership {
             instance: config.instance.clone(),
             profile,
             next_revision: now,
-            farewell: None,
+            leave_notices: None,
             replaced_by: None,
             swim: Swim::new(identity, &config.timing, swim_rng),
             joining: Joining::new(config.timing.probe),
@@ -235,8 +235,8 @@ impl Membership {
             revision: 0,
             heard: None,
             next_sweep: None,
-            next_question: None,
-            refusals: BTreeMap::new(),
+            next_suspect_ping: None,
+            rejections: BTreeMap::new(),
             outputs: VecDeque::new(),
             counters: Counters::default(),
             timing: config.timing,
@@ -249,7 +249,7 @@ impl Membership {
         let seeds: BTreeSet<_> = seeds.iter().map(|seed| portable(*seed)).collect();
         let others = seeds.into_iter().filter(|seed| *seed != self.profile.addr);
         self.joining.start(now, others.collect());
-        self.reach_out();
+        self.send_join_requests();
     }
 
     /// A gossip packet. Whatever is wrong with it is counted and dropped.
@@ -267,11 +267,11 @@ impl Membership {
             return self.counters.add("gossip with a claimed sender");
         }
         if let Some(cluster) = self.foreign(sender) {
-            return self.refuse(from, &packet, cluster);
+            return self.reject_foreign(from, &packet, cluster);
         }
         if sender.node == self.instance.node {
             self.counters.add("gossip of another run of this node");
-            return self.hear_of_run(sender.boot);
+            return self.observe_own_incarnation(sender.boot);
         }
         match packet {
             Packet::Refusal(_) => {}
@@ -292,10 +292,10 @@ impl Membership {
     /// Fires what is due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.advance(now);
-        if self.farewell.is_some() {
-            return self.say_goodbye();
+        if self.leave_notices.is_some() {
+            return self.send_leave_notices();
         }
-        self.stand_still();
+        self.detect_suspension();
         if self.next_revision <= now {
             self.revise();
         }
@@ -305,14 +305,14 @@ impl Membership {
         if self.next_sweep.is_some_and(|at| at <= now) {
             self.sweep();
         }
-        self.question_suspects();
-        self.reach_out();
+        self.ping_suspects();
+        self.send_join_requests();
         self.pull_tags();
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due; `None`: not before the next call of another kind.
     pub fn poll_timeout(&self) -> Option<Time> {
-        if let Some((rounds, at)) = self.farewell {
+        if let Some((rounds, at)) = self.leave_notices {
             return (rounds > 0).then_some(at);
         }
         let revision = (self.profile != self.swim.identity().profile).then_some(self.next_revision);
@@ -320,7 +320,7 @@ impl Membership {
             revision,
             self.swim.poll_timeout(),
             self.next_sweep,
-            self.next_question,
+            self.next_suspect_ping,
             self.joining.poll_timeout(),
             self.pulls.poll_timeout(),
         ];
@@ -479,15 +479,15 @@ impl Membership {
     /// The last word: others see that this node left. Afterwards the machine only repeats that.
     pub fn leave(&mut self, now: Time) {
         self.advance(now);
-        if self.farewell.is_some() {
+        if self.leave_notices.is_some() {
             return;
         }
         self.profile.leaving = true;
         self.revise();
         self.swim.stop();
-        self.show_own(MemberState::Left);
-        self.farewell = Some((GOODBYE_ROUNDS, now));
-        self.say_goodbye();
+        self.set_own_state(MemberState::Left);
+        self.leave_notices = Some((LEAVE_NOTICE_ROUNDS, now));
+        self.send_leave_notices();
     }
 
     /// As [`leave`](Self::leave), and tells the members that a recovered cluster has replaced theirs.
@@ -503,7 +503,7 @@ impl Membership {
     }
 
     /// A timer that is late by more than a probe interval: this process did not run.
-    fn stand_still(&mut self) {
+    fn detect_suspension(&mut self) {
         let late = self.swim.poll_timeout().map(|due| self.now.since(due));
         if let Some(stalled) = late.filter(|late| *late > self.timing.probe) {
             self.counters.add("gossip timers late");
@@ -512,7 +512,7 @@ impl Membership {
     }
 
     /// Asks seeds and missing members to be let in, and a member for more members.
-    fn reach_out(&mut self) {
+    fn send_join_requests(&mut self) {
         if self.joining.poll_timeout().is_none_or(|at| at > self.now) {
             return;
         }
@@ -534,20 +534,20 @@ impl Membership {
             if failed.is_empty() && !self.joining.has_seeds() {
                 self.joining.rest();
             }
-            to.extend(Joining::some_of(failed, &mut self.rng));
-            to.into_iter().for_each(|to| self.ask(to));
+            to.extend(Joining::sample(failed, &mut self.rng));
+            to.into_iter().for_each(|to| self.send_join(to));
         }
         if self.joining.begin_catch_up(self.now) {
             let there = self.known.values().filter(|known| known.state.is_there());
             let there: Vec<_> = there.map(|known| known.identity.peer_addr()).collect();
             if !there.is_empty() {
                 let chosen = self.rng.random_range(0..there.len());
-                self.ask(there[chosen].clone());
+                self.send_join(there[chosen].clone());
             }
         }
     }
 
-    fn ask(&mut self, to: PeerAddr) {
+    fn send_join(&mut self, to: PeerAddr) {
         let join = Packet::Join(self.swim.identity().clone());
         self.send(to, &join);
     }
@@ -571,7 +571,7 @@ impl Membership {
     }
 
     fn flush(&mut self) {
-        for _ in 0..self.swim.take_refused() {
+        for _ in 0..self.swim.take_rejected() {
             self.counters.add("gossip refused by SWIM");
         }
         for (to, body) in self.swim.take_sends() {

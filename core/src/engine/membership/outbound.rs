@@ -8,7 +8,7 @@ use super::packet::{Packet, SwimMessage};
 use super::{MemberState, Membership};
 
 /// Members that are told goodbye directly.
-const GOODBYES: usize = 16;
+const LEAVE_NOTICE_FAN_OUT: usize = 16;
 /// First protocol version with [`Packet::Replaced`].
 const REPLACED_SINCE: u8 = 4;
 
@@ -17,7 +17,7 @@ impl Membership {
     /// each change makes SWIM begin anew with its probes.
     pub(super) fn revise(&mut self) {
         let current = self.swim.identity();
-        if current.profile == self.profile || self.farewell.is_some() {
+        if current.profile == self.profile || self.leave_notices.is_some() {
             return;
         }
         if let Some(next) = current.successor(self.profile.clone()) {
@@ -30,10 +30,10 @@ impl Membership {
         } else {
             MemberState::Alive
         };
-        self.show_own(state);
+        self.set_own_state(state);
     }
 
-    pub(super) fn show_own(&mut self, state: MemberState) {
+    pub(super) fn set_own_state(&mut self, state: MemberState) {
         if let Some(own) = self.members.get_mut(&self.instance.node)
             && own.state != state
         {
@@ -44,27 +44,27 @@ impl Membership {
     }
 
     /// Goodbyes to some members that are there, a few times while the node is still driven.
-    pub(super) fn say_goodbye(&mut self) {
+    pub(super) fn send_leave_notices(&mut self) {
         let Some((rounds, _)) = self
-            .farewell
+            .leave_notices
             .filter(|(rounds, at)| *rounds > 0 && *at <= self.now)
         else {
             return;
         };
-        self.farewell = Some((rounds - 1, self.now + self.timing.probe / 2));
+        self.leave_notices = Some((rounds - 1, self.now + self.timing.probe / 2));
         let mut peers: Vec<_> = self
             .known
             .values()
             .filter(|known| known.state.is_there())
             .map(|known| known.identity.clone())
             .collect();
-        for _ in 0..GOODBYES.min(peers.len()) {
+        for _ in 0..LEAVE_NOTICE_FAN_OUT.min(peers.len()) {
             let peer = peers.swap_remove(self.rng.random_range(0..peers.len()));
-            self.send_goodbye(peer);
+            self.send_leave_notice(peer);
         }
     }
 
-    pub(super) fn send_goodbye(&mut self, to: Identity) {
+    pub(super) fn send_leave_notice(&mut self, to: Identity) {
         let own = self.swim.identity().clone();
         let peer = to.peer_addr();
         if let Some(by) = self.replaced_by
@@ -72,7 +72,7 @@ impl Membership {
         {
             self.send(peer.clone(), &Packet::Replaced(own.clone(), by));
         }
-        let goodbye = Packet::Swim(Box::new(SwimMessage {
+        let notice = Packet::Swim(Box::new(SwimMessage {
             header: Header {
                 src: own.clone(),
                 src_incarnation: 0,
@@ -81,6 +81,6 @@ impl Membership {
             },
             members: vec![SwimMember::down(own)],
         }));
-        self.send(peer, &goodbye);
+        self.send(peer, &notice);
     }
 }

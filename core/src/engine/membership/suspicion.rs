@@ -9,14 +9,14 @@ use super::Membership;
 use super::packet::{Packet, SwimMessage};
 
 /// How often a suspect is asked in a probe interval.
-const QUESTIONS_A_PROBE: u32 = 2;
+const SUSPECT_PINGS_PER_PROBE: u32 = 2;
 /// Suspects that are asked in one round.
-const MAX_QUESTIONED: usize = 32;
+const MAX_SUSPECTS_PER_ROUND: usize = 32;
 
 impl Membership {
     /// A ping that carries the accusation: the answer carries the denial.
-    pub(super) fn question_suspects(&mut self) {
-        if self.next_question.is_none_or(|at| at > self.now) {
+    pub(super) fn ping_suspects(&mut self) {
+        if self.next_suspect_ping.is_none_or(|at| at > self.now) {
             return;
         }
         let suspects = self.swim.states();
@@ -25,11 +25,11 @@ impl Membership {
             .cloned()
             .collect();
         suspects.sort_by(|a, b| a.id().cmp(b.id()));
-        let again = self.now + self.timing.probe / QUESTIONS_A_PROBE;
-        self.next_question = (!suspects.is_empty()).then_some(again);
-        for suspect in suspects.into_iter().take(MAX_QUESTIONED) {
+        let again = self.now + self.timing.probe / SUSPECT_PINGS_PER_PROBE;
+        self.next_suspect_ping = (!suspects.is_empty()).then_some(again);
+        for suspect in suspects.into_iter().take(MAX_SUSPECTS_PER_ROUND) {
             let to = suspect.id().peer_addr();
-            let question = Packet::Swim(Box::new(SwimMessage {
+            let ping = Packet::Swim(Box::new(SwimMessage {
                 header: Header {
                     src: self.swim.identity().clone(),
                     src_incarnation: 0,
@@ -38,7 +38,7 @@ impl Membership {
                 },
                 members: vec![suspect],
             }));
-            self.send(to, &question);
+            self.send(to, &ping);
         }
     }
 }

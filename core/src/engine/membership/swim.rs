@@ -20,11 +20,11 @@ use crate::types::timeout_scale::TimeoutScale;
 /// Members asked to probe on our behalf, and told of news at once.
 const FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// An answer to a probe is late after this part of the interval; then others are asked to try.
-const LATE_PART: u32 = 3;
+const PROBE_TIMEOUT_DIVISOR: u32 = 3;
 /// News is repeated several times within one probe interval, so that it outruns suspicion.
-const GOSSIPS_A_PROBE: u32 = 4;
+const GOSSIPS_PER_PROBE: u32 = 4;
 /// Anti-entropy: a member is asked for the members that it knows every so many probe intervals.
-const PROBES_A_FEED: u32 = 25;
+const PROBES_PER_FEED: u32 = 25;
 
 /// Probes whose answers may still come.
 const MAX_PROBES: usize = 64;
@@ -35,7 +35,7 @@ pub(super) struct Swim {
     config: Config,
     timers: Timers,
     /// Timers for repeating news, put aside while there is none.
-    resting: Vec<Timer<Identity>>,
+    parked: Vec<Timer<Identity>>,
     /// What is to be sent, to whom, in SWIM's format.
     sends: Vec<(Identity, Vec<u8>)>,
     /// The latest probes of ours: whom, by which number, and when.
@@ -43,7 +43,7 @@ pub(super) struct Swim {
     /// The number of the latest probe out of turn.
     extra_probes: ProbeNumber,
     /// Calls that foca refused; each is a packet that was well-formed but made no sense.
-    refused: u64,
+    rejected: u64,
 }
 
 struct Timers {
@@ -87,7 +87,7 @@ fn config(timing: &MembershipTiming) -> Config {
     };
     Config {
         probe_period: timing.probe,
-        probe_rtt: timing.probe / LATE_PART,
+        probe_rtt: timing.probe / PROBE_TIMEOUT_DIVISOR,
         num_indirect_probes: FAN_OUT,
         max_transmissions: transmissions(1),
         suspect_to_down_after: timing.suspect,
@@ -95,10 +95,10 @@ fn config(timing: &MembershipTiming) -> Config {
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_SWIM_BYTES).unwrap_or(NonZeroUsize::MIN),
         notify_down_members: true,
-        periodic_announce: periodic(timing.probe * PROBES_A_FEED, NonZeroUsize::MIN),
+        periodic_announce: periodic(timing.probe * PROBES_PER_FEED, NonZeroUsize::MIN),
         // The owner does that, also while no member is known to be up, when foca's timers rest.
         periodic_announce_to_down_members: None,
-        periodic_gossip: periodic(timing.probe / GOSSIPS_A_PROBE, FAN_OUT),
+        periodic_gossip: periodic(timing.probe / GOSSIPS_PER_PROBE, FAN_OUT),
     }
 }
 
@@ -122,11 +122,11 @@ impl Swim {
                 count: 0,
                 pace: TimeoutScale::GIVEN,
             },
-            resting: Vec::new(),
+            parked: Vec::new(),
             sends: Vec::new(),
             probes: VecDeque::new(),
             extra_probes: ProbeNumber::MAX / 2,
-            refused: 0,
+            rejected: 0,
         }
     }
 
@@ -145,8 +145,8 @@ impl Swim {
     }
 
     /// Calls refused since this was last asked.
-    pub(super) fn take_refused(&mut self) -> u64 {
-        std::mem::take(&mut self.refused)
+    pub(super) fn take_rejected(&mut self) -> u64 {
+        std::mem::take(&mut self.rejected)
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) has something to do.
@@ -175,20 +175,20 @@ impl Swim {
         let due = std::mem::replace(&mut self.timers.due, due);
         for timer in due.into_values() {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
-                self.resting.push(timer);
+                self.parked.push(timer);
                 continue;
             }
             let probes = matches!(timer, Timer::ProbeRandomMember(_));
             let sent_before = self.sends.len();
             self.call(now, |foca, effects| foca.handle_timer(timer, effects));
             if probes {
-                self.note_probe(now, sent_before);
+                self.record_probe(now, sent_before);
             }
         }
         true
     }
 
-    fn note_probe(&mut self, now: Time, sent_before: usize) {
+    fn record_probe(&mut self, now: Time, sent_before: usize) {
         for (to, packet) in &self.sends[sent_before..] {
             if let Ok(header) = Codec.decode_header(&mut packet.as_slice())
                 && let Message::Ping(number) = header.message
@@ -214,11 +214,11 @@ impl Swim {
             members: Vec::new(),
         };
         self.sends.push((member, probe.encode().to_vec()));
-        self.note_probe(now, self.sends.len() - 1);
+        self.record_probe(now, self.sends.len() - 1);
     }
 
     /// How long the answer to a probe took, if this is one.
-    pub(super) fn answered_after(&mut self, now: Time, message: &SwimMessage) -> Option<Duration> {
+    pub(super) fn round_trip_of(&mut self, now: Time, message: &SwimMessage) -> Option<Duration> {
         let Message::Ack(number) = message.header.message else {
             return None;
         };
@@ -274,7 +274,7 @@ impl Swim {
     /// Never again: all timers are dropped.
     pub(super) fn stop(&mut self) {
         self.timers.due.clear();
-        self.resting.clear();
+        self.parked.clear();
     }
 
     fn call(
@@ -291,12 +291,12 @@ impl Swim {
             sends: &mut self.sends,
         };
         if act(&mut self.foca, &mut effects).is_err() {
-            self.refused += 1;
+            self.rejected += 1;
         }
         if self.foca.updates_backlog() > 0 {
             // As long as news would wait on average if the timer had gone on.
-            let after = self.config.probe_period / GOSSIPS_A_PROBE / 2;
-            for timer in self.resting.drain(..) {
+            let after = self.config.probe_period / GOSSIPS_PER_PROBE / 2;
+            for timer in self.parked.drain(..) {
                 effects.submit_after(timer, after);
             }
         }

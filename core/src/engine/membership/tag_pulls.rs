@@ -12,14 +12,14 @@ pub(super) const MAX_PULLS: usize = 8;
 /// A pull that was not answered by then counts as failed.
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait after a failure.
-const MAX_WAIT: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Pull {
     failures: u32,
     /// Under way: when it counts as failed. Otherwise: when it may begin.
     at: Time,
-    under_way: bool,
+    in_flight: bool,
 }
 
 /// The members whose tags are older than gossip says.
@@ -44,7 +44,7 @@ impl TagPulls {
             let pull = Pull {
                 failures: 0,
                 at: now,
-                under_way: false,
+                in_flight: false,
             };
             self.pulls.insert(node.clone(), pull);
         }
@@ -60,8 +60,8 @@ impl TagPulls {
         if let Some(pull) = self.pulls.get_mut(node) {
             let wait = self.wait * (1 << pull.failures.min(16));
             pull.failures += 1;
-            pull.at = now + wait.min(MAX_WAIT);
-            pull.under_way = false;
+            pull.at = now + wait.min(MAX_BACKOFF);
+            pull.in_flight = false;
         }
     }
 
@@ -71,35 +71,35 @@ impl TagPulls {
             return Vec::new();
         }
         let late = |(node, pull): (&NodeId, &Pull)| {
-            (pull.under_way && pull.at <= now).then(|| node.clone())
+            (pull.in_flight && pull.at <= now).then(|| node.clone())
         };
         let late: Vec<_> = self.pulls.iter().filter_map(late).collect();
         late.iter().for_each(|node| self.failed(now, node));
-        let free = MAX_PULLS - self.under_way();
+        let free = MAX_PULLS - self.in_flight();
         let mut due: Vec<_> = self
             .pulls
             .iter()
-            .filter(|(_, pull)| !pull.under_way && pull.at <= now)
+            .filter(|(_, pull)| !pull.in_flight && pull.at <= now)
             .map(|(node, pull)| (pull.at, node.clone()))
             .collect();
         due.sort();
         due.truncate(free);
         for (_, node) in &due {
             if let Some(pull) = self.pulls.get_mut(node) {
-                pull.under_way = true;
+                pull.in_flight = true;
                 pull.at = now + PULL_TIMEOUT;
             }
         }
         due.into_iter().map(|(_, node)| node).collect()
     }
 
-    pub(super) fn under_way(&self) -> usize {
-        self.pulls.values().filter(|pull| pull.under_way).count()
+    pub(super) fn in_flight(&self) -> usize {
+        self.pulls.values().filter(|pull| pull.in_flight).count()
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        let full = self.under_way() >= MAX_PULLS;
-        let waits = self.pulls.values().filter(|pull| pull.under_way || !full);
+        let full = self.in_flight() >= MAX_PULLS;
+        let waits = self.pulls.values().filter(|pull| pull.in_flight || !full);
         waits.map(|pull| pull.at).min()
     }
 }
@@ -144,7 +144,7 @@ mod tests {
             now = next;
         }
         assert_eq!(&waits[..3], [WAIT, WAIT * 2, WAIT * 4]);
-        assert_eq!(waits[11], MAX_WAIT);
+        assert_eq!(waits[11], MAX_BACKOFF);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::types::time::Time;
 
 /// A dead member is remembered, though not shown, for so many `stale_after`: it may be the other half of a long
 /// partition, and old gossip must not bring it back.
-const REMEMBERED: u32 = 4;
+const RETENTION_FACTOR: u32 = 4;
 
 impl Membership {
     /// Compares with what SWIM knows now; how many members are there that were not.
@@ -34,8 +34,8 @@ impl Membership {
             self.heard = clusters.min();
             self.swim.resize(self.known.len());
         }
-        let question = self.next_question.unwrap_or(self.now);
-        self.next_question = any_suspect.then_some(question);
+        let ping_at = self.next_suspect_ping.unwrap_or(self.now);
+        self.next_suspect_ping = any_suspect.then_some(ping_at);
         self.flush();
         joined
     }
@@ -112,7 +112,7 @@ impl Membership {
     }
 
     /// The group has the node.
-    pub(in crate::engine) fn take_back(&mut self, node: &NodeId) {
+    pub(in crate::engine) fn readmit(&mut self, node: &NodeId) {
         if !self.group.contains(node) {
             self.group.insert(node.clone());
         }
@@ -128,7 +128,7 @@ impl Membership {
     /// Hides members that are gone for long, and forgets those gone for much longer.
     pub(super) fn sweep(&mut self) {
         let (now, shown) = (self.now, self.timing.stale_after);
-        let remembered = shown.saturating_mul(REMEMBERED);
+        let remembered = shown.saturating_mul(RETENTION_FACTOR);
         let mut next: Option<Time> = None;
         let (mut forgotten, mut any_lost) = (Vec::new(), false);
         for (node, known) in self

@@ -9,17 +9,17 @@ use crate::types::timing::Timing;
 
 /// How far the application is behind the maps, and what waits for it.
 #[derive(Debug, Default)]
-pub(crate) struct CatchingUp {
+pub(crate) struct CatchUp {
     /// It has still to apply entries before this one.
     behind: Option<LogIndex>,
     /// To be acquired when it has. Invariant: empty, if it is not behind.
     deferred: BTreeMap<ShardId, Epoch>,
     /// When that takes too long.
-    give_up_at: Option<Time>,
+    deadline: Option<Time>,
 }
 
-impl CatchingUp {
-    pub(crate) fn is_over(&self) -> bool {
+impl CatchUp {
+    pub(crate) fn is_caught_up(&self) -> bool {
         self.behind.is_none()
     }
 
@@ -39,17 +39,17 @@ impl CatchingUp {
     }
 
     /// These are to be acquired. Returns those that need not wait.
-    pub(crate) fn hold_back(
+    pub(crate) fn defer(
         &mut self,
         now: Time,
         timing: &Timing,
         shards: Vec<(ShardId, Epoch)>,
     ) -> Vec<(ShardId, Epoch)> {
-        if self.is_over() || shards.is_empty() {
+        if self.is_caught_up() || shards.is_empty() {
             return shards;
         }
         self.deferred.extend(shards);
-        self.give_up_at.get_or_insert(now + timing.acquire_timeout);
+        self.deadline.get_or_insert(now + timing.acquire_timeout);
         Vec::new()
     }
 
@@ -61,18 +61,18 @@ impl CatchingUp {
 
     /// What has waited too long.
     pub(crate) fn handle_timeout(&mut self, now: Time) -> Vec<(ShardId, Epoch)> {
-        match self.give_up_at {
+        match self.deadline {
             Some(at) if at <= now => self.take(),
             _ => Vec::new(),
         }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.give_up_at
+        self.deadline
     }
 
     fn take(&mut self) -> Vec<(ShardId, Epoch)> {
-        self.give_up_at = None;
+        self.deadline = None;
         std::mem::take(&mut self.deferred).into_iter().collect()
     }
 }

@@ -1,6 +1,6 @@
 //! Pings and pongs: grants of the lease, and what nodes acknowledge.
 
-use crate::engine::message::{Ping, Pong};
+use crate::engine::message::{Grant, Ping, Pong};
 use crate::engine::*;
 
 /// Most shards that one pong complains about; the others wait for their turn.
@@ -15,49 +15,56 @@ impl Engine {
         if self.config.settings.kind == MemberKind::NonMember {
             return;
         }
-        let old_term = ping.term < self.newest_term && !mutated(Mutant::GrantOfOldTerm);
-        let other_run = ping.boot != self.config.instance.boot;
-        let refused = old_term || other_run && !mutated(Mutant::BootIgnoredInGrant);
-        self.see_term(ping.term);
+        let mut old_term = ping.term < self.newest_term;
+        let mut other_incarnation = ping.boot != self.config.instance.boot;
+        // Deliberate faults.
+        old_term &= !mutated(Mutant::GrantOfOldTerm);
+        other_incarnation &= !mutated(Mutant::BootIgnoredInGrant);
+
+        let rejected = old_term || other_incarnation;
+        self.observe_term(ping.term);
         if !old_term {
             self.follow_heartbeat(heartbeat);
         }
-        let own_clock = |stamp: Time| stamp <= self.now && stamp >= self.stamps_from;
+        let own_clock = |stamp: Time| stamp <= self.now && stamp >= self.min_valid_stamp;
         match ping.grant.filter(|grant| own_clock(grant.stamp)) {
-            Some(_) if refused => self.counters.add("grants refused"),
+            Some(_) if rejected => self.counters.add("grants refused"),
             Some(grant) => {
-                let from = if mutated(Mutant::LeaseFromReceipt) {
-                    self.now
-                } else {
-                    grant.stamp
-                };
-                let lease = if mutated(Mutant::OwnLeaseLength) {
-                    self.config.settings.timing.lease
-                } else {
-                    grant.lease
-                };
-                let until = from + lease;
+                let until = self
+                    .faulty_grant_expiry(&grant)
+                    .unwrap_or(grant.stamp + grant.lease);
                 self.lease.grant(self.now, until, grant.map, self.latest());
             }
             None => {}
         }
-        self.dismissed |= !refused && ping.dismissed && self.is_leaving();
+        self.dismissed |= !rejected && ping.dismissed && self.is_leaving();
         self.send_pong(PeerAddr {
             node: Some(from.instance.node.clone()),
             addr: from.addr,
         });
     }
 
+    /// Deliberate faults that override when a grant expires. Always `None` in ordinary builds.
+    fn faulty_grant_expiry(&self, grant: &Grant) -> Option<Time> {
+        if mutated(Mutant::LeaseFromReceipt) {
+            Some(self.now + grant.lease)
+        } else if mutated(Mutant::OwnLeaseLength) {
+            Some(grant.stamp + self.config.settings.timing.lease)
+        } else {
+            None
+        }
+    }
+
     pub(crate) fn handle_pong(&mut self, from: &Peer, pong: &Pong, slowness: Duration) {
         if self.cluster != Some(pong.cluster) {
             return self.counters.add("pongs of another cluster");
         }
-        self.see_term(pong.term);
+        self.observe_term(pong.term);
         if from.instance.boot != pong.boot {
             return self.counters.add("pongs of another run");
         }
-        self.with_leading(|leading, cx, out, _| {
-            leading.handle_pong(cx, &from.instance, (pong, slowness), out);
+        self.with_leader_state(|leader, cx, out, _| {
+            leader.handle_pong(cx, &from.instance, (pong, slowness), out);
         });
     }
 
@@ -68,7 +75,7 @@ impl Engine {
             boot: self.config.instance.boot,
             stamp: self.now,
             term: self.newest_term,
-            applied: self.followed(),
+            applied: self.reported_applied(),
             acked: self.acked(),
             served: self.served(),
             unacquirable: self.serving.unacquirable().take(MAX_UNACQUIRABLE).collect(),
@@ -81,8 +88,8 @@ impl Engine {
 
     /// The latest proposal that this node has applied. One that owns nothing does not say so before its application has come as
     /// far: it could not acquire anything, so it is to be given nothing (rule S8).
-    fn followed(&self) -> LogIndex {
-        match self.is_owner() || self.catching_up.is_over() {
+    fn reported_applied(&self) -> LogIndex {
+        match self.is_owner() || self.catch_up.is_caught_up() {
             true => self.latest(),
             false => LogIndex(0),
         }

@@ -57,7 +57,7 @@ pub(crate) struct Serving {
     /// How many slots are open; all of them are desired.
     opened: usize,
     /// Nothing is served any more, whatever the maps say (rule S7).
-    put_down: bool,
+    released: bool,
     /// What the latest change of the maps closed.
     #[cfg(funk_mutants)]
     closed_latest: Vec<ShardId>,
@@ -71,35 +71,27 @@ impl Serving {
         committed: &ShardMap,
         pending: Option<&ShardMap>,
     ) -> Steps {
-        let pending = pending.filter(|_| !mutated(Mutant::ServesLostUntilCommit));
-        let former = mutated(Mutant::OwnerWithoutBoot)
-            .then(|| committed.member(&me.node))
-            .flatten()
-            .map(|member| member.instance.clone());
-        let me = former.as_ref().unwrap_or(me);
-        let committed = pending
-            .filter(|_| mutated(Mutant::ServesBeforeCommit))
-            .unwrap_or(committed);
+        let (me, committed, pending) = with_faults(me, committed, pending);
         let kept = |&(shard, epoch): &(ShardId, Epoch)| match pending {
             None => true,
             Some(map) => map.owner(shard) == Some(me) && map.epoch(shard) == epoch,
         };
         self.desired = committed.owned_by(me).filter(kept).collect();
-        if self.put_down {
+        if self.released {
             self.desired.clear();
         }
         self.step()
     }
 
     /// Rule S7: closes everything, for good.
-    pub(crate) fn put_down(&mut self) -> Steps {
-        self.put_down = true;
+    pub(crate) fn release_all(&mut self) -> Steps {
+        self.released = true;
         self.desired.clear();
         self.step()
     }
 
-    pub(crate) fn is_put_down(&self) -> bool {
-        self.put_down
+    pub(crate) fn is_released(&self) -> bool {
+        self.released
     }
 
     /// From what stands to what is desired.
@@ -163,8 +155,8 @@ impl Serving {
     fn acquiring(&mut self, shard: ShardId, epoch: Epoch) -> Option<&mut Slot> {
         let slot = self.slots.get_mut(&shard);
         slot.filter(|slot| {
-            let stands = slot.stage == Stage::Acquiring || mutated(Mutant::AcquiredUnchecked);
-            slot.epoch == epoch && stands
+            let is_acquiring = slot.stage == Stage::Acquiring || mutated(Mutant::AcquiredUnchecked);
+            slot.epoch == epoch && is_acquiring
         })
     }
 
@@ -267,8 +259,8 @@ impl Serving {
 
     pub(crate) fn check_invariants(&self) {
         // After every input so many would take a debug build longer than others wait for its answers.
-        const MOST: usize = 20_000;
-        if mutated(Mutant::AcquiredUnchecked) || self.slots.len() > MOST {
+        const MAX_CHECKED_SLOTS: usize = 20_000;
+        if mutated(Mutant::AcquiredUnchecked) || self.slots.len() > MAX_CHECKED_SLOTS {
             return;
         }
         for (shard, slot) in &self.slots {
@@ -286,5 +278,23 @@ impl Serving {
         }
         let open = |slot: &&Slot| slot.stage == Stage::Open;
         assert_eq!(self.slots.values().filter(open).count(), self.opened);
+    }
+}
+
+/// Deliberate faults that falsify the arguments of [`Serving::set_maps`]. Returns them unchanged in ordinary builds.
+fn with_faults<'a>(
+    me: &'a Instance,
+    committed: &'a ShardMap,
+    pending: Option<&'a ShardMap>,
+) -> (&'a Instance, &'a ShardMap, Option<&'a ShardMap>) {
+    if mutated(Mutant::ServesLostUntilCommit) {
+        (me, committed, None)
+    } else if mutated(Mutant::ServesBeforeCommit) {
+        (me, pending.unwrap_or(committed), pending)
+    } else if mutated(Mutant::OwnerWithoutBoot) {
+        let former = committed.member(&me.node).map(|member| &member.instance);
+        (former.unwrap_or(me), committed, pending)
+    } else {
+        (me, committed, pending)
     }
 }

@@ -11,12 +11,12 @@ impl Engine {
         let steps = self
             .serving
             .set_maps(&self.config.instance, &self.committed, pending);
-        self.take_steps(steps);
+        self.apply_steps(steps);
         self.lease.applied(self.now, self.latest());
     }
 
-    pub(crate) fn take_steps(&mut self, steps: Steps) {
-        let never_held = self.catching_up.forget(&steps.close);
+    pub(crate) fn apply_steps(&mut self, steps: Steps) {
+        let never_held = self.catch_up.forget(&steps.close);
         if !steps.close.is_empty() {
             let mut held = steps.close.clone();
             held.retain(|shard| !never_held.contains(shard));
@@ -26,8 +26,8 @@ impl Engine {
             self.emit(Event::ShardsLost(steps.close));
         }
         let due = self
-            .catching_up
-            .hold_back(self.now, &self.config.settings.timing, steps.acquire);
+            .catch_up
+            .defer(self.now, &self.config.settings.timing, steps.acquire);
         self.acquire(due);
         if !steps.open.is_empty() {
             self.outputs.push_back(Output::Open(steps.open.clone()));
@@ -35,7 +35,7 @@ impl Engine {
         }
         if !never_held.is_empty() {
             let steps = self.serving.drained(&Vec::from_iter(never_held));
-            self.take_steps(steps);
+            self.apply_steps(steps);
         }
     }
 
@@ -46,8 +46,8 @@ impl Engine {
     }
 
     /// What waits for the application for longer than a hook may take counts as a hook that failed: the leader learns of it.
-    pub(crate) fn give_up_catching_up(&mut self) {
-        let failed = self.catching_up.handle_timeout(self.now);
+    pub(crate) fn check_catch_up_timeout(&mut self) {
+        let failed = self.catch_up.handle_timeout(self.now);
         if !failed.is_empty() {
             self.counters
                 .add("shards not acquired because the application was behind");
@@ -72,15 +72,15 @@ impl Engine {
             self.emit(Event::AcquireFailed { shard, epoch });
         }
         let steps = self.serving.acquired(self.now, shards, failed);
-        self.take_steps(steps);
+        self.apply_steps(steps);
     }
 
     /// Rule L3: a leader that hears a quorum needs no grant for itself.
     pub(crate) fn serve_own_shards(&mut self) {
         let until = self
-            .leading
+            .leader_state
             .as_ref()
-            .and_then(|leading| leading.acts_until(&self.config.settings.timing));
+            .and_then(|leader| leader.active_until(&self.config.settings.timing));
         if let Some(until) = until {
             self.lease.extend(self.now, until);
         }
@@ -90,19 +90,19 @@ impl Engine {
     /// entry that opens a new leader's term above all (rule L1a).
     pub(crate) fn cap_lease(&mut self, until: Time) {
         self.lease.cap(until);
-        self.show_lease();
+        self.publish_lease();
     }
 
-    pub(crate) fn show_lease(&mut self) {
+    pub(crate) fn publish_lease(&mut self) {
         let view = self.lease.view();
-        if view != self.shown_lease {
-            if view.generation != self.shown_lease.generation
-                && self.shown_lease.generation != 0
+        if view != self.published_lease {
+            if view.generation != self.published_lease.generation
+                && self.published_lease.generation != 0
                 && self.serving.serves_any()
             {
                 self.counters.add("leases lapsed while serving");
             }
-            self.shown_lease = view;
+            self.published_lease = view;
             self.outputs.push_back(Output::Lease(view));
         }
     }

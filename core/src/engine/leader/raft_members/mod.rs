@@ -14,7 +14,7 @@ use crate::types::timing::Timing;
 
 /// Nodes that say within so much of each other that they leave may be told to go together: whoever stops a whole cluster
 /// tells them one after the other.
-const TOGETHER: Duration = Duration::from_secs(1);
+const JOINT_LEAVE_WINDOW: Duration = Duration::from_secs(1);
 
 /// What the leader knows.
 pub(crate) struct Situation<'a> {
@@ -51,13 +51,15 @@ impl Situation<'_> {
         id.node == *self.me || self.members.get(&id.node).is_some_and(holds)
     }
 
-    fn is_going(&self, node: &NodeId) -> bool {
-        self.members.get(node).is_some_and(Member::is_going)
+    fn is_leaving_or_left(&self, node: &NodeId) -> bool {
+        self.members
+            .get(node)
+            .is_some_and(Member::is_leaving_or_left)
     }
 
     /// Whether another node is leaving or has left, and owns nothing any more.
     fn has_departed(&self, id: &RaftId) -> bool {
-        id.node != *self.me && self.is_going(&id.node) && !(self.owns)(&id.node)
+        id.node != *self.me && self.is_leaving_or_left(&id.node) && !(self.owns)(&id.node)
     }
 
     fn is_silent(&self, id: &RaftId, timeout: Duration) -> bool {
@@ -110,7 +112,7 @@ pub(crate) fn may_exit_as_voters(s: &Situation<'_>) -> BTreeSet<NodeId> {
     if departed.is_empty() || mutated(Mutant::DismissedWithoutQuorum) {
         return departed;
     }
-    let stays = |id: &&RaftId| s.is_live(id) && !s.is_going(&id.node);
+    let stays = |id: &&RaftId| s.is_live(id) && !s.is_leaving_or_left(&id.node);
     let has_quorum = current.iter().filter(stays).count() > current.len() / 2;
     // A change that is due needs a quorum of the current voters, which may need their votes.
     match has_quorum && wanted(s, with_newcomers(s, current)).voters == *current {
@@ -133,19 +135,23 @@ fn wanted(s: &Situation<'_>, mut next: MemberChange) -> MemberChange {
 /// The group shrinks by voters that leave only if a voter stays, and only when it is clear who leaves with them (rule M5).
 /// A group of which all leave stays as it is, on all their disks, and decides again when most of them are back.
 fn may_shrink(s: &Situation<'_>, current: &BTreeSet<RaftId>, next: &MemberChange) -> bool {
+    if mutated(Mutant::ShrinksToTheLast) {
+        return true;
+    }
     let mut dropped = current.difference(&next.voters);
     if next.voters.len() >= current.len()
         // The others were only replaced: they came back with a new store.
-        || !dropped.any(|id| s.is_going(&id.node))
-        || mutated(Mutant::ShrinksToTheLast)
+        || !dropped.any(|id| s.is_leaving_or_left(&id.node))
     {
         return true;
     }
-    let said_so_lately = |id: &RaftId| {
+    let left_recently = |id: &RaftId| {
         let member = s.members.get(&id.node);
-        s.is_going(&id.node) && member.is_some_and(|member| s.now < member.since + TOGETHER)
+        s.is_leaving_or_left(&id.node)
+            && member.is_some_and(|member| s.now < member.since + JOINT_LEAVE_WINDOW)
     };
-    next.voters.iter().any(|id| !s.is_going(&id.node)) && !current.iter().any(said_so_lately)
+    next.voters.iter().any(|id| !s.is_leaving_or_left(&id.node))
+        && !current.iter().any(left_recently)
 }
 
 /// The leader that began this joint change is gone: it is brought to an end before anything else (rule M1),
@@ -195,7 +201,8 @@ fn with_newcomers(s: &Situation<'_>, voters: &BTreeSet<RaftId>) -> MemberChange 
 fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
     let gone = |id: &RaftId| {
         let is_removed = (s.is_removed)(&id.node);
-        let left = s.is_going(&id.node) && (is_removed || mutated(Mutant::RestartCostsVote));
+        let left =
+            s.is_leaving_or_left(&id.node) && (is_removed || mutated(Mutant::RestartCostsVote));
         let timeout = match is_removed {
             true => s.timing.dead_after,
             false => s.timing.stale_after,
@@ -210,14 +217,12 @@ fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
 /// Gives the places of absent voters to nodes that can take them (rule M3).
 fn replace_voters(s: &Situation<'_>, next: &mut MemberChange) {
     // With a free place a silent voter loses nothing: it gets that place when it returns.
-    let has_free_place = next.voters.len() < s.voters;
-    if has_free_place && mutated(Mutant::FreePlaceBeforeDeadVoter) {
+    let has_vacancy = next.voters.len() < s.voters;
+    if has_vacancy && mutated(Mutant::FreePlaceBeforeDeadVoter) {
         return;
     }
     let is_absent = |id: &RaftId| {
-        s.is_dead(id)
-            || s.has_departed(id)
-            || has_free_place && s.is_silent(id, s.timing.dead_after)
+        s.is_dead(id) || s.has_departed(id) || has_vacancy && s.is_silent(id, s.timing.dead_after)
     };
     for absent in longest_absent_first(s, next, is_absent) {
         let Some(id) = promotable(s, next, Some(&absent), false) else {
@@ -291,7 +296,7 @@ fn promotable(
         !next.voters.contains(*id)
             && s.kind(node) == MemberKind::Voter
             && s.is_live(id)
-            && !s.is_going(node)
+            && !s.is_leaving_or_left(node)
             && s.raft.has_caught_up(id)
             && (!zoned || s.zone(node).is_some())
     };

@@ -27,7 +27,7 @@ const DELTA: u8 = 1;
 /// The first byte of an assignment: it tells what differs, among the members too.
 const SHORT_DELTA: u8 = 2;
 /// The first protocol version that knows [`SHORT_DELTA`].
-const SHORT_DELTAS: u8 = 3;
+const SHORT_DELTA_SINCE: u8 = 3;
 
 /// Why bytes are no map.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -87,7 +87,7 @@ pub fn encode_assignment_in(
         base.owners().len() == assignment.owners.len()
             && base.weights() == assignment.weights.as_ref()
     };
-    let is_short = version >= SHORT_DELTAS || mutated(Mutant::ShortDeltaTooEarly);
+    let is_short = version >= SHORT_DELTA_SINCE || mutated(Mutant::ShortDeltaTooEarly);
     let delta = base
         .filter(fits)
         .map(|base| delta::encode(assignment, base, is_short));
@@ -107,7 +107,7 @@ pub fn encode_assignment_in(
 /// The first protocol version that can read an encoded assignment.
 pub(crate) fn version_of(assignment: &[u8]) -> u8 {
     match assignment.first() {
-        Some(&SHORT_DELTA) => SHORT_DELTAS,
+        Some(&SHORT_DELTA) => SHORT_DELTA_SINCE,
         _ => FIRST,
     }
 }

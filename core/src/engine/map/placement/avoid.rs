@@ -20,12 +20,12 @@ pub(in crate::engine) fn avoid_nodes<'a>(
         .filter_map(|(shard, node)| Some((shard, assignment.worker_of(node)?)))
         .filter(|(shard, _)| !pinned.contains(shard))
         .collect();
-    let stands =
+    let is_on =
         |a: &Assignment, shard: ShardId, worker| a.owners.get(shard.0 as usize) == Some(&worker);
-    if !avoid.iter().any(|(&s, &w)| stands(assignment, s, w)) {
+    if !avoid.iter().any(|(&s, &w)| is_on(assignment, s, w)) {
         return;
     }
-    if !are_alike(assignment, nodes) {
+    if !is_uniform(assignment, nodes) {
         return avoid_by_weight(assignment, nodes, pinned, &avoid);
     }
     let mut loads: BTreeMap<WorkerId, Vec<ShardId>> = nodes
@@ -40,7 +40,7 @@ pub(in crate::engine) fn avoid_nodes<'a>(
         }
     }
     for (&shard, &avoided) in &avoid {
-        if !stands(assignment, shard, avoided) {
+        if !is_on(assignment, shard, avoided) {
             continue;
         }
         let others = loads.iter().filter(|(worker, _)| **worker != avoided);
@@ -68,7 +68,7 @@ pub(in crate::engine) fn avoid_nodes<'a>(
 }
 
 /// Whether all shards weigh the same and all nodes have the same capacity.
-fn are_alike(assignment: &Assignment, nodes: &[Candidate]) -> bool {
+fn is_uniform(assignment: &Assignment, nodes: &[Candidate]) -> bool {
     let weights = assignment.weights.as_deref().unwrap_or_default();
     weights.iter().all(|weight| *weight == weights[0])
         && nodes.iter().all(|node| node.capacity == nodes[0].capacity)

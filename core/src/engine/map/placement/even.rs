@@ -58,12 +58,12 @@ pub(super) fn place(
         load.held += 1;
         load.pinned += u32::from(!pinned.is_empty() && load.stays && pinned.contains(&shard));
     }
-    share_out(&mut loads, members, shards);
-    hand_out(last, shards, &mut loads, members, pinned)
+    compute_shares(&mut loads, members, shards);
+    assign(last, shards, &mut loads, members, pinned)
 }
 
 /// Even shares, but never less than what is pinned; the larger ones to those that hold most.
-fn share_out(loads: &mut [Load], members: &[MapMember], shards: u32) {
+fn compute_shares(loads: &mut [Load], members: &[MapMember], shards: u32) {
     let workers = members.iter().map(|member| usize::from(member.worker.0));
     let (mut taking, going): (Vec<usize>, Vec<usize>) =
         workers.partition(|&worker| loads[worker].takes_part);
@@ -92,7 +92,7 @@ fn share_out(loads: &mut [Load], members: &[MapMember], shards: u32) {
 }
 
 /// Each shard stays while its owner has room for it; the others fill what is free, in runs.
-fn hand_out(
+fn assign(
     last: &ShardMap,
     shards: u32,
     loads: &mut [Load],
@@ -100,7 +100,7 @@ fn hand_out(
     pinned: &BTreeSet<ShardId>,
 ) -> Vec<WorkerId> {
     let mut owners = vec![WorkerId(0); shards as usize];
-    let mut homeless = Vec::new();
+    let mut unassigned = Vec::new();
     for shard in (0..shards).map(ShardId) {
         let worker = last.worker(shard);
         let load = &mut loads[usize::from(worker.0)];
@@ -110,13 +110,13 @@ fn hand_out(
             load.free -= 1;
             owners[shard.0 as usize] = worker;
         } else {
-            homeless.push(shard);
+            unassigned.push(shard);
         }
     }
-    let mut homeless = homeless.into_iter();
+    let mut unassigned = unassigned.into_iter();
     for member in members {
         let free = loads[usize::from(member.worker.0)].free;
-        for shard in homeless.by_ref().take(free as usize) {
+        for shard in unassigned.by_ref().take(free as usize) {
             owners[shard.0 as usize] = member.worker;
         }
     }

@@ -4,26 +4,26 @@ use super::shares::Share;
 use crate::types::ids::WorkerId;
 
 /// What a shard weighs, with its number: the order in which shards are chosen.
-pub(super) type Heavy = (u64, u32);
+pub(super) type WeightedShard = (u64, u32);
 /// Most ways to place shards that are tried: eight shards on four nodes.
-pub(super) const MAX_WAYS: usize = 1 << 16;
+pub(super) const MAX_ASSIGNMENTS: usize = 1 << 16;
 
 /// The shards that may move, and where they are.
 #[derive(Debug)]
-pub(super) struct Before {
+pub(super) struct Problem {
     /// Worker id, load that must not move, share.
     nodes: Vec<(WorkerId, u64, Share)>,
     /// With the node that holds it, if one does. The heaviest first: that cuts most ways short.
-    shards: Vec<(Heavy, Option<usize>)>,
+    shards: Vec<(WeightedShard, Option<usize>)>,
 }
 
 /// What moves without need: its weight, then the number of shards.
 type Cost = (u64, u32);
 
-impl Before {
+impl Problem {
     pub(super) fn new(
         nodes: Vec<(WorkerId, u64, Share)>,
-        mut shards: Vec<(Heavy, Option<usize>)>,
+        mut shards: Vec<(WeightedShard, Option<usize>)>,
     ) -> Self {
         shards.sort_unstable_by_key(|&((weight, shard), _)| (std::cmp::Reverse(weight), shard));
         Self { nodes, shards }
@@ -35,7 +35,7 @@ impl Before {
         let mut search = Search {
             before: self,
             loads: self.nodes.iter().map(|&(_, pinned, _)| pinned).collect(),
-            way: Vec::with_capacity(self.shards.len()),
+            partial: Vec::with_capacity(self.shards.len()),
             best: None,
             bound: (voluntary, 0),
         };
@@ -47,10 +47,10 @@ impl Before {
 }
 
 struct Search<'a> {
-    before: &'a Before,
+    before: &'a Problem,
     loads: Vec<u64>,
     /// Nodes of the shards that are placed.
-    way: Vec<usize>,
+    partial: Vec<usize>,
     best: Option<Vec<usize>>,
     /// Only what costs less is better.
     bound: Cost,
@@ -62,10 +62,10 @@ impl Search<'_> {
             return;
         }
         let nodes = &self.before.nodes;
-        let Some(&((weight, _), owner)) = self.before.shards.get(self.way.len()) else {
+        let Some(&((weight, _), owner)) = self.before.shards.get(self.partial.len()) else {
             let mut loads = nodes.iter().zip(&self.loads);
             if loads.all(|((_, _, share), &load)| share.allows(load)) {
-                self.best = Some(self.way.clone());
+                self.best = Some(self.partial.clone());
                 self.bound = cost;
             }
             return;
@@ -78,9 +78,9 @@ impl Search<'_> {
             let moves = owner.is_some_and(|owner| owner != at);
             let more = if moves { (weight, 1) } else { (0, 0) };
             self.loads[at] += weight;
-            self.way.push(at);
+            self.partial.push(at);
             self.place_rest((cost.0 + more.0, cost.1 + more.1));
-            self.way.pop();
+            self.partial.pop();
             self.loads[at] -= weight;
         }
     }

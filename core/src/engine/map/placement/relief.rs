@@ -7,14 +7,14 @@ use crate::types::ids::{ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
 /// The busiest node has to be relieved of a fifth of its work.
-const LEAST_RELIEF: (u64, u64) = (4, 5);
+const MAX_PEAK_RATIO: (u64, u64) = (4, 5);
 /// Or the idlest gets twice as much as it has.
-const LEAST_GAIN: u64 = 2;
+const MIN_IDLE_GAIN: u64 = 2;
 /// Loads are compared in parts of a capacity.
 const PRECISION: u64 = 1_000;
 
 /// Whether another placement spreads the work over these nodes so much better that shards should move for it.
-pub(in crate::engine) fn is_worth_it(
+pub(in crate::engine) fn is_worth_rebalancing(
     loads: &[u32],
     map: &ShardMap,
     next: &Assignment,
@@ -39,7 +39,8 @@ pub(in crate::engine) fn is_worth_it(
     };
     let (busiest, idlest) = spread(&|shard| map.worker(shard));
     let (busiest_then, idlest_then) = spread(&|shard| next.owners[shard.0 as usize]);
-    busiest_then * LEAST_RELIEF.1 <= busiest * LEAST_RELIEF.0 || idlest * LEAST_GAIN < idlest_then
+    busiest_then * MAX_PEAK_RATIO.1 <= busiest * MAX_PEAK_RATIO.0
+        || idlest * MIN_IDLE_GAIN < idlest_then
 }
 
 #[cfg(test)]
@@ -67,7 +68,7 @@ mod tests {
         let map = empty.apply_assignment(LogIndex(1), &even).unwrap();
         let (weights, nodes): (Arc<[u32]>, _) = (loads.into(), nodes(names));
         let next = place_by(Some(&weights), &map, 8, &nodes, &none);
-        is_worth_it(&loads, &map, &next, &nodes)
+        is_worth_rebalancing(&loads, &map, &next, &nodes)
     }
 
     #[test]

@@ -17,7 +17,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
-use super::exact::{self, Heavy};
+use super::exact::{self, WeightedShard};
 use super::shares::{Share, shares};
 use super::{Candidate, MapMember};
 use crate::types::ids::{NodeId, ShardId, WorkerId};
@@ -33,7 +33,7 @@ struct Node {
     load: u64,
     share: Share,
     /// What it has and may give away.
-    loose: Vec<Heavy>,
+    movable: Vec<WeightedShard>,
     sorted: bool,
 }
 
@@ -43,18 +43,18 @@ impl Node {
     }
 
     /// Gives a shard away: the lightest that is not lighter than `amount`, or else the heaviest.
-    fn give(&mut self, amount: u64) -> Option<Heavy> {
+    fn give(&mut self, amount: u64) -> Option<WeightedShard> {
         if !std::mem::replace(&mut self.sorted, true) {
-            self.loose.sort_unstable();
+            self.movable.sort_unstable();
         }
-        let enough = self.loose.partition_point(|&(weight, _)| weight < amount);
-        let given = match self.loose.get(enough) {
+        let enough = self.movable.partition_point(|&(weight, _)| weight < amount);
+        let given = match self.movable.get(enough) {
             // The last one of this weight, so that the first shards stay.
             Some(&(weight, _)) => {
-                let alike = self.loose[enough..].partition_point(|&(other, _)| other == weight);
-                self.loose.remove(enough + alike - 1)
+                let alike = self.movable[enough..].partition_point(|&(other, _)| other == weight);
+                self.movable.remove(enough + alike - 1)
             }
-            None => self.loose.pop()?,
+            None => self.movable.pop()?,
         };
         self.load -= given.0;
         Some(given)
@@ -76,11 +76,11 @@ pub(super) fn place(
     // By worker id: whether it is the same node's in both maps, and its place in `nodes`.
     let all = members.iter().chain(last.members());
     let highest = all.map(|member| member.worker.0).max().unwrap_or(0);
-    let mut places = vec![(false, None); usize::from(highest) + 1];
+    let mut positions = vec![(false, None); usize::from(highest) + 1];
     for member in members {
         let node = &member.instance.node;
         let at = present.contains(node).then_some(nodes.len());
-        places[usize::from(member.worker.0)] = (last.member(node).is_some(), at);
+        positions[usize::from(member.worker.0)] = (last.member(node).is_some(), at);
         if at.is_some() {
             nodes.push(Node {
                 worker: member.worker,
@@ -88,21 +88,21 @@ pub(super) fn place(
                 pinned: 0,
                 load: 0,
                 share: Share::default(),
-                loose: Vec::with_capacity(shards as usize / members.len() + 1),
+                movable: Vec::with_capacity(shards as usize / members.len() + 1),
                 sorted: false,
             });
         }
     }
 
     let mut owners = vec![WorkerId(0); shards as usize];
-    let mut homeless: Vec<Heavy> = Vec::new();
+    let mut unassigned: Vec<WeightedShard> = Vec::new();
     let (mut total, mut heaviest) = (0, 1);
     for shard in 0..shards {
         let (weight, worker) = (weight(shard), last.worker(ShardId(shard)));
         heaviest = weight.max(heaviest);
         total += weight;
         let stays = !pinned.is_empty() && pinned.contains(&ShardId(shard));
-        match places[usize::from(worker.0)] {
+        match positions[usize::from(worker.0)] {
             (true, Some(at)) => {
                 let node: &mut Node = &mut nodes[at];
                 owners[shard as usize] = worker;
@@ -110,7 +110,7 @@ pub(super) fn place(
                 if stays {
                     node.pinned += weight;
                 } else {
-                    node.loose.push((weight, shard));
+                    node.movable.push((weight, shard));
                 }
             }
             // It goes, but holds on to this one: that is nobody's to share.
@@ -118,7 +118,7 @@ pub(super) fn place(
                 owners[shard as usize] = worker;
                 total -= weight;
             }
-            _ => homeless.push((weight, shard)),
+            _ => unassigned.push((weight, shard)),
         }
     }
     if nodes.is_empty() {
@@ -129,9 +129,9 @@ pub(super) fn place(
         node.share = share;
     }
 
-    let before = exact::Before::of(&nodes, &homeless);
-    let voluntary = shed(&mut nodes, &mut homeless);
-    hand_out(&mut nodes, &mut homeless, &mut owners);
+    let before = exact::Problem::of(&nodes, &unassigned);
+    let voluntary = shed(&mut nodes, &mut unassigned);
+    assign(&mut nodes, &mut unassigned, &mut owners);
     let voluntary = voluntary + fill_up(&mut nodes, &mut owners);
     if let Some(best) = before.filter(|_| voluntary > 0) {
         best.improve(voluntary, &mut owners);
@@ -141,14 +141,14 @@ pub(super) fn place(
 
 /// Step 1. A node above its share by more than is allowed can give any shard without falling below its share, and it
 /// has one to give: what is pinned to it is no more than its share. Answers the weight that was given away.
-fn shed(nodes: &mut [Node], homeless: &mut Vec<Heavy>) -> u64 {
+fn shed(nodes: &mut [Node], unassigned: &mut Vec<WeightedShard>) -> u64 {
     let mut moved = 0;
     for node in nodes {
         while node.load > node.share.high
             && let Some(given) = node.give(node.load - node.share.high)
         {
             moved += given.0;
-            homeless.push(given);
+            unassigned.push(given);
         }
     }
     moved
@@ -156,15 +156,15 @@ fn shed(nodes: &mut [Node], homeless: &mut Vec<Heavy>) -> u64 {
 
 /// Step 2. While a shard has no owner, the loads are less than the shares together, so that some node is below its
 /// share: it can take any shard without coming to have more than is allowed.
-fn hand_out(nodes: &mut [Node], homeless: &mut [Heavy], owners: &mut [WorkerId]) {
-    homeless.sort_unstable_by_key(|&(weight, shard)| (Reverse(weight), shard));
+fn assign(nodes: &mut [Node], unassigned: &mut [WeightedShard], owners: &mut [WorkerId]) {
+    unassigned.sort_unstable_by_key(|&(weight, shard)| (Reverse(weight), shard));
     let mut neediest: BinaryHeap<(i64, Reverse<usize>)> = nodes
         .iter()
         .enumerate()
         .map(|(at, node)| (node.lacks(), Reverse(at)))
         .collect();
-    let mut takers = Vec::with_capacity(homeless.len());
-    for alike in homeless.chunk_by(|a, b| a.0 == b.0) {
+    let mut takers = Vec::with_capacity(unassigned.len());
+    for alike in unassigned.chunk_by(|a, b| a.0 == b.0) {
         takers.clear();
         for &(weight, _) in alike {
             if let Some(mut most) = neediest.peek_mut() {
@@ -217,27 +217,27 @@ fn fill_up(nodes: &mut [Node], owners: &mut [WorkerId]) -> u64 {
     moved
 }
 
-impl exact::Before {
+impl exact::Problem {
     /// What there is to try, if it can all be tried.
-    fn of(nodes: &[Node], homeless: &[Heavy]) -> Option<Self> {
+    fn of(nodes: &[Node], unassigned: &[WeightedShard]) -> Option<Self> {
         if nodes.len() < 2 {
             return None;
         }
-        let loose: usize = nodes.iter().map(|node| node.loose.len()).sum();
-        let places = u32::try_from(loose + homeless.len()).ok()?;
-        let ways = nodes.len().checked_pow(places)?;
-        if ways > exact::MAX_WAYS {
+        let movable: usize = nodes.iter().map(|node| node.movable.len()).sum();
+        let positions = u32::try_from(movable + unassigned.len()).ok()?;
+        let assignments = nodes.len().checked_pow(positions)?;
+        if assignments > exact::MAX_ASSIGNMENTS {
             return None;
         }
         let held = nodes.iter().enumerate();
-        let held = held.flat_map(|(at, n)| n.loose.iter().map(move |&shard| (shard, Some(at))));
-        let homeless = homeless.iter().map(|&shard| (shard, None));
+        let held = held.flat_map(|(at, n)| n.movable.iter().map(move |&shard| (shard, Some(at))));
+        let unassigned = unassigned.iter().map(|&shard| (shard, None));
         Some(Self::new(
             nodes
                 .iter()
                 .map(|n| (n.worker, n.pinned, n.share))
                 .collect(),
-            held.chain(homeless).collect(),
+            held.chain(unassigned).collect(),
         ))
     }
 }

@@ -224,7 +224,7 @@ fn a_member_that_went_over_to_another_cluster_is_refused_at_once_and_reported_no
     let bytes = me.digest.encode(&Packet::Join(src.clone()));
     while me.poll_output().is_some() {}
     let mut reports = 0;
-    let mut refusals = 0;
+    let mut rejections = 0;
     for ms in (0..10_000).step_by(100) {
         me.handle_gossip(Time(1 + ms * 1_000_000), &peer(&src), &bytes);
         assert_eq!(me.members()[&node_id("a")].state, MemberState::Failed);
@@ -236,13 +236,13 @@ fn a_member_that_went_over_to_another_cluster_is_refused_at_once_and_reported_no
                 }
                 MembershipOutput::Send { payload, .. } => {
                     let refusal = me.digest.decode(&payload);
-                    refusals += u32::from(matches!(refusal, Ok(Packet::Refusal(_))));
+                    rejections += u32::from(matches!(refusal, Ok(Packet::Refusal(_))));
                 }
                 _ => {}
             }
         }
     }
-    assert_eq!((reports, refusals), (5, 5));
+    assert_eq!((reports, rejections), (5, 5));
     assert_eq!(me.counters().count("gossip of another cluster"), 100);
 }
 
