@@ -1,24 +1,24 @@
-//! What an engine tells of itself, without being changed by the question.
+//! Read-only accessors of the [`Engine`].
 
 use super::*;
 
 impl Engine {
-    /// What it was told at its birth.
+    /// The engine's configuration.
     pub fn config(&self) -> &EngineConfig {
         &self.config
     }
 
-    /// What the node is doing.
+    /// The node's state.
     pub fn state(&self) -> NodeState {
         self.state
     }
 
-    /// What part it takes at the moment.
+    /// The node's current role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// Who leads, if that is known.
+    /// The leader, if known.
     pub fn leader(&self) -> Option<&NodeId> {
         self.leader.as_ref()
     }
@@ -28,7 +28,7 @@ impl Engine {
         self.cluster
     }
 
-    /// Who votes, by the raft configuration that this node has; during a change all of both sets.
+    /// The voters in this node's raft configuration; during a joint change, those of both sets.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let voters = self.raft.voters.iter().flatten();
         voters.map(|id| id.node.clone()).collect()
@@ -39,19 +39,19 @@ impl Engine {
         self.newest_term
     }
 
-    /// Every node that gossip knows, this one too.
+    /// Every node known to gossip, including this one.
     pub fn members(&self) -> &BTreeMap<NodeId, Member> {
         self.membership.members()
     }
 
-    /// The version that the cluster has reached: nothing newer is written into its log. A node that takes part in no
-    /// log does not learn it and shows [`FIRST`](versions::FIRST).
+    /// The cluster's protocol version: no newer entry is written to its log. A node without a log does not learn it and
+    /// returns [`FIRST`](versions::FIRST).
     pub fn cluster_version(&self) -> u8 {
         self.version
     }
 
-    /// The version in which this node talks to another one: the highest that both know, as gossip has it; the oldest
-    /// that this node speaks, if that does not know the other yet.
+    /// The protocol version to use with a peer: the highest that both support, according to gossip. For an unknown peer, the
+    /// oldest that this node supports.
     pub fn version_with(&self, node: Option<&NodeId>) -> u8 {
         let own = self.config.settings.versions;
         let member = node.and_then(|node| self.membership.members().get(node));
@@ -59,17 +59,17 @@ impl Engine {
         common.unwrap_or(own.oldest)
     }
 
-    /// The map in force.
+    /// The committed map.
     pub fn committed(&self) -> &Arc<ShardMap> {
         &self.committed
     }
 
-    /// The undecided proposal.
+    /// The pending proposal.
     pub fn pending(&self) -> Option<&Pending> {
         self.pending.as_ref()
     }
 
-    /// The nodes that the operator keeps shards from.
+    /// The cordoned and drained nodes.
     pub fn cordons(&self) -> &Arc<Cordons> {
         &self.cordons
     }
@@ -79,13 +79,13 @@ impl Engine {
         &self.orders
     }
 
-    /// Everybody in the raft group, voters or not.
+    /// All members of the raft group, voters and non-voters.
     pub fn raft_members(&self) -> BTreeSet<NodeId> {
         let members = self.raft.members.keys();
         members.map(|id| id.node.clone()).collect()
     }
 
-    /// Nodes that came and went too often, and until when they get no shards.
+    /// The flapping nodes, and until when they get no shards (rule M11).
     pub fn held_back(&self) -> BTreeMap<NodeId, Time> {
         let settle = self.config.settings.timing.settle_joins;
         self.flaps.held_back(self.now, &self.committed, settle)
@@ -96,7 +96,7 @@ impl Engine {
         self.lease.view()
     }
 
-    /// The proposal that this node has drained for, if it has drained for the latest.
+    /// Rule S2: the pending proposal, once this node has drained every shard that it loses in it.
     pub fn acked(&self) -> Option<LogIndex> {
         let map = &self.pending.as_ref()?.map;
         let has_drained = self.serving.is_within(&self.config.instance, map);
@@ -112,7 +112,7 @@ impl Engine {
         mutated(Mutant::AckBeforeDrain)
     }
 
-    /// The map in force, if this node serves all that it owns in it and keeps; else 0 (rule M8).
+    /// The index of the committed map if this node serves every shard that it owns and keeps; otherwise 0 (rule M8).
     pub(super) fn served(&self) -> LogIndex {
         if self.serving.serves_all() {
             self.committed.index()
@@ -121,13 +121,13 @@ impl Engine {
         }
     }
 
-    /// Whether nothing was held against the node's going when it went: it has left, in the eyes of all others. Otherwise
-    /// they miss it, and find out that its lease has lapsed.
+    /// Whether the node left cleanly, with the cluster no longer needing it. Otherwise its peers treat it as failed and wait
+    /// for its lease to expire.
     pub fn is_dismissed(&self) -> bool {
         self.dismissed
     }
 
-    /// Situations seen so far.
+    /// Counts of the rare situations reached so far.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }

@@ -1,12 +1,12 @@
-//! Operators' orders, as the leader carries them out (rules M14, M15). Each may be given again until it is done: to order what is so
-//! changes nothing.
+//! Operators' orders, as the leader executes them (rules M14, M15). Orders are idempotent: callers repeat them until they are
+//! done.
 
 use super::log::entry::LogMessage;
 use super::*;
 use crate::types::orders::StandingOrder;
 
 impl Engine {
-    /// What has become of an order that this node was given, if it leads.
+    /// The progress of an order. Only a ready leader knows it.
     pub fn progress(&self, order: &Order) -> Progress {
         let Some(leader) = self
             .leader_state
@@ -36,7 +36,7 @@ impl Engine {
             Order::Pin { shard, .. } if is_recorded => {
                 let owner = self.committed.owner(*shard).map(|owner| &owner.node);
                 let is_there = owner == self.orders.pins.get(shard);
-                // If the map is right as it is, the node cannot have the shard at present.
+                // If the map is settled and the shard has not moved, the node cannot take it at present.
                 match is_there || self.pending.is_none() && leader.is_settled() {
                     true => Progress::Done,
                     false => Progress::Stands,
@@ -65,13 +65,13 @@ impl Engine {
         });
     }
 
-    /// What has to go into the log for it; `None`: nothing, or it is there.
+    /// The entry that the order needs in the log; `None` if it needs none or is already recorded.
     fn entry_to_propose(&self, order: &Order) -> Option<StandingOrder> {
         let pinned = |shard| self.orders.pins.get(shard);
         match order {
             Order::Pin { shard, node } => {
                 let owner = || self.committed.owner(*shard).map(|owner| &owner.node);
-                // Without a name it stays where it is, or where it is to go already.
+                // Without a node, pin the shard to its existing pin, or else to its owner.
                 let node = node.as_ref().or(pinned(shard)).or_else(owner)?;
                 let order = || StandingOrder::Pin(*shard, Some(node.clone()));
                 (pinned(shard) != Some(node)).then(order)
@@ -119,7 +119,7 @@ impl Engine {
             }
             Order::Unpin { shard } => is_shard(shard)?,
             Order::Remove { node } => {
-                // Nobody may know it any more, since it has been removed just now.
+                // A node that has just been removed is unknown, but repeating its removal is not an error.
                 let is_removed = self
                     .leader_state
                     .as_ref()
@@ -143,7 +143,7 @@ impl Engine {
         }
     }
 
-    /// Whether gossip sees the node, and it has not said that it leaves.
+    /// Whether gossip sees the node and it has not announced that it is leaving.
     fn is_staying(&self, node: &NodeId) -> bool {
         let member = self.membership.members().get(node);
         member

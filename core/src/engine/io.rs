@@ -1,4 +1,4 @@
-//! What goes into the engine and what comes out.
+//! The engine's inputs and outputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,138 +20,137 @@ use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
-/// Everything that the engine learns.
+/// An event that the driver passes to the engine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time passed: due timers fire. Every other input does this too.
+    /// Time has passed, and due timers fire. Every other input fires them too.
     Tick,
     /// A datagram of the protocol.
     Message {
-        /// Who sent it, proven by the transport.
+        /// The sender, authenticated by the transport.
         from: Peer,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// What raft says about leadership now. On election it must be given *after* the deciding vote arrived (rule L4).
+    /// Raft's view of leadership has changed. An election must be reported *after* the deciding vote has arrived (rule L4).
     Leadership(Leadership),
-    /// An entry of the protocol was applied, in order; what it did was decided by [`Replicated::apply`].
+    /// A protocol entry was applied. Entries are reported in log order, with the result of [`Replicated::apply`].
     Applied {
         /// Log index of the entry.
         index: LogIndex,
         /// Raft term of the entry.
         term: Term,
-        /// What it did.
+        /// Its effect.
         change: Change,
     },
     /// A snapshot replaced the state machine (rule P3).
     Installed(Replicated),
-    /// The application has still to apply entries before this one. Told before the map that the entry, or a snapshot that ends
-    /// with it, puts in force; [`CaughtUp`](Self::CaughtUp) follows (rule S8).
+    /// The application has not yet applied all entries before this index. Reported before the map that this entry, or a
+    /// snapshot that ends with it, commits. [`CaughtUp`](Self::CaughtUp) follows (rule S8).
     Behind(LogIndex),
     /// The application has applied all entries before this one.
     CaughtUp(LogIndex),
-    /// The raft configuration, when it changed, with how far each member has come (leader only).
+    /// The raft configuration or, on the leader, the members' replication progress has changed.
     RaftMembers(RaftMembers),
-    /// A quorum of voters has answered, in this term, heartbeats *sent* at or after this time (rule L3).
+    /// A quorum of voters has responded, in this term, to heartbeats *sent* at or after `sent_at` (rule L3).
     QuorumAck {
-        /// Term in which it was answered.
+        /// The term of the heartbeats.
         term: Term,
         /// `q`, on the lease clock.
         sent_at: Time,
     },
-    /// The result of [`Output::ChangeMembers`]: the change ended, well or not.
+    /// The change requested by [`Output::ChangeMembers`] has succeeded or failed.
     MembersChanged {
         /// Whether it took effect.
         done: bool,
     },
-    /// Clock and suspend-counting clock parted: the machine slept. Leases are dropped.
+    /// The lease clock has run ahead of the monotonic clock, so the machine was suspended. The lease is dropped (rule L0).
     ClockJumped,
-    /// All guards of a closed shard are gone and its hooks have ended: answer to [`Output::Close`].
+    /// Completes [`Output::Close`]: all guards of these shards are dropped and their hooks have returned.
     Drained(Vec<(ShardId, Epoch)>),
-    /// The `acquire` hooks of these have ended: answer to [`Output::Acquire`].
+    /// Completes [`Output::Acquire`]: the `acquire` hooks of these shards have returned.
     Acquired {
-        /// They may be served.
+        /// The shards that may be served.
         shards: Vec<(ShardId, Epoch)>,
-        /// They may not: the hook is to be run again, later.
+        /// The shards whose hook failed and will be retried.
         failed: Vec<(ShardId, Epoch)>,
     },
-    /// Answer to [`Output::PullTags`]; `None`: it failed, the engine tries again.
+    /// Completes [`Output::PullTags`].
     TagsPulled {
         /// Whose tags.
         from: Instance,
         /// Their version.
         version: u64,
-        /// The tags.
+        /// The tags; `None` if the pull failed, in which case the engine retries.
         tags: Option<Tags>,
     },
-    /// How long it takes at present until entries are durable on this node's disk.
+    /// The current latency of making entries durable on this node's disk.
     DiskTakes(Duration),
-    /// Others reach this node at another address from now on.
+    /// This node's address has changed.
     Moved(SocketAddr),
-    /// These are the addresses behind the names among its seeds now.
+    /// The seed hostnames now resolve to these addresses.
     LookedUp(Vec<SocketAddr>),
     /// The raft log of this node is initialised, by itself or by a leader.
     Initialised {
         /// The cluster it belongs to.
         cluster: ClusterId,
-        /// Whether it holds nothing but an initialisation: the first membership and blank entries. It is told again
-        /// when that changes; in doubt `false`. A store that holds a log is reported before any other input.
+        /// Whether the log holds only an initialisation: the first membership and blank entries. Reported again when that
+        /// changes; `false` if in doubt. A store that holds a log is reported before any other input.
         only_own: bool,
     },
-    /// The node's store is an older copy of itself: a leader knows more entries of it than it holds (rule P6).
+    /// The store was rolled back: a leader knows that it has acknowledged entries which it no longer holds (rule P6).
     StoreIsOlder {
         /// The last entry that the store has acknowledged.
         acknowledged: LogIndex,
-        /// The last one that was found in it.
+        /// The last entry found in it.
         found: LogIndex,
     },
     /// The node's store was replaced by an empty one (after [`Output::AbandonLog`]).
     StoreReplaced(StoreId),
-    /// For a non-member: what a member said about leader and map.
+    /// On a non-member: the leader and the map, as a member reported them.
     Observed {
         /// The leader, if one is known.
         leader: Option<NodeId>,
         /// The committed map.
         map: Arc<ShardMap>,
     },
-    /// A peer refuses this run because a newer one of the same name was seen (the transport says so).
+    /// The transport reports that a peer rejects this incarnation, because it has seen a newer one with the same name.
     Superseded {
-        /// The newer run, if the peer named it.
+        /// The newer incarnation, if the peer named it.
         by: Option<BootId>,
     },
-    /// The transport has refused a node of another cluster with the same name (rule B4).
+    /// The transport has rejected a node of another cluster with the same name (rule B4).
     ForeignCluster {
         /// The node.
         node: NodeId,
         /// Its cluster.
         cluster: ClusterId,
     },
-    /// The application asks for these weights, checked by the caller: one for each shard, or `None`: all weigh the same.
-    /// On the leader they come with the next map; on any other node nothing happens.
+    /// Sets the shard weights, validated by the caller: one for each shard, or `None` for equal weights. The leader includes
+    /// them in the next map; other nodes ignore the input.
     SetWeights(Option<Arc<[u32]>>),
-    /// Somebody asks that shards be kept from a node, or not any more (`None`). On the leader it goes into the log, on
-    /// any other node nothing happens (rule M9).
+    /// Sets or clears a node's cordon (rule M9). The leader proposes it; other nodes ignore the input.
     SetCordon {
         /// The node.
         node: NodeId,
-        /// What is to hold for it.
+        /// The cordon; `None` clears it.
         cordon: Option<Cordon>,
     },
-    /// How much work each shard has made lately, compared to the others: one number for each, at least 1. On the leader of a cluster
-    /// that balances by it (rule M16); on any other node nothing happens.
+    /// The recent relative load of each shard, at least 1. Used only by a leader that balances by measured load (rule M16).
     SetLoads(Arc<[u32]>),
-    /// An operator orders something. On the leader it is begun, if it can be; on any other node nothing happens. How far it is:
+    /// An operator's order. The leader starts it if it is valid; other nodes ignore the input. See
     /// [`Engine::progress`](super::Engine::progress).
     Order(Order),
-    /// Whether all services of this node say that they are ready; they are until the first such input (rule M10).
+    /// Whether all services of this node report that they are ready. They count as ready until the first such input (rule
+    /// M10).
     Ready(bool),
-    /// The application asks to leave: drain, then be removed (rule M5).
+    /// Starts a graceful leave: the node hands its shards over, then waits to be dismissed (rule M5).
     Leave,
-    /// The time to leave is up: the node puts down what it has, and goes (rule S7).
+    /// The shutdown timeout has passed: the node releases its shards without a hand-over and exits (rule S7).
     PutDown,
-    /// The application asks that another node leads.
+    /// Transfers leadership to another voter.
     StepDown,
-    /// The node stops at once.
+    /// Stops the node immediately.
     Stop,
 }
 
@@ -166,10 +165,10 @@ pub struct Leadership {
     pub is_leader: bool,
 }
 
-/// The raft configuration and, on the leader, its progress.
+/// The raft configuration and, on the leader, the replication progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RaftMembers {
-    /// Voters; two sets while a joint change is under way.
+    /// The voters; two sets during a joint change.
     pub voters: Vec<BTreeSet<RaftId>>,
     /// All members, non-voters too, with their addresses.
     pub members: BTreeMap<RaftId, SocketAddr>,
@@ -179,7 +178,7 @@ pub struct RaftMembers {
     pub last_index: LogIndex,
 }
 
-/// A member that lacks at most so many entries has caught up: it is one round of replication behind.
+/// A member that lacks at most this many entries, one round of replication, counts as caught up.
 const CAUGHT_UP_LAG: u64 = 64;
 
 impl RaftMembers {
@@ -193,18 +192,19 @@ impl RaftMembers {
         members.take_while(move |(id, _)| id.node == *node)
     }
 
-    /// Whether the node is a member, with whatever store.
+    /// Whether the node is a member, with any store.
     pub(super) fn has(&self, node: &NodeId) -> bool {
         self.named(node).next().is_some()
     }
 
-    /// Whether the member could vote without holding up the others.
+    /// Whether the member could vote without delaying commits.
     pub fn has_caught_up(&self, id: &RaftId) -> bool {
         let matched = self.matched.get(id).copied().unwrap_or(LogIndex(0));
         self.last_index.0.saturating_sub(matched.0) <= CAUGHT_UP_LAG
     }
 
-    /// Whether a leader that knew the other decides as it did: entries come and are stored all the time.
+    /// Whether a leader would decide the same from either value. Ignores ordinary replication progress, which changes
+    /// constantly.
     pub(super) fn is_equivalent_to(&self, other: &Self) -> bool {
         let caught_up = |id: &RaftId| self.has_caught_up(id) == other.has_caught_up(id);
         self.voters == other.voters
@@ -213,7 +213,7 @@ impl RaftMembers {
     }
 }
 
-/// The raft configuration that should be: reached by one joint change.
+/// A target raft configuration, reached by one joint change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberChange {
     /// The voters.
@@ -222,16 +222,16 @@ pub struct MemberChange {
     pub members: BTreeMap<RaftId, SocketAddr>,
 }
 
-/// The lease as the router must see it.
+/// The lease as request routing sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LeaseView {
-    /// Guards of another generation are void: a lapse lay between (rule S6).
+    /// Increases when the lease is renewed after it has expired. Guards of an earlier generation are invalid (rule S6).
     pub generation: u64,
-    /// Valid before this time; never, if it has passed.
+    /// The lease is valid strictly before this time.
     pub until: Time,
 }
 
-/// Where requests go.
+/// What request routing needs to know.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     /// The committed map.
@@ -240,29 +240,30 @@ pub struct Routes {
     pub pending: Option<LogIndex>,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The term that raft knows it to lead in; 0 on a non-member.
+    /// The leader's raft term; 0 on a non-member.
     pub leader_term: Term,
-    /// Where members are.
+    /// The members' addresses.
     pub addrs: Arc<BTreeMap<NodeId, PeerAddr>>,
-    /// Members that are suspect, failed or have left: nothing more is sent to them.
+    /// Members that are suspect, have failed or have left. No more requests are sent to them.
     pub unreachable: Arc<BTreeSet<NodeId>>,
-    /// Members that are leaving or have left: they answer what they were sent, though their goodbye may arrive first.
+    /// Members that are leaving or have left. They still respond to requests in flight, but their leave notice may arrive
+    /// first.
     pub leaving: Arc<BTreeSet<NodeId>>,
-    /// Nodes that the operator keeps shards from.
+    /// The cordoned and drained nodes.
     pub cordons: Arc<Cordons>,
     /// The operator's standing orders.
     pub orders: Arc<Orders>,
 }
 
 impl Routes {
-    /// Whether the leader has left the node out of the map although nobody meant it to go.
+    /// Whether the node is missing from the map although it is neither leaving nor drained.
     pub(crate) fn has_dropped(&self, node: &NodeId) -> bool {
         self.map.member(node).is_none()
             && !self.leaving.contains(node)
             && self.cordons.get(node) != Some(&Cordon::Drained)
     }
 
-    /// Whether this node is at another address now: what was sent to it at that one is not answered any more.
+    /// Whether the peer's address has changed, so that requests sent to `from` will get no response.
     pub(crate) fn has_moved(&self, from: &PeerAddr) -> bool {
         let node = from.node.as_ref();
         let now = node.and_then(|node| self.addrs.get(node));
@@ -270,67 +271,67 @@ impl Routes {
     }
 }
 
-/// Everything that the engine wants done.
+/// An action that the engine requests from the driver.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a datagram.
     Send {
-        /// To whom.
+        /// The receiver.
         to: PeerAddr,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Fetch a node's tags over a stream; answer with [`Input::TagsPulled`].
+    /// Fetch a node's tags over a stream; complete with [`Input::TagsPulled`].
     PullTags {
-        /// From whom.
+        /// The node's address.
         from: PeerAddr,
         /// Whose tags.
         instance: Instance,
-        /// The version that gossip speaks of.
+        /// The version that gossip announces.
         version: u64,
     },
-    /// Initialise the raft log with these members, as this cluster; answer with [`Input::Initialised`].
+    /// Initialise the raft log as this cluster with these members; complete with [`Input::Initialised`].
     Initialise {
         /// The new cluster's id.
         cluster: ClusterId,
         /// Its first voters.
         members: BTreeMap<RaftId, SocketAddr>,
     },
-    /// Raft messages of this cluster are acceptable from now on (and of no other).
+    /// From now on, accept raft messages of this cluster only.
     Accept(ClusterId),
-    /// Throw the log away, which is empty or holds nothing but an initialisation, and begin with an empty store of
-    /// a new id; answer with [`Input::StoreReplaced`].
+    /// Replace the store, whose log is empty or holds only an initialisation, by an empty one with a new id; complete with
+    /// [`Input::StoreReplaced`].
     AbandonLog,
-    /// Append to the log if this node leads in exactly `term`: fire and observe.
+    /// Append an entry if this node leads in exactly `term`. There is no response: the engine observes whether it is applied.
     Propose {
         /// The term.
         term: Term,
         /// The entry.
         message: LogMessage,
     },
-    /// Change the raft configuration; answer with [`Input::MembersChanged`].
+    /// Change the raft configuration; complete with [`Input::MembersChanged`].
     ChangeMembers(MemberChange),
-    /// Hand leadership to this member.
+    /// Transfer leadership to this member.
     TransferLeadership(RaftId),
-    /// Run the `acquire` hooks; answer each with [`Input::Acquired`].
+    /// Run the `acquire` hooks; complete each with [`Input::Acquired`].
     Acquire(Vec<(ShardId, Epoch)>),
-    /// Answer requests for these from now on.
+    /// Start serving these shards.
     Open(Vec<(ShardId, Epoch)>),
-    /// Hand out no more guards, wait for those in flight, run the `release` hooks; answer each with [`Input::Drained`].
+    /// Issue no more guards, wait for those in flight, run the `release` hooks; complete each with [`Input::Drained`].
     Close(Vec<(ShardId, Epoch)>),
     /// The lease changed.
     Lease(LeaseView),
-    /// All times of raft are to run at this pace, and the slowest voter takes this long to answer.
+    /// Scale raft's timeouts.
     Pace {
-        /// The pace.
+        /// The timeout scale.
         pace: TimeoutScale,
-        /// How long an answer takes.
+        /// The round-trip time to the slowest voter.
         round_trip: Duration,
     },
-    /// Where requests go changed.
+    /// The routes changed.
     Routes(Routes),
-    /// Something happened.
+    /// Publish an event.
     Event(Event),
-    /// The node has put its shards down and may be stopped. See [`Engine::is_dismissed`](super::Engine::is_dismissed).
+    /// The node has released its shards and may be stopped. See [`Engine::is_dismissed`](super::Engine::is_dismissed).
     Left,
 }

@@ -1,4 +1,4 @@
-//! From start to stop: forming or finding a cluster, states and roles, leaving.
+//! A node's life from start to exit: forming or joining a cluster, states and roles, and leaving.
 
 use super::bootstrap::{BootstrapConfig, BootstrapOutput, CandidateView};
 use super::membership::{MembershipConfig, MembershipTiming};
@@ -7,7 +7,7 @@ use super::*;
 /// What the raft log of this node holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LogState {
-    /// This node's own initialisation and nothing else. It is not announced, and gives way to any cluster that is.
+    /// Only this node's own initialisation. Gossip does not announce such a log, and it yields to any announced cluster.
     OnlyOwnInitialisation,
     /// Entries of a cluster.
     Entries,
@@ -50,11 +50,11 @@ pub(super) fn bootstrap_config(config: &EngineConfig) -> BootstrapConfig {
 }
 
 impl Engine {
-    /// A gap between two inputs that is longer than any timer: this process did not run.
+    /// A gap between two inputs that is longer than a leader's timers means that this process was suspended.
     pub(super) fn detect_suspension(&mut self, now: Time) {
         let stalled = now.since(self.now) > self.config.settings.timing.ping * 2;
         if let Some(leader) = self.leader_state.as_mut().filter(|_| stalled) {
-            // A leader that hears no quorum sends no pings and may rest for long: then silence proves nothing either.
+            // An inactive leader sends no pings and may sleep for long. The followers' silence proves nothing then either.
             if leader.handle_suspension(now) {
                 self.counters.add("stalls while leading");
             }
@@ -63,13 +63,13 @@ impl Engine {
 
     // Membership.
 
-    /// All addresses to join by.
+    /// The configured seed addresses and those of the seed hostnames.
     pub(super) fn seeds(&self) -> Vec<SocketAddr> {
         let given = self.config.settings.seeds.iter();
         given.chain(&self.resolved_seeds).copied().collect()
     }
 
-    /// The machine has another address.
+    /// This node's address has changed.
     pub(super) fn handle_moved(&mut self, addr: SocketAddr) {
         self.config.addr = addr;
         self.bootstrap.set_addr(addr);
@@ -106,7 +106,7 @@ impl Engine {
                 MembershipOutput::Superseded(by) => self.handle_superseded(Some(by)),
             }
         }
-        // A suspicion is no event, but calls that wait for the suspect are given up.
+        // A suspicion emits no event, but must reach the routes so that calls to the suspect are aborted.
         let revision = self.membership.revision();
         self.routes_changed |=
             std::mem::replace(&mut self.published_revision, revision) != revision;
@@ -121,8 +121,8 @@ impl Engine {
         }
     }
 
-    /// Two clusters of one name: they never merge. A log that holds nothing but this node's own initialisation
-    /// is no cluster yet and gives way. Never both: such a log is not announced, so that one that is heard of has more.
+    /// Two clusters with the same name never merge. A log that holds only this node's own initialisation is not a cluster
+    /// yet, and yields. Both sides cannot yield, because such a log is never announced.
     fn meet_foreign_cluster(&mut self, node: NodeId, heard: ClusterId) {
         self.counters.add("foreign clusters refused");
         if self.yield_to_successor(heard) {
@@ -215,13 +215,13 @@ impl Engine {
         }
     }
 
-    /// Raft messages of this cluster, and of no other, are acceptable from now on.
+    /// From now on, accepts raft messages of this cluster only.
     fn accept(&mut self, cluster: ClusterId) {
         if self.cluster != Some(cluster) {
             if self.term_cluster.replace(cluster) != Some(cluster) {
-                // Terms of another cluster say nothing here, where they begin anew: whoever led one that came to nothing
-                // would not take itself for the leader until the terms had caught up. Those of the same cluster are
-                // remembered, also by a new store: grants of older ones are still under way (rule L1).
+                // Terms restart in another cluster. If they were kept, the leader of an abandoned cluster could not lead
+                // until the new terms had caught up. Within one cluster they are kept even across a new store, because grants
+                // of older terms may still be in flight (rule L1).
                 self.newest_term = self.leadership.term;
             }
             self.cluster = Some(cluster);
@@ -235,13 +235,13 @@ impl Engine {
         if only_own {
             self.log = Some(LogState::OnlyOwnInitialisation);
         } else {
-            // A leader was faster than the wish to begin anew.
+            // A leader's entries arrived before the store was replaced.
             self.abandoning = false;
             self.establish();
         }
     }
 
-    /// The log holds more than this node's own initialisation: from now on the cluster is announced.
+    /// The log holds more than this node's own initialisation, so gossip announces the cluster from now on.
     pub(super) fn establish(&mut self) {
         let Some(cluster) = self.cluster.filter(|_| self.log != Some(LogState::Entries)) else {
             return;
@@ -280,7 +280,7 @@ impl Engine {
 
     // Suspend, leave, stop.
 
-    /// Rule L0: nobody knows how long the machine slept. Leases are void; the leader waits for a fresh quorum.
+    /// Rule L0: the machine was suspended for an unknown time. The lease is dropped, and a leader waits for a fresh quorum.
     pub(super) fn handle_clock_jump(&mut self) {
         self.counters.add("clock jumps");
         self.cap_lease(Time::default());
@@ -305,13 +305,14 @@ impl Engine {
         self.dismissed = self.log.is_none() || self.config.settings.kind == MemberKind::NonMember;
     }
 
-    /// The time to leave is up.
+    /// The shutdown timeout has passed (rule S7).
     pub(super) fn handle_shutdown_timeout(&mut self) {
         self.handle_leave();
         self.shutdown_timed_out = true;
     }
 
-    /// Rule S7: a node that leaves puts its shards down by itself when its lease has lapsed, and when its time is up.
+    /// Rule S7: a leaving node releases its shards without a hand-over once its lease has expired or its shutdown has timed
+    /// out.
     pub(super) fn release_if_leaving(&mut self) {
         let has_to = self.shutdown_timed_out || !self.lease.is_valid(self.now);
         if self.is_leaving() && !self.departed && has_to && !self.serving.is_released() {
@@ -320,27 +321,27 @@ impl Engine {
         }
     }
 
-    /// When a node that leaves stops to wait for a leader that could dismiss it, unless it is leased anew (rule M13).
+    /// When a leaving node stops waiting for a leader to dismiss it, unless its lease is renewed (rule M13).
     pub(super) fn exit_alone_at(&self) -> Option<Time> {
         let since = self.leaving_since.filter(|_| !self.departed)?;
         let unleased = self.lease.view().until.max(since);
         Some(unleased + self.config.settings.timing.gossip_suspect)
     }
 
-    /// Whether a node that leaves has to go without a leader's word: nobody is there who stays.
+    /// Whether a leaving node must exit without a leader's dismissal, because it has waited long enough and no node stays.
     fn must_exit_alone(&self) -> bool {
         self.exit_alone_at().is_some_and(|at| at <= self.now)
             && !self.others().any(Member::is_present)
     }
 
-    /// All other nodes that could have shards or a vote.
+    /// All other nodes that could own shards or vote.
     fn others(&self) -> impl Iterator<Item = &Member> {
         let me = &self.config.instance.node;
         let members = self.membership.members().values();
         members.filter(|member| member.kind != MemberKind::NonMember && member.instance.node != *me)
     }
 
-    /// The last word of gossip, and the shell may stop.
+    /// Sends the leave notices and tells the driver that it may stop.
     fn depart(&mut self) {
         if std::mem::replace(&mut self.departed, true) {
             return;
@@ -350,8 +351,8 @@ impl Engine {
         self.outputs.push_back(Output::Left);
     }
 
-    /// A newer run of this node is in the cluster, and nobody believes this one any more: it serves nothing from now
-    /// on and ends. No goodbye, which would be said in the name of the newer run.
+    /// A newer incarnation of this node has joined, and peers reject this one, so it stops serving and exits. It sends no
+    /// leave notice, which peers would attribute to the newer incarnation.
     pub(super) fn handle_superseded(&mut self, by: Option<BootId>) {
         if std::mem::replace(&mut self.departed, true) {
             return;
@@ -363,14 +364,14 @@ impl Engine {
         self.outputs.push_back(Output::Left);
     }
 
-    /// Leadership goes to this node, or else to whoever has the most of the log.
+    /// Transfers leadership to `to` or, without one, to the most up-to-date voter.
     pub(super) fn transfer_leadership(&mut self, to: Option<&NodeId>) {
         if let Some(to) = self.successor(to).cloned() {
             self.outputs.push_back(Output::TransferLeadership(to));
         }
     }
 
-    /// The live voter that stays and has the most of the log, or `to`, if it is one.
+    /// The most up-to-date voter that is live and not leaving. If `to` is given, only that node qualifies.
     pub(super) fn successor(&self, to: Option<&NodeId>) -> Option<&RaftId> {
         let leader = self.leader_state.as_ref()?;
         let members = self.membership.members();
@@ -426,7 +427,7 @@ impl Engine {
         }
     }
 
-    /// A node that leaves goes once its shards are put down, if nothing else is held against it, or it cannot wait.
+    /// A leaving node exits once its shards are released and it is dismissed, alone, or out of time.
     fn drive_shutdown(&mut self) {
         let leader = self.leader_state.as_ref();
         let is_last = leader.is_some_and(|leader| leader.is_shutdown_notice_over(self.now));
@@ -443,7 +444,7 @@ impl Engine {
         self.transfer_leadership_before_exit();
     }
 
-    /// A leader that leaves hands leadership on once its own shards are gone.
+    /// A leaving leader transfers leadership once it has handed over its own shards.
     fn transfer_leadership_before_exit(&mut self) {
         let owns = |map: &ShardMap| map.member(&self.config.instance.node).is_some();
         let empty = self.pending.is_none() && !owns(&self.committed) && self.serving.is_empty();

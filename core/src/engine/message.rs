@@ -1,4 +1,4 @@
-//! What engines say to each other in datagrams.
+//! The datagrams that engines exchange.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use super::bootstrap::BootstrapMessage;
 use crate::types::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
 use crate::types::time::Time;
 
-/// One datagram of the protocol. Lossy: every message is repeated until its effect is seen.
+/// One datagram of the protocol. It may be lost, so every message is repeated until its effect is observed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// SWIM membership, opaque to all but the membership machine.
+    /// A SWIM packet, opaque outside [`membership`](super::membership).
     Gossip(Bytes),
-    /// Leader to member: are you there, and here is your lease.
+    /// Leader to member: a liveness check that may carry a lease grant.
     Ping(Ping),
-    /// Member to leader: I am, and this far I got.
+    /// Member to leader: the response, with the member's progress.
     Pong(Pong),
     /// Between candidates that form a new cluster.
     Bootstrap(BootstrapMessage),
-    /// A ping that says at what interval the leader's heartbeats come: by it the receiver sets its own times, if they are adaptive
+    /// A ping with the leader's heartbeat interval, from which a receiver with adaptive timing derives its timeout scale
     /// (rule L7). Since version 2.
     PacedPing(Ping, Duration),
-    /// A pong that says how long the sender's answers take (rule L7). Since version 2.
+    /// A pong with the sender's response latency (rule L7). Since version 2.
     PacedPong(Pong, Duration),
 }
 
 impl Message {
-    /// A ping with the interval of the heartbeats, unless that is zero.
+    /// A ping with the heartbeat interval, unless that is zero.
     pub fn ping(ping: Ping, heartbeat: Duration) -> Self {
         match heartbeat.is_zero() {
             true => Self::Ping(ping),
@@ -36,7 +36,7 @@ impl Message {
         }
     }
 
-    /// A pong with how long answers take, unless that is zero.
+    /// A pong with the response latency, unless that is zero.
     pub fn pong(pong: Pong, slowness: Duration) -> Self {
         match slowness.is_zero() {
             true => Self::Pong(pong),
@@ -45,14 +45,14 @@ impl Message {
     }
 }
 
-/// From a ready leader, every ping interval (rule L1).
+/// Sent by a ready leader in every ping interval (rule L1).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ping {
-    /// The leader's cluster: another cluster of the same name is not listened to.
+    /// The leader's cluster. Pings from another cluster with the same name are ignored.
     pub cluster: ClusterId,
     /// The leader's term.
     pub term: Term,
-    /// The run that is meant; another run of the same name ignores the ping's grant.
+    /// The intended incarnation of the receiver. Any other rejects the grant.
     pub boot: BootId,
     /// The lease, if the leader may grant one now.
     pub grant: Option<Grant>,
@@ -65,19 +65,19 @@ pub struct Ping {
 pub struct Grant {
     /// The newest stamp that the leader has received from the receiver, on the receiver's clock.
     pub stamp: Time,
-    /// The committed map that the leader granted under; the grant counts once its proposal is applied.
+    /// The leader's committed map. The grant takes effect once the receiver has applied that proposal.
     pub map: LogIndex,
-    /// `L`: for how long the leader will wait, whatever the receiver is configured with.
+    /// `L`: the leader's lease duration, which applies whatever the receiver's configuration.
     #[serde(with = "crate::types::timing::nanos")]
     pub lease: Duration,
 }
 
-/// Answer to a ping; also sent unasked when a drain ends, because it carries the acknowledgement (rule S2).
+/// The response to a ping. Also sent unsolicited when a drain completes, because it carries the acknowledgement (rule S2).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pong {
     /// The sender's cluster.
     pub cluster: ClusterId,
-    /// The sender's run.
+    /// The sender's incarnation.
     pub boot: BootId,
     /// The sender's lease clock when it sent this.
     pub stamp: Time,
@@ -87,7 +87,7 @@ pub struct Pong {
     pub applied: LogIndex,
     /// The latest proposal whose lost shards the sender has fully drained; acknowledges it in `term`.
     pub acked: Option<LogIndex>,
-    /// The latest map in force of which the sender serves all that it owns; 0 while it is to serve more (rule M8).
+    /// The committed map, once the sender serves all its shards in it; 0 while it is still acquiring some (rule M8).
     pub served: LogIndex,
     /// Shards that the sender owns but could not acquire, at most [`MAX_UNACQUIRABLE`](super::MAX_UNACQUIRABLE) of them.
     pub unacquirable: Vec<ShardId>,

@@ -1,13 +1,26 @@
-//! The protocol, pure: no clock, randomness source, IO or `async`.
+//! The protocol as a pure state machine: no clock, source of randomness, IO or `async`.
 //!
-//! [`Engine`] is one node's protocol. Feed it: [`handle_input`](Engine::handle_input) with the reading of the
-//! node's lease clock and what happened; then drain [`poll_output`](Engine::poll_output) until it is empty and
-//! arm one timer for [`poll_timeout`](Engine::poll_timeout), which is answered by [`Input::Tick`]. Time never
-//! goes back. Nothing in here fails because of a peer: bad messages are counted and dropped.
+//! [`Engine`] holds one node's protocol state. The node's driver runs this loop:
 //!
-//! The engine owns small machines, each a file and each testable alone: [`membership`] and [`bootstrap`] (who is
-//! there), `lease` and `serving` (what this node may answer), `leader` with [`placement`] and `raft_members`
-//! (what a leader decides). [`replicated`] is run by the raft state machine; its results come in as inputs.
+//! 1. Call [`handle_input`](Engine::handle_input) with an [`Input`] and the time on the lease clock, which never goes back.
+//! 2. Call [`poll_output`](Engine::poll_output) until it returns `None`, and carry out each [`Output`].
+//! 3. Arm one timer for [`poll_timeout`](Engine::poll_timeout), and deliver [`Input::Tick`] when it fires.
+//!
+//! A peer cannot make the engine fail: bad messages are counted and dropped. Raft runs beside the engine, not in it.
+//!
+//! The parts, in a good order for reading (rule numbers refer to `docs/protocol.md`):
+//!
+//! - [`io`] and [`message`]: inputs, outputs, and the datagrams between engines.
+//! - [`membership`]: gossip and failure detection. [`bootstrap`]: forming a new cluster. `lifecycle`: from start to exit.
+//! - `log`: the log's entries and the state that they build ([`replicated`]). Raft's state machine applies them and passes
+//!   the results to the engine as inputs.
+//! - `owner`: this node's lease, and the shards that it serves.
+//! - `leader`: lease grants, hand-overs and the raft configuration. `admin`: operators' orders.
+//! - `map`: computing ([`placement`]) and encoding ([`map_encoding`]) shard maps.
+//! - `timeout_scale`: adaptive timeouts. `successor`: stopping a cluster that a recovery has replaced.
+//! - `stall` and `quorum`: diagnostics for operators.
+//!
+//! `mutated(Mutant::..)` marks a deliberate fault. It is the constant `false` in ordinary builds, so skip those branches.
 //!
 //! This module is public for simulators and fuzzers. It is not covered by semantic versioning.
 
@@ -74,28 +87,28 @@ use owner::serving::{Serving, Steps};
 use timeout_scale::TimeoutScaler;
 use timer::{Alarm, earliest};
 
-/// What an engine is told at its birth and keeps.
+/// The configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Name of the cluster; others refuse members of another name.
+    /// Name of the cluster. Nodes with another cluster name are rejected.
     pub cluster: ClusterName,
-    /// This node and this run of it.
+    /// This node's name and incarnation.
     pub instance: Instance,
-    /// Where peers reach it.
+    /// The address at which peers reach this node.
     pub addr: SocketAddr,
-    /// Whether nobody can know that from an earlier run.
+    /// Whether no peer can know `addr` from an earlier incarnation.
     pub is_new_addr: bool,
-    /// Its raft store.
+    /// Id of this node's raft store.
     pub store: StoreId,
-    /// How it is configured.
+    /// The node's settings.
     pub settings: Settings,
-    /// Tags to begin with.
+    /// Initial tags.
     pub tags: Tags,
-    /// What the wall clock shows at the start, in nanoseconds since 1970. Only tokens of a new cluster follow from it (rule P7).
+    /// The wall clock at start, in nanoseconds since 1970. Used only for the first epochs of a new cluster (rule P7).
     pub wall_nanos: u64,
 }
 
-/// One node's protocol. See the [module](self) for its use.
+/// One node's protocol state. See the [module](self) for how to drive it.
 #[derive(Debug)]
 pub struct Engine {
     config: EngineConfig,
@@ -108,22 +121,22 @@ pub struct Engine {
     bootstrap: Bootstrap,
     /// The cluster that this node belongs to or has promised itself to.
     cluster: Option<ClusterId>,
-    /// Whether the raft log holds anything, and whether that is only this node's own initialisation.
+    /// What the raft log holds; `None` while it is empty.
     log: Option<lifecycle::LogState>,
-    /// The store is being thrown away for an empty one: nothing is promised or accepted meanwhile.
+    /// The store is being replaced by an empty one. Meanwhile the node promises nothing and accepts no cluster.
     abandoning: bool,
 
     leadership: Leadership,
     /// Newest term seen anywhere: in raft, in pings, in pongs.
     newest_term: Term,
-    /// The cluster whose terms those are.
+    /// The cluster that `newest_term` belongs to.
     term_cluster: Option<ClusterId>,
     leader_state: Option<LeaderState>,
     raft: RaftMembers,
 
-    /// The version that the cluster has reached, by the log.
+    /// The cluster's protocol version, according to the log.
     version: u8,
-    /// From where the log counts epochs (rule P7).
+    /// The base that is added to a log index to get an epoch (rule P7).
     epochs_after: Epoch,
     committed: Arc<ShardMap>,
     pending: Option<Pending>,
@@ -133,37 +146,37 @@ pub struct Engine {
     /// Since when the services are not ready.
     unready_since: Option<Time>,
     lease: Lease,
-    /// Grants for earlier stamps do not count: the clocks parted meanwhile (rule L0).
+    /// Grants that echo an earlier stamp are ignored, because the machine has been suspended since (rule L0).
     min_valid_stamp: Time,
     serving: Serving,
     catch_up: CatchUp,
-    /// The proposal that was acknowledged last, so that the acknowledgement is sent once at once and then with pongs.
+    /// The proposal that was acknowledged last. A new acknowledgement is sent once immediately, then with every pong.
     announced_ack: Option<LogIndex>,
 
     state: NodeState,
     role: Role,
     leader: Option<NodeId>,
-    /// Since when it wants to leave.
+    /// When the node was asked to leave.
     leaving_since: Option<Time>,
-    /// It has to go as soon as its shards are put down.
+    /// The shutdown timeout has passed: the node exits as soon as its shards are released.
     shutdown_timed_out: bool,
-    /// Nothing is held against its going, but what it has still to put down.
+    /// The cluster no longer needs this node. It exits once its shards are released.
     dismissed: bool,
     departed: bool,
     /// When the node stops, because a recovered cluster has replaced its own (rule B4a).
     replaced_until: Option<Time>,
     routes_changed: bool,
-    /// The revision of the members that was shown last.
+    /// The membership revision on which the published routes are based.
     published_revision: u64,
     published_lease: LeaseView,
     stall_detector: stall::StallDetector,
     scaler: TimeoutScaler,
-    /// Addresses behind the names among the seeds.
+    /// The addresses to which the seed hostnames resolve.
     resolved_seeds: Vec<SocketAddr>,
 }
 
 impl Engine {
-    /// A node that has just started. `rng` decides gossip partners and the id of a new cluster, nothing else.
+    /// Creates the engine of a node that has just started. `rng` is used only for gossip and for the id of a new cluster.
     pub fn new(config: EngineConfig, mut rng: ChaCha8Rng, now: Time) -> Self {
         let membership = Membership::new(
             lifecycle::membership_config(&config),
@@ -217,7 +230,7 @@ impl Engine {
         }
     }
 
-    /// Takes one input in and does all that follows from it. `now` never goes back.
+    /// Handles one input and queues the resulting outputs. `now` must never go back.
     pub fn handle_input(&mut self, now: Time, input: Input) {
         debug_assert!(
             now >= self.now,
@@ -243,17 +256,17 @@ impl Engine {
         }
     }
 
-    /// What to do next; `None`: nothing until the next input.
+    /// Returns the next output, or `None` if there is none until the next input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Tick`] is due; `None`: never by itself.
+    /// When [`Input::Tick`] is due; `None` if no timer is pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.next_timer().map(|(at, _)| at)
     }
 
-    /// When it wants to be woken next, and what for.
+    /// The earliest pending timer and its purpose.
     pub fn next_timer(&self) -> Option<(Time, Timer)> {
         let due = |at: Option<Time>, timer| at.map(|at| (at, timer));
         let later = |at: Option<Time>, timer| due(at.filter(|&at| at > self.now), timer);
@@ -275,7 +288,7 @@ impl Engine {
         ])
     }
 
-    /// Replaces this node's tags; others pull them when gossip tells them that they changed.
+    /// Replaces this node's tags. Peers pull them when gossip announces the new version.
     pub fn set_tags(&mut self, now: Time, tags: Tags) {
         self.membership.set_tags(now, tags);
         self.follow_up();
@@ -297,10 +310,10 @@ impl Engine {
         assert!(self.leadership.term <= self.newest_term);
     }
 
-    /// Whether a leader may come to other conclusions by this. What arrives all the time seldom is news.
+    /// Whether this input may change a leader's decisions. The frequent inputs rarely do.
     fn is_relevant(&self, input: &Input) -> bool {
         match input {
-            // Timers, pongs and gossip say themselves when they bring any.
+            // The handlers of timers, pongs and gossip mark the leader dirty themselves.
             Input::Tick
             | Input::QuorumAck { .. }
             | Input::Message {
@@ -393,10 +406,10 @@ impl Engine {
         }
     }
 
-    /// Everything that follows from the state as it is now, in an order in which each step sees the ones before.
+    /// Advances every part of the engine after an input. The order matters: each step sees the effects of the earlier ones.
     fn follow_up(&mut self) {
         if self.state == NodeState::Starting && !self.is_leaving() {
-            // Not before the first input, which may say what cluster the node belongs to: that is told when it joins.
+            // Not in `new`: the first input may name the node's cluster, and the join request must carry it.
             self.membership.join(self.now, &self.seeds());
         }
         self.publish_readiness();
@@ -437,7 +450,7 @@ impl Engine {
         }
     }
 
-    /// A newer term than the one this node leads in deposes it.
+    /// Records a term. A term newer than the one in which this node leads deposes it.
     fn observe_term(&mut self, term: Term) {
         self.newest_term = self.newest_term.max(term);
         if self
@@ -457,9 +470,9 @@ impl Engine {
             .map_or(self.committed.index(), |pending| pending.map.index())
     }
 
-    // Leading.
+    // Leader.
 
-    /// Runs `act` on the leader's state, if this node leads, with a view of everything else.
+    /// Runs `act` on the leader's state and a read-only view of the rest. Does nothing unless this node leads.
     fn with_leader_state(
         &mut self,
         act: impl FnOnce(&mut LeaderState, &Context<'_>, &mut VecDeque<Output>, &mut Counters),
@@ -496,7 +509,7 @@ impl Engine {
         act(leader, &context, &mut self.outputs, &mut self.counters);
     }
 
-    // Who may have shards.
+    // Eligibility for shards.
 
     fn set_cordons(&mut self, cordons: Arc<Cordons>) {
         self.cordons = cordons;
@@ -511,7 +524,7 @@ impl Engine {
         }
     }
 
-    /// Rule M11: who drops out of the map, if not because it was to.
+    /// Rule M11: counts the nodes that drop out of the map without having left or been drained.
     fn count_flaps(&mut self, next: &ShardMap) {
         let (cordons, members) = (&self.cordons, self.membership.members());
         let is_planned = |instance: &Instance| {
@@ -537,7 +550,7 @@ impl Engine {
             .map(|since| since + self.config.settings.timing.unready_after)
     }
 
-    /// Rule M10: what has not been ready for a while is said in gossip, and at once when it is ready again.
+    /// Rule M10: gossips that the services are not ready after `unready_after`, and that they are ready again immediately.
     fn publish_readiness(&mut self) {
         let ready = self.unready_at().is_none_or(|at| self.now < at);
         self.membership.set_ready(self.now, ready);
@@ -567,7 +580,7 @@ impl Engine {
         let reported_applied = self.leadership.leader.as_ref().map(|id| &id.node);
         let is_unreachable = |member: &&Member| match member.state {
             MemberState::Alive | MemberState::Leaving => false,
-            // Gossip doubts it, but raft hears it: calls and proposals that wait for it are not given up.
+            // Raft still hears this suspect as its leader, so calls and proposals that wait for it are not aborted.
             MemberState::Suspect => reported_applied != Some(&member.instance.node),
             MemberState::Failed | MemberState::Left => true,
         };

@@ -1,4 +1,5 @@
-//! How many more voters can fail, and whether it is safe to stop one (rule M17). The protocol decides nothing by it.
+//! How many more voters can fail, and whether it is safe to stop one (rule M17). Diagnostic only: the protocol does not use
+//! it.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +38,7 @@ impl Engine {
     }
 
     fn risk(&self, voters: &BTreeSet<RaftId>, fault_tolerance: u32) -> Option<String> {
-        // The leader has the new configuration before anybody else.
+        // The leader knows of a change before it shows in any raft configuration.
         let is_changing = self
             .leader_state
             .as_ref()
@@ -69,7 +70,7 @@ impl Engine {
         Some(format!("{} has no vote yet", waiting.instance.node))
     }
 
-    /// Whether the voter runs with the store that votes, and is not leaving.
+    /// Whether the voter is running with the store that holds its vote, and is not leaving.
     fn is_live(&self, id: &RaftId) -> bool {
         let timing = &self.config.settings.timing;
         let answers = || {

@@ -1,4 +1,4 @@
-//! What a node waits for when it has not become operational for a while, said to people. The protocol decides nothing by it.
+//! Diagnoses why a node is stalled before it becomes operational. For operators only: the protocol does not use the result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use crate::types::ids::{MemberKind, NodeId, RaftId};
 use crate::types::stall::Standstill;
 use crate::types::time::Time;
 
-/// How long nothing may happen before it is looked into, and how often it is looked at from then on.
+/// Time until the first diagnosis, and between later ones.
 const CHECK_INTERVAL: Duration = Duration::from_secs(8);
-/// How long before each diagnosis the voters are probed directly, and how often.
+/// How long before each diagnosis the voters are probed directly, and at what interval.
 const PROBE_WINDOW: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that has missed so many of them is unreachable.
+/// A node that has missed this many probes is unreachable.
 const MISSED_PROBES: u32 = 3;
-/// Most members that are probed.
+/// Maximum number of members that are probed.
 const MAX_PROBED: usize = 9;
-/// When the same reason is told again; twice as long each time.
+/// Initial delay before an unchanged diagnosis is reported again. It doubles each time.
 const REPORT_BACKOFF: Duration = Duration::from_secs(60);
 const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 
-/// When the node is looked at, and what was found.
+/// The schedule and the latest result of the diagnosis.
 #[derive(Debug)]
 pub(super) struct StallDetector {
     check_at: Time,
@@ -48,7 +48,7 @@ impl StallDetector {
 }
 
 impl Engine {
-    /// What the node waits for, if it has waited for long.
+    /// Why the node is stalled, if it has been for a while.
     pub fn standstill(&self) -> Option<&Standstill> {
         self.stall_detector.found.as_ref()
     }
@@ -106,7 +106,7 @@ impl Engine {
         members.filter(could_lead).take(MAX_PROBED).collect()
     }
 
-    /// Gossip hides a cut link, because it also probes through other members.
+    /// Direct probes reveal a broken link, which gossip hides by also probing through other members.
     fn probe_possible_leaders(&mut self) {
         if self.now < self.stall_detector.probe_at {
             return;
@@ -121,7 +121,7 @@ impl Engine {
         self.drain_membership();
     }
 
-    /// Possible leaders that are alive, and have answered none of the direct probes.
+    /// Possible leaders that gossip shows as alive but that have responded to no direct probe.
     fn unreachable(&self) -> Option<Standstill> {
         let since = self.stall_detector.check_at - PROBE_WINDOW;
         let alive = self.possible_leaders().into_iter();
@@ -134,7 +134,7 @@ impl Engine {
         (!nodes.is_empty()).then_some(Standstill::Unreachable { nodes })
     }
 
-    /// Whether so many voters are there, with what they had stored, that they could elect a leader.
+    /// Whether enough voters are present, with their original stores, to elect a leader.
     pub(super) fn sees_majority(&self) -> bool {
         let Some(voters) = self.raft.voters.last() else {
             return false;

@@ -6,11 +6,11 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::ClusterId;
 use crate::types::time::Time;
 
-/// How long the node tells other members before it stops, in gossip probe intervals.
+/// How long the node notifies other members before it stops, in gossip probe intervals.
 const NOTIFY_FOR_PROBES: u32 = 2;
 
 impl Engine {
-    /// The cluster whose entries this node's log holds. Nodes of other clusters are refused (rule B4).
+    /// The cluster whose entries this node's log holds. Nodes of other clusters are rejected (rule B4).
     pub fn established_cluster(&self) -> Option<ClusterId> {
         self.cluster.filter(|_| self.log == Some(LogState::Entries))
     }
@@ -33,7 +33,7 @@ impl Engine {
         true
     }
 
-    /// Only gossip is still answered, so that every member that reaches this node learns of the successor.
+    /// Handles only gossip and `Stop`, so that every member that reaches this node learns of the successor.
     pub(super) fn handle_input_when_replaced(&mut self, input: Input) {
         match input {
             Input::Stop => return self.handle_stop(),

@@ -1,10 +1,12 @@
-//! With adaptive times the protocol runs as fast as round trips and disks allow (rule L7).
+//! Adaptive timing: all timeouts are scaled to what round trips and disks allow (rule L7).
 //!
-//! Each node measures how long answers take it: the slowest voter's answer to a probe of gossip, and its own disk. The leader
-//! hears this from all with their pongs and chooses; the others take its pace from its pings. Without a leader each goes by
-//! what it has measured itself; and if none is elected though a majority is there, something that it cannot measure is slow, such
-//! as the disks of the others, and it becomes slower step by step. Nothing is unsafe if nodes disagree: what is promised travels
-//! with the grants and stands in the log.
+//! Each node measures its response latency: the round trip to the slowest voter, by gossip's probes, plus its own disk's
+//! latency. It reports that in its pongs. The leader chooses the scale, and the followers derive it from the leader's pings.
+//!
+//! Without a leader, each node uses its own measurement. If a majority is present but elects no leader, something that the
+//! node cannot measure is slow, such as its peers' disks, and it raises the scale step by step.
+//!
+//! Nodes may disagree on the scale without risk, because lease durations are carried in grants and recorded in the log.
 
 use std::time::Duration;
 
@@ -13,48 +15,48 @@ use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::Timing;
 
-/// How often the pace is looked at.
+/// How often the scale is re-evaluated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the given times must have been enough before they are taken again. Machines are often busy just once, when a cluster
-/// starts.
+/// Fast recovery: how long the configured timeouts must have sufficed before the scale returns to 1. Machines are often busy
+/// only once, when a cluster starts.
 const FAST_RECOVERY_DELAY: Duration = Duration::from_secs(5);
-/// For how long a node does without that short cut if it had to slow down again within this time.
+/// A node that has to slow down within this time of speeding up does without fast recovery for the same time.
 const RELAPSE_WINDOW: Duration = Duration::from_secs(600);
-/// How long any faster pace must have been enough otherwise.
+/// How long a smaller scale must have sufficed otherwise.
 const SPEED_UP_DELAY: Duration = Duration::from_secs(60);
-/// The same for the fastest pace: machines that stall now and then lose their leader with it.
+/// The same for a scale below 1, at which machines that occasionally stall would lose their leader.
 const SPEED_UP_DELAY_BELOW_ONE: Duration = Duration::from_secs(600);
-/// How many election timeouts may pass without a leader before a slower pace is tried.
+/// How many election timeouts may pass without a leader before a larger scale is tried.
 const MAX_LEADERLESS_TIMEOUTS: u32 = 4;
-/// How long given times must have been too short before it is said, and when it is said again.
+/// How long fixed timeouts must have been too short before the first warning, and the interval between warnings.
 const WARNING_DELAY: Duration = Duration::from_secs(8);
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// What the engine keeps of its pace.
+/// The current timeout scale and the measurements behind it.
 #[derive(Debug)]
 pub(super) struct TimeoutScaler {
     configured: Timing,
     pace: TimeoutScale,
-    /// By the pings of the leader.
+    /// The leader's scale, derived from its pings.
     leader_scale: Option<TimeoutScale>,
-    /// Since when there has been no leader at this pace, though there could be one.
+    /// Since when a majority has been present at this scale without electing a leader.
     leaderless_since: Option<Time>,
-    /// How long this node's disk takes.
+    /// The latency of this node's disk.
     disk: Duration,
-    /// How long the slowest other voter took to answer, at the last look.
+    /// The round-trip time to the slowest other voter at the last update.
     round_trip: Duration,
     update_at: Time,
-    /// Since when a faster pace would have been enough, and which.
+    /// Since when a smaller scale would have sufficed, and the largest one needed in that time.
     faster_since: Option<(Time, TimeoutScale)>,
-    /// When it last took a faster pace.
+    /// When the scale was last reduced.
     sped_up_at: Option<Time>,
-    /// Since when the given times would have been enough.
+    /// Since when the configured timeouts would have sufficed.
     unscaled_since: Option<Time>,
-    /// Until when [`FAST_RECOVERY_DELAY`] is not enough.
+    /// Until when [`FAST_RECOVERY_DELAY`] does not apply.
     no_fast_recovery_until: Time,
-    /// The pace and the round trip that the shell was told.
+    /// The scale and the round-trip time last passed to the driver.
     published: (TimeoutScale, Duration),
-    /// The given times are too short: when that is to be said.
+    /// While fixed timeouts are too short: when the next warning is due.
     warn_at: Option<Time>,
 }
 
@@ -77,8 +79,8 @@ impl TimeoutScaler {
         }
     }
 
-    /// The pace to take now, if `wanted` is enough: a slower one at once, a faster one once it has been enough for long. For a node that
-    /// `follows`, its leader has done the waiting.
+    /// The scale to use now, given that `wanted` would suffice. A larger scale applies immediately, a smaller one after it
+    /// has sufficed for a while. A node that `follows` need not wait, because its leader has.
     fn next(&mut self, now: Time, wanted: TimeoutScale, follows: bool) -> TimeoutScale {
         self.unscaled_since = self
             .unscaled_since
@@ -106,7 +108,8 @@ impl TimeoutScaler {
         } else {
             return self.pace;
         };
-        // What was last heard is as old as the slower pace allows. After a larger step it would count as silence.
+        // Halve at most once in each election timeout. The last response may be as old as the larger scale allows, and would
+        // count as silence after a bigger step.
         let step = self.pace.stretch(self.configured.election_max);
         match self.sped_up_at.is_some_and(|at| now < at + step) {
             true => self.pace,
@@ -125,18 +128,18 @@ impl TimeoutScaler {
 }
 
 impl Engine {
-    /// The pace at which the protocol runs at present.
+    /// The current timeout scale.
     pub fn pace(&self) -> TimeoutScale {
         self.scaler.pace
     }
 
-    /// How long the slowest other voter takes to answer, and this node's disk to write.
+    /// The round-trip time to the slowest other voter, and the latency of this node's disk.
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(&self) -> (Duration, Duration) {
         (self.scaler.round_trip, self.scaler.disk)
     }
 
-    /// How long an answer takes this node.
+    /// This node's response latency.
     pub(super) fn slowness(&self) -> Duration {
         self.scaler.round_trip + self.scaler.disk
     }
@@ -145,7 +148,7 @@ impl Engine {
         self.scaler.disk = takes;
     }
 
-    /// The leader's heartbeats come at this interval, if it said so.
+    /// Derives the leader's scale from the heartbeat interval in its ping, if there is one.
     pub(super) fn follow_heartbeat(&mut self, heartbeat: Option<Duration>) {
         let configured = self.scaler.configured.heartbeat;
         let leader_scale = heartbeat.map(|heartbeat| TimeoutScale::of(heartbeat, configured));
@@ -159,7 +162,8 @@ impl Engine {
         if self.now < self.scaler.update_at {
             return;
         }
-        // A longer promise that is not used within the time of a lease is withdrawn (`expire_earlier_leases`).
+        // Update at least once in `B + L`: longer durations that stay unused for that long are withdrawn
+        // (`expire_earlier_leases`).
         let Timing {
             leader_bound,
             lease,
@@ -196,7 +200,7 @@ impl Engine {
     }
 
     fn scale_without_leader(&mut self) -> TimeoutScale {
-        // One that votes alone waits for nobody's disk (rule P6a says for whom).
+        // A sole voter waits for no other node's disk (rule P6a says what it waits for).
         let votes_alone = self.raft.voters.iter().all(|voters| voters.len() == 1);
         if votes_alone || !self.sees_majority() {
             self.scaler.leaderless_since = None;
@@ -210,7 +214,7 @@ impl Engine {
         self.scaler.pace.slower()
     }
 
-    /// A leader that promises more must have said so in the log first.
+    /// Applies a scale. A leader first has to record longer lease durations in the log.
     fn apply_scale(&mut self, pace: TimeoutScale) {
         if pace == self.scaler.pace {
             return;
@@ -226,7 +230,7 @@ impl Engine {
         self.bootstrap.set_timing(timing.clone());
         self.config.settings.timing = timing;
         self.counters.add("changes of pace");
-        // The others must hear of it before they miss a heartbeat.
+        // The followers must learn of the new scale before they miss a heartbeat.
         if let Some(leader) = &mut self.leader_state {
             leader.ping_now();
         }
@@ -241,7 +245,7 @@ impl Engine {
         }
     }
 
-    /// Times that somebody chose are kept, and he is told if they cannot hold.
+    /// Fixed timeouts are never changed, but an event warns if they are too short for the measured latency.
     fn check_configured_timeouts(&mut self, slowness: Duration) {
         let holds = self.scaler.configured.heartbeat * 3 / 2;
         if slowness <= holds {

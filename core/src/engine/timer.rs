@@ -1,58 +1,58 @@
-//! What the engine waits for: each time at which it wants to be woken has a name.
+//! The engine's timers. Each has a name, so that a trace shows why the engine was woken.
 
 use std::cell::Cell;
 
 use crate::types::time::Time;
 
-/// What is due at a time.
+/// The purpose of a timer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum Timer {
-    /// Gossip sends, asks or sweeps.
+    /// A gossip timer is due.
     Gossip,
-    /// The founding of a cluster goes on.
+    /// A bootstrap timer is due.
     Bootstrap,
-    /// This node's lease lapses.
+    /// This node's lease expires.
     LeaseExpiry,
-    /// A shard that could not be acquired is tried again.
+    /// A failed `acquire` hook is retried.
     AcquireRetry,
-    /// The replicated state has been behind the log for too long.
+    /// The application has lagged behind the log for too long.
     CatchUpTimeout,
-    /// A node that leaves goes without being dismissed.
+    /// A leaving node may exit without being dismissed.
     ExitAlone,
-    /// Services have not been ready for so long that it is told.
+    /// The services have not been ready for `unready_after`.
     ReportUnready,
-    /// It is time to say what the node waits for.
+    /// A stalled node probes its peers or diagnoses the cause.
     StallCheck,
-    /// A node of a replaced cluster has told the others, and stops.
+    /// A node of a replaced cluster has notified the others, and stops.
     StopReplacedNode,
     /// The leader pings.
     Ping,
-    /// An entry of the leader's seems lost.
+    /// An entry that the leader proposed is presumed lost.
     ProposalRetry,
-    /// The raft group may be changed again.
+    /// A rejected change of the raft configuration may be retried.
     MemberChangeRetry,
-    /// Leases that earlier leaders granted have lapsed.
+    /// The leases of earlier leaders have expired.
     EarlierLeasesExpiry,
-    /// A silent node may be excused.
+    /// A silent node's lease has expired, so it may be excused.
     SilentNodeLeaseExpiry,
-    /// A node counts as dead if it stays silent.
+    /// A node counts as dead unless it has responded by then.
     LivenessTimeout,
-    /// A node has had its time to apply a proposal.
+    /// A node has not applied a proposal within `ack_timeout`.
     ApplyTimeout,
-    /// A node has had its time to drain.
+    /// A node has not drained within `drain_timeout`.
     DrainTimeout,
-    /// Changes that came shortly after one another become one map.
+    /// The delay that batches changes into one map has passed.
     SettleDelay,
-    /// A node that came and went too often may have shards again.
+    /// A flapping node may have shards again.
     FlapBackoff,
-    /// A hand-over has had its time.
+    /// The leader stops waiting for new owners to serve their shards.
     HandOverTimeout,
-    /// A shard may leave, or come back to, where it was held or kept away.
+    /// A pin, a bench or an avoidance expires.
     PinExpiry,
 }
 
-/// The earliest of several timers, collected while questions are answered whose answer time alone will change.
+/// Collects the earliest timer while the leader evaluates conditions that depend on time.
 #[derive(Debug, Default)]
 pub(super) struct Alarm(Cell<Option<(Time, Timer)>>);
 
@@ -67,7 +67,7 @@ impl Alarm {
     }
 }
 
-/// Of timers that are due at once, the first in the order of [`Timer`].
+/// The earliest timer. Ties are broken by the order of [`Timer`].
 pub(super) fn earliest(
     timers: impl IntoIterator<Item = Option<(Time, Timer)>>,
 ) -> Option<(Time, Timer)> {

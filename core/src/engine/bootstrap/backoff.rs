@@ -1,11 +1,11 @@
-//! When to repeat a message whose effect has not been seen.
+//! Retransmission backoff for bootstrap messages.
 
 use std::time::Duration;
 
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-/// Due at once, then at doubling intervals from a ping interval up to a gossip probe interval.
+/// Fires immediately, then at intervals that double from the ping interval up to the gossip probe interval.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backoff {
     next: Time,
@@ -24,7 +24,7 @@ impl Backoff {
         }
     }
 
-    /// Plans the next time, if one is due now; whether it was.
+    /// Returns whether a retransmission is due, and if so schedules the next one.
     pub(super) fn fire(&mut self, now: Time) -> bool {
         if now < self.next {
             return false;
@@ -34,7 +34,7 @@ impl Backoff {
         true
     }
 
-    /// Due at once again.
+    /// Restarts the backoff, so that it fires immediately.
     pub(super) fn reset(&mut self, now: Time) {
         self.next = now;
         self.delay = self.first;

@@ -1,4 +1,4 @@
-//! The initiator's side: choose a set, collect its promises, start it or give it up.
+//! The initiator's side of bootstrap: choose a set, collect its promises, then start or abort it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,22 +13,22 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
 use crate::types::peer::Peer;
 
-/// Invitations without a promise after which another candidate is preferred, if there is one.
+/// After this many unanswered rounds of invitations, the initiator prefers another candidate if there is one.
 const MAX_INVITE_ROUNDS: u32 = 12;
 
-/// Started sets that are remembered: each stands for a log that was thrown away.
+/// How many started sets are remembered. Each corresponds to a discarded log.
 const MAX_STARTED_SETS: usize = 16;
 
-/// The set that this node is the initiator of.
+/// The set that this node initiates.
 #[derive(Debug)]
 pub(super) struct OwnSet {
     pub(super) cluster: ClusterId,
-    /// The other members, exactly as they were in sight when they were chosen.
+    /// The other members, exactly as gossip showed them when they were chosen.
     others: BTreeMap<NodeId, CandidateView>,
     promised: BTreeSet<NodeId>,
     pub(super) invites: Backoff,
     rounds: u32,
-    /// The log is being initialised: from here on the set can only be abandoned with its store.
+    /// The log is being initialised. From now on the set can be abandoned only by replacing the store.
     pub(super) started: bool,
 }
 
@@ -46,7 +46,7 @@ impl Bootstrap {
         self.start_or_invite();
     }
 
-    /// Nothing better is in sight, and this node is the one to act.
+    /// Whether this node should initiate: it knows no cluster, holds no promise, and sees no mismatch or smaller name.
     fn may_initiate(&self) -> bool {
         self.heard.is_none()
             && (self.promised.is_none() || mutated(Mutant::BootstrapPromiseIgnored))
@@ -62,7 +62,7 @@ impl Bootstrap {
             && self.now >= self.settles_at()
     }
 
-    /// The set may still start: its members are those that were chosen.
+    /// Whether the set may still start: this node may initiate, and no member has changed since it was chosen.
     fn is_own_set_valid(&self) -> bool {
         let Some(own) = &self.own else { return false };
         let same = |chosen: &CandidateView| self.view.get(&chosen.instance.node) == Some(chosen);
@@ -121,7 +121,7 @@ impl Bootstrap {
         self.invite();
     }
 
-    /// All members, sorted by name: the initiator, whose name is the smallest, is the first.
+    /// All members, sorted by name. The initiator has the smallest name and comes first.
     fn own_members(&self, own: &OwnSet) -> BTreeMap<RaftId, SocketAddr> {
         let others = own.others.values().map(|view| (view.raft_id(), view.addr));
         std::iter::once((self.raft_id(), self.config.addr))
@@ -166,7 +166,7 @@ impl Bootstrap {
             .push_back(BootstrapOutput::Initialise { cluster, members });
     }
 
-    /// The set will never be started: its members need not wait.
+    /// Aborts the set unless it has started, and releases its members from their promises.
     pub(super) fn abort_own_set(&mut self) {
         let Some(own) = self.own.take_if(|own| !own.started) else {
             return;
@@ -203,7 +203,7 @@ impl Bootstrap {
         }
     }
 
-    /// The set that the message is about, if it has not been started and its sender is a member of it.
+    /// This node's set, if it has this id, has not started, and includes the sender.
     fn invited(&mut self, from: &Peer, cluster: ClusterId) -> Option<&mut OwnSet> {
         self.own.as_mut().filter(|own| {
             let member = own.others.get(&from.instance.node);
@@ -213,11 +213,11 @@ impl Bootstrap {
         })
     }
 
-    /// What this node can say about a set.
+    /// What this node knows about a set.
     pub(super) fn status_of(&self, cluster: ClusterId, initiator: &Instance) -> Status {
         let held = self.log.map(|log| log.cluster);
         let current = self.own.as_ref().map(|own| own.cluster);
-        // The run that made the set knows best, whatever its log holds by now.
+        // The incarnation that created the set knows whether it started it, whatever its log holds by now.
         let never_started = *initiator == self.config.instance
             && ![held, current].contains(&Some(cluster))
             && !self.started_sets.contains(&cluster);

@@ -1,4 +1,4 @@
-//! The side of those who promise: to one set at a time, until it has become a cluster or never can.
+//! The invited member's side of bootstrap: promise to one set at a time, until it becomes a cluster or never can.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub(super) struct Promised {
     pub(super) initiator: Instance,
     pub(super) members: Vec<RaftId>,
     voters: usize,
-    /// Members whose logs are not of this set, said after the initiator was gone.
+    /// Members that reported, after the initiator was gone, that they hold no log of this set.
     without_log: BTreeSet<NodeId>,
     pub(super) asks: Backoff,
 }
@@ -38,7 +38,7 @@ impl Bootstrap {
         self.reply(from, answer);
     }
 
-    /// The sender may say this, and it is this run with this store and address that is meant.
+    /// Whether the invitation is consistent, comes from its initiator, and names this incarnation, store and address.
     fn is_well_formed(&self, from: &Peer, invite: &Invite) -> bool {
         let members = &invite.members;
         let sorted = members.windows(2).all(|pair| pair[0].node < pair[1].node);
@@ -74,7 +74,7 @@ impl Bootstrap {
             if promised.cluster == invite.cluster && promised.initiator == from.instance {
                 return None;
             }
-            // Perhaps that set is void, and the word of it was lost.
+            // The promised set may be void and that notice lost, so query it again now.
             promised.asks.reset(self.now);
             return Some(Refusal::Bound);
         }
@@ -83,7 +83,8 @@ impl Bootstrap {
         }
         let initiator = self.view.get(&from.instance.node);
         let known = initiator.is_some_and(|view| view.is_present && view.instance == from.instance);
-        // An older store of a member would later be taken for a newer one, and the promise for void.
+        // Every member's store must match gossip. Otherwise an older store would later be mistaken for a newer one, and the
+        // promise for void.
         let sees = |id: &RaftId| {
             let view = self.view.get(&id.node);
             *id == self.raft_id() || view.is_some_and(|view| view.raft_id() == *id)
@@ -110,13 +111,13 @@ impl Bootstrap {
             without_log: BTreeSet::new(),
             asks: Backoff::new(&self.config.timing, self.now),
         });
-        // The first question is for when the cluster has not come by then.
+        // Skip the immediate query: it is needed only if the cluster has not formed by the next one.
         if let Some(promised) = &mut self.promised {
             promised.asks.fire(self.now);
         }
     }
 
-    /// Whether the run that made the set cannot say any more what became of it.
+    /// Whether the incarnation that created the set can no longer report its outcome.
     pub(super) fn is_gone(&self, promised: &Promised) -> bool {
         let Some(view) = self.view.get(&promised.initiator.node) else {
             return true;
@@ -152,7 +153,7 @@ impl Bootstrap {
         }
     }
 
-    /// Nobody who is there has a log of the set.
+    /// Whether this node may fence itself: no visible member holds a log of the set.
     fn may_fence(&self, promised: &Promised) -> bool {
         let fenced = !promised.members.contains(&self.raft_id());
         let silent = |view: &&CandidateView| !promised.without_log.contains(&view.instance.node);
@@ -162,13 +163,13 @@ impl Bootstrap {
             && self.visible_members(promised).find(silent).is_none()
     }
 
-    /// The other members of the set that still have the store with which they are in it.
+    /// The other present members of the set that still have the store with which they were invited.
     fn visible_members(&self, promised: &Promised) -> impl Iterator<Item = &CandidateView> {
         self.others()
             .filter(|view| promised.members.contains(&view.raft_id()))
     }
 
-    /// Asks the initiator, or everybody else if it is gone.
+    /// Queries the status of the set from the initiator or, if that is gone, from all other members.
     fn ask(&mut self, gone: bool) {
         let Some(promised) = &self.promised else {
             return;
@@ -206,8 +207,8 @@ impl Bootstrap {
             view.instance == from.instance && promised.members.contains(&view.raft_id())
         });
         match status {
-            // A start takes the promises of all: whoever is in the set and has none to it never gave one, or gave it
-            // back for a reason that holds for everybody.
+            // A set starts only with the promises of all members. A member without a promise either never gave one or
+            // withdrew it for a reason that applies to every member.
             Status::Unpromised if in_set => {
                 self.counters.add("bootstrap sets that were never started");
                 self.promised = None;

@@ -1,4 +1,4 @@
-//! What candidates say to each other while they form a cluster.
+//! The messages between candidates that form a cluster.
 
 use std::net::SocketAddr;
 
@@ -6,46 +6,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::ids::{BootId, ClusterId, Instance, RaftId};
 
-/// Most members of one bootstrap set, so that an invitation with names of full length fits into a datagram. Where
-/// more are expected, the first so many of them promise, and the initiator only waits to see the others.
+/// Maximum size of a bootstrap set, so that an invitation with names of full length fits into a datagram. If more candidates
+/// are expected, only this many promise, and the initiator merely waits to see the others.
 pub const MAX_SET_MEMBERS: usize = 12;
 
-/// What candidates say to each other. All of it may be lost, repeated or late.
+/// A message between candidates. It may be lost, duplicated or delayed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BootstrapMessage {
-    /// Initiator to member: promise yourself to this set.
+    /// Initiator to member: a request to promise to this set.
     Invite(Invite),
-    /// Member to initiator: promised.
+    /// Member to initiator: the promise.
     Promise {
         /// The set.
         cluster: ClusterId,
     },
-    /// Member to initiator: not now.
+    /// Member to initiator: the invitation is rejected for now.
     Refuse {
         /// The set.
         cluster: ClusterId,
-        /// Why.
+        /// The reason.
         reason: Refusal,
     },
-    /// Promised member to initiator or, when that one is gone, to the other members: what became of the set?
+    /// Promised member to the initiator or, if that is gone, to the other members: a query for the status of the set.
     Ask {
         /// The set.
         cluster: ClusterId,
-        /// The run that made it.
+        /// The incarnation that created it.
         initiator: Instance,
     },
-    /// Answer to `Ask`; unasked from an initiator that gives a set up.
+    /// The response to `Ask`. An initiator that aborts a set also sends it unsolicited.
     Status {
         /// The set.
         cluster: ClusterId,
         /// What the sender knows of it.
         status: Status,
     },
-    /// To all candidates: do not wait for the sender, it is held by a set of which nothing has come yet.
+    /// To all candidates: do not wait for the sender, which is bound to a set that has not become a cluster.
     Busy,
 }
 
-/// A bootstrap set, as one member sees it. Its name is the random id of the cluster that it would found.
+/// An invitation to a bootstrap set. The set is identified by the random id of the cluster that it would form.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Invite {
     /// Id of the cluster.
@@ -56,13 +56,13 @@ pub struct Invite {
     pub members: Vec<RaftId>,
     /// How many of them, from the first, become the voters.
     pub voters: u16,
-    /// Run of the receiver that is meant.
+    /// The intended incarnation of the receiver.
     pub boot: BootId,
-    /// Address of the receiver that will stand in the log.
+    /// The receiver's address, as it will be written to the log.
     pub addr: SocketAddr,
 }
 
-/// Why a candidate does not promise itself.
+/// Why a candidate rejects an invitation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refusal {
     /// It is promised to another set, or has initialised its own.
@@ -71,9 +71,9 @@ pub enum Refusal {
     Initialised(ClusterId),
     /// It knows of a cluster to join.
     Heard(ClusterId),
-    /// It sees a candidate of a smaller name, who should be the initiator.
+    /// It sees a candidate with a smaller name, which should be the initiator.
     Smaller,
-    /// It does not see the initiator as a candidate yet, or another member as it is in the set.
+    /// It does not see the initiator as a candidate yet, or sees another member with a different store.
     Unknown,
     /// It expects another number of candidates.
     OtherExpect(u16),
@@ -88,12 +88,12 @@ pub enum Status {
     Pending,
     /// The sender's log belongs to this cluster.
     Initialised(ClusterId),
-    /// The sender's log is empty, and it sees the initiator no more, to which it may be promised.
+    /// The sender's log is empty and it no longer sees the initiator. It may be promised to the set.
     Uninitialised,
-    /// The sender is its initiator and never initialises it.
+    /// The sender is its initiator and will never initialise it.
     Void,
-    /// The sender's log is empty, it holds no promise to the set, and gives none any more: it knows of a later run of
-    /// the initiator. If its store is in the set, then the set was never started or has lost its quorum.
+    /// The sender's log is empty, and it neither holds nor will give a promise to the set, because it knows of a later
+    /// incarnation of the initiator. If the sender's store is in the set, the set never started or has lost its quorum.
     Unpromised,
 }
 

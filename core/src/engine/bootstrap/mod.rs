@@ -1,38 +1,56 @@
-//! How candidates that start at the same moment form one cluster.
+//! Bootstrap: how nodes that start at the same time form exactly one cluster.
 //!
-//! A *candidate* is a voter with an empty log that knows of no cluster. When `bootstrap_expect = k` of them see each
-//! other and their view has settled, the one of the smallest name is the *initiator*: it invites itself and the
-//! k - 1 next names to a *bootstrap set*, named by the random id of the cluster to be. A candidate promises itself
-//! to one set at a time. With all k promises, and nothing better in sight, the initiator initialises its log with
-//! the members, once; the others accept raft messages of that cluster and of no other, and learn the rest from raft.
-//! Everybody else waits until gossip tells of the cluster, and joins it.
+//! A *candidate* is a voter with an empty log that knows of no cluster. With `bootstrap_expect = k`:
 //!
-//! **When a promise ends.** (1) The initiator says that it never initialises the set (`Void`). (2) The initiator is
-//! gone (not present, or another run, or another store), so that nobody can say. Then the members ask each other.
-//! If one that knows of a later run of the initiator says that it is not promised ([`Status::Unpromised`]), the set
-//! was never started, for that takes the promises of all, and can never be: every promise to it ends. If one reports a log of that cluster, it exists and is joined. If all that are present report empty logs, each
-//! *fences* itself: it throws its empty store away for one with a new id, which makes it another raft member
-//! (rule M0). The promise lapses when so many voters of the set are seen with another store that the rest is no
-//! quorum. Stores travel with gossip, so that this needs no memory and no trust: a fenced member can never vote or
-//! acknowledge in the old cluster, whatever comes back.
+//! 1. Once k candidates see each other and their view has settled, the one with the smallest name is the *initiator*.
+//! 2. It invites itself and the next k - 1 names to a *bootstrap set*, identified by the random id of the future cluster.
+//! 3. A candidate promises itself to one set at a time.
+//! 4. With all k promises, and no known cluster or smaller candidate, the initiator initialises its log with the members,
+//!    once. The members accept raft messages of that cluster only, and learn the rest from raft.
 //!
-//! **The initiator crashes** (i) before it has all promises, (ii) before it has initialised its log, or (iii)
-//! before it has replicated it: the promises lapse as above and another set forms. If it comes back with its log,
-//! either some member has not been fenced yet (it asks, hears `Initialised`, and waits for raft), or a quorum of the
-//! log's voters is fenced. The latter is seen from gossip, the log can never have committed more than its own
-//! initialisation, and the node abandons it ([`BootstrapOutput::Abandon`]). Between the two, the cluster has a
-//! quorum and lives on. Only clusters with entries beyond the initialisation are announced by gossip; so a node
-//! whose log holds nothing else gives way to whatever it hears of, and there are never two that wait for, or give
-//! way to, each other.
+//! All other nodes wait until gossip announces the cluster, and join it.
 //!
-//! **What holds.** Call a cluster *real* when a quorum of its voters holds its log. Let S and T be sets that share
-//! a member whose store did not change in between. It promised itself to T only after its promise to S had ended,
-//! so the cluster of S is void or lacks an unfenced quorum: at most one of the two is ever real. It takes k promises
-//! to start and a majority `q` of the k to be real, so with n candidate names and `n < k + q` at most one cluster is
-//! ever real, under any loss, partition and crash, if a store is not used by a second process before its log is
-//! initialised. With `2k > n` it also takes a candidate that crashes between its promise and the cluster's first
-//! entries *and* comes back cut off from it (its promise died with it). With `2k <= n` two halves that cannot see
-//! each other may both start: such clusters refuse each other loudly when they meet.
+//! # When a promise ends
+//!
+//! Either the initiator reports that it will never initialise the set ([`Status::Void`]), or it is gone (absent, restarted or
+//! with another store) and the members query each other:
+//!
+//! - A member that knows a later incarnation of the initiator reports [`Status::Unpromised`]. A start needs every promise, so
+//!   the set never started and never can. All promises to it end.
+//! - A member reports a log of that cluster. The cluster exists, and the others join it.
+//! - All present members report empty logs. Each then *fences* itself: it replaces its empty store by one with a new id,
+//!   which makes it a different raft member (rule M0). The promise expires when so many of the set's voters are seen with
+//!   another store that the rest is no quorum.
+//!
+//! Gossip carries store ids, so fencing needs neither memory nor trust: a fenced member can never vote or acknowledge in the
+//! old cluster, whichever node returns.
+//!
+//! # If the initiator crashes
+//!
+//! It may crash before it has all promises, before it has initialised its log, or before it has replicated it. The promises
+//! then expire as above and another set forms. If the initiator returns with its log:
+//!
+//! - A member that is not fenced yet queries it, receives `Initialised`, and waits for raft.
+//! - If gossip shows a quorum of the log's voters as fenced, the log cannot have committed more than its initialisation, and
+//!   the node abandons it ([`BootstrapOutput::Abandon`]). Otherwise the cluster has a quorum and continues.
+//!
+//! Gossip announces only clusters with entries beyond the initialisation, and a node whose log holds nothing more yields to
+//! any announced cluster. So two clusters never wait for, or yield to, each other.
+//!
+//! # Guarantee
+//!
+//! Call a cluster *real* when a quorum of its voters holds its log. Let S and T be sets that share a member whose store did
+//! not change between them. That member promised itself to T only after its promise to S had ended, so the cluster of S is
+//! void or lacks an unfenced quorum: at most one of the two is ever real.
+//!
+//! A cluster needs k promises to start and a majority `q` of the k to be real. With n candidate names:
+//!
+//! - `n < k + q`: at most one cluster is ever real, under any loss, partition and crash, provided that no second process uses
+//!   a store before its log is initialised.
+//! - `2k > n`: a second cluster requires a candidate that crashes between its promise and the cluster's first entries *and*
+//!   returns cut off from that cluster, since promises are not persisted.
+//! - `2k <= n`: two halves that cannot see each other may both start. Such clusters reject each other, and report it, when
+//!   they meet.
 
 mod backoff;
 mod initiator;
@@ -61,39 +79,39 @@ use backoff::Backoff;
 use initiator::OwnSet;
 use member::Promised;
 
-/// What the machine is told at its birth.
+/// The configuration of [`Bootstrap`].
 #[derive(Clone, Debug)]
 pub struct BootstrapConfig {
-    /// This node and this run of it.
+    /// This node's name and incarnation.
     pub instance: Instance,
-    /// Where peers reach it.
+    /// The address at which peers reach it.
     pub addr: SocketAddr,
-    /// Its raft store. Not used by any earlier run, unless its log is initialised.
+    /// Its raft store. No earlier incarnation has used it, unless its log is initialised.
     pub store: StoreId,
     /// How many candidates form a cluster; 0: never form one, only join.
     pub expect: u16,
-    /// Most voters of a new cluster: of a larger set, so many become the first voters. At least 1.
+    /// Maximum number of voters of a new cluster, at least 1. In a larger set, the first members by name become the voters.
     pub voters: usize,
-    /// Whether nobody can know its address from an earlier run.
+    /// Whether no peer can know `addr` from an earlier incarnation.
     pub is_new_addr: bool,
-    /// Whether it was given addresses to join by.
+    /// Whether seeds are configured.
     pub has_seeds: bool,
-    /// All times.
+    /// Timeouts and intervals.
     pub timing: Timing,
 }
 
 /// A node as membership sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CandidateView {
-    /// The newest run.
+    /// Its newest incarnation.
     pub instance: Instance,
-    /// Where it is.
+    /// Its address.
     pub addr: SocketAddr,
     /// Its raft store.
     pub store: StoreId,
     /// Its `bootstrap_expect`.
     pub expect: u16,
-    /// Whether it is there.
+    /// Whether it is alive or suspect.
     pub is_present: bool,
     /// Whether it may be a voter.
     pub is_voter: bool,
@@ -108,29 +126,29 @@ impl CandidateView {
     }
 }
 
-/// What the machine wants done.
+/// An action that [`Bootstrap`] requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BootstrapOutput {
     /// Send a datagram.
     Send {
-        /// To whom.
+        /// The receiver.
         to: PeerAddr,
-        /// What.
+        /// The message.
         message: BootstrapMessage,
     },
-    /// Initialise the log as this cluster with these voters: once for each set that was won.
+    /// Initialise the log as this cluster with these voters. Emitted once for each set that has all promises.
     Initialise {
         /// Id of the new cluster.
         cluster: ClusterId,
         /// Its voters, this node among them.
         members: BTreeMap<RaftId, SocketAddr>,
     },
-    /// Replace the store, whose log is empty, by one with a new id; answered by
+    /// Replace the store, whose log is empty, by one with a new id, then call
     /// [`handle_store_replaced`](Bootstrap::handle_store_replaced).
     Fence,
-    /// The log holds nothing but this node's own initialisation and can never get a quorum: throw it away.
+    /// Discard the log: it holds only this node's own initialisation and can never get a quorum.
     Abandon,
-    /// A candidate expects another number than this node does; no cluster forms while it is there.
+    /// A candidate has a different `bootstrap_expect`. No cluster forms while it is present.
     Mismatch {
         /// The candidate.
         instance: Instance,
@@ -139,7 +157,7 @@ pub enum BootstrapOutput {
     },
 }
 
-/// The log of this node, as far as it matters here.
+/// What bootstrap needs to know about this node's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Log {
     cluster: ClusterId,
@@ -164,31 +182,30 @@ pub struct Bootstrap {
     log: Option<Log>,
     withdrawn: bool,
 
-    /// The candidates as last seen, and since when they are these.
+    /// The candidates as last seen, and since when they are unchanged.
     candidates: Vec<(Instance, StoreId)>,
     settled_since: Time,
-    /// Candidates that asked not to be waited for, and until when that counts.
+    /// Candidates that asked not to be waited for, and when that expires.
     busy: BTreeMap<Instance, Time>,
-    /// Members that did not answer an invitation, and until when others are preferred.
+    /// Members that ignored an invitation, and until when other candidates are preferred.
     unresponsive: BTreeMap<NodeId, Time>,
     mismatches: BTreeMap<Instance, u16>,
 
     own: Option<OwnSet>,
-    /// The last sets that this run has started: it cannot call them void.
+    /// The latest sets that this incarnation has started. It must not report them as void.
     started_sets: VecDeque<ClusterId>,
     promised: Option<Promised>,
-    /// A fence has been asked for and not yet answered.
+    /// A fence has been requested and has not completed.
     fencing: bool,
-    /// The own log was reported as hopeless and not yet thrown away.
+    /// This node's log is to be abandoned and has not been discarded yet.
     abandoning: bool,
     notice: Backoff,
 }
 
 impl Bootstrap {
-    /// A candidate that has just started. `rng` makes the id of a new cluster.
+    /// Creates the state of a candidate that has just started. `rng` generates the id of a new cluster.
     ///
-    /// A node whose store holds a log must be told so by [`handle_initialised`](Self::handle_initialised) before
-    /// anything else.
+    /// If the store holds a log, call [`handle_initialised`](Self::handle_initialised) before anything else.
     pub fn new(config: BootstrapConfig, rng: ChaCha8Rng, now: Time) -> Self {
         Self {
             rng,
@@ -215,8 +232,8 @@ impl Bootstrap {
         }
     }
 
-    /// What membership sees now: all nodes (this one may be among them), and the initialised cluster that it has
-    /// heard of. Called while the log is empty or holds only this node's own initialisation.
+    /// Updates the view from gossip: all nodes (possibly including this one), and the announced cluster, if any. Called while
+    /// the log is empty or holds only this node's own initialisation.
     pub fn update(
         &mut self,
         now: Time,
@@ -231,7 +248,7 @@ impl Bootstrap {
         self.drive();
     }
 
-    /// What raft says about the voters of this node's own initialisation. Without a living quorum, it is abandoned.
+    /// Takes the voters of this node's own initialisation from raft, and abandons the log if a quorum of them is fenced.
     pub fn update_own_voters(&mut self, voters: &BTreeSet<RaftId>) {
         let only_own = self.log.is_some_and(|log| log.only_own);
         if only_own && !self.abandoning && self.is_without_quorum(voters.iter()) {
@@ -241,7 +258,7 @@ impl Bootstrap {
         }
     }
 
-    /// Takes a message in. The transport has proven who sent it; it speaks for its sender only.
+    /// Handles a message. The transport has authenticated the sender, and a message speaks only for its sender.
     pub fn handle_message(&mut self, now: Time, from: &Peer, message: BootstrapMessage) {
         self.now = now;
         match message {
@@ -270,13 +287,13 @@ impl Bootstrap {
         self.drive();
     }
 
-    /// Fires what is due.
+    /// Fires the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.now = now;
         self.drive();
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due; `None`: not by itself.
+    /// When [`handle_timeout`](Self::handle_timeout) is due; `None` if no timer is pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         if self.is_idle() {
             return None;
@@ -294,7 +311,7 @@ impl Bootstrap {
         times.into_iter().flatten().min()
     }
 
-    /// What to do next; `None`: nothing until the next call.
+    /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<BootstrapOutput> {
         self.outputs.pop_front()
     }
@@ -306,21 +323,21 @@ impl Bootstrap {
         let promised = self.promised.as_ref().filter(|promised| {
             let unfenced = promised.members.contains(&self.raft_id());
             let other = self.heard.is_some_and(|heard| heard != promised.cluster);
-            // With the initiator gone, a cluster that exists is better than one that may never.
+            // Once the initiator is gone, prefer a cluster that exists to one that may never form.
             unfenced && (!other || !self.is_gone(promised))
         });
         own.map(|own| own.cluster)
             .or(promised.map(|promised| promised.cluster))
     }
 
-    /// The log of this node is initialised: it is a candidate no more.
+    /// This node's log has been initialised, so it is no longer a candidate.
     pub fn handle_initialised(&mut self, cluster: ClusterId, only_own: bool) {
         self.log = Some(Log { cluster, only_own });
         self.own.take_if(|own| own.cluster != cluster || !only_own);
         self.promised = None;
     }
 
-    /// The store was replaced by an empty one: the node is a candidate again, and another raft member.
+    /// The store was replaced by an empty one. The node is a candidate again, as a different raft member.
     pub fn handle_store_replaced(&mut self, now: Time, store: StoreId) {
         self.now = now;
         self.config.store = store;
@@ -332,30 +349,30 @@ impl Bootstrap {
         self.drive();
     }
 
-    /// The node leaves: it promises nothing and starts nothing any more.
+    /// The node is leaving: it gives no more promises and starts no set.
     pub fn withdraw(&mut self, now: Time) {
         self.now = now;
         self.withdrawn = true;
         self.abort_own_set();
     }
 
-    /// Others reach this node at another address from now on. Those who were invited from the old one are invited again.
+    /// Changes this node's address. A set that has not started is aborted, and its members are invited again.
     pub fn set_addr(&mut self, addr: SocketAddr) {
         self.config.addr = addr;
         self.abort_own_set();
     }
 
-    /// All waits are those of these times from now on.
+    /// Replaces the timeouts and intervals.
     pub fn set_timing(&mut self, timing: Timing) {
         self.config.timing = timing;
     }
 
-    /// Situations seen since the last call.
+    /// Takes the counts accumulated since the last call.
     pub fn take_counters(&mut self) -> Counters {
         std::mem::take(&mut self.counters)
     }
 
-    // What both sides need.
+    // Shared by initiator and member.
 
     fn drive(&mut self) {
         let now = self.now;
@@ -371,7 +388,7 @@ impl Bootstrap {
         self.drive_notice();
     }
 
-    /// Nothing to form and nothing to undo.
+    /// Whether there is no cluster to form and no initialisation to abandon.
     fn is_idle(&self) -> bool {
         self.withdrawn || self.config.expect == 0 || self.log.is_some_and(|log| !log.only_own)
     }
@@ -387,7 +404,7 @@ impl Bootstrap {
         }
     }
 
-    /// The other nodes that may take part in a set, by name.
+    /// The other nodes that may take part in a set, sorted by name.
     fn candidates(&self) -> impl Iterator<Item = &CandidateView> {
         self.others()
             .filter(|view| view.expect == self.config.expect)
@@ -401,7 +418,7 @@ impl Bootstrap {
             .filter(|view| view.is_present && view.is_voter)
     }
 
-    /// Whether a candidate of a smaller name than this is in sight.
+    /// Whether a visible candidate has a smaller name than `node`.
     fn sees_smaller(&self, node: &NodeId) -> bool {
         self.candidates().any(|view| view.instance.node < *node)
     }
@@ -425,7 +442,7 @@ impl Bootstrap {
         self.mismatches = mismatches;
     }
 
-    /// Whether so many of the voters are known to have another store that the others are no quorum.
+    /// Whether so many voters are known to have another store that the rest is no quorum.
     fn is_without_quorum<'a>(&self, voters: impl ExactSizeIterator<Item = &'a RaftId>) -> bool {
         let quorum = voters.len() / 2 + 1;
         let lives = |id: &&RaftId| {
@@ -439,7 +456,7 @@ impl Bootstrap {
         voters.filter(lives).count() < quorum
     }
 
-    /// Held by a set that may never come to anything: others should not wait for this node.
+    /// Whether this node is bound to a set that may never become a cluster. Other candidates should not wait for it.
     fn is_held(&self) -> bool {
         let only_own = self.log.is_some_and(|log| log.only_own);
         only_own
@@ -461,13 +478,14 @@ impl Bootstrap {
         }
     }
 
-    /// When the candidates now in sight may be relied on to be all.
+    /// When the visible candidates may be assumed to be all there are.
     fn settles_at(&self) -> Time {
         let settled = self.settled_since + self.settle_duration();
         if self.config.expect != 1 {
             return settled;
         }
-        // Alone is enough: look for an existing cluster first, and let one find this node that knew an earlier run of it (B5).
+        // A node that may bootstrap alone first looks for an existing cluster, and gives a cluster that knew its earlier
+        // incarnation time to find it (rule B5).
         let is_unknown = self.config.is_new_addr || mutated(Mutant::FounderLooksForNobody);
         let timing = &self.config.timing;
         match timing.discovery_duration(self.config.has_seeds, is_unknown) {
@@ -512,7 +530,7 @@ fn peer_addr(view: &CandidateView) -> PeerAddr {
     }
 }
 
-/// Where the run of a name stands against the one that is meant.
+/// Whether gossip shows a later incarnation than `boot`.
 fn is_later_incarnation(view: &CandidateView, boot: BootId) -> bool {
     view.instance.boot > boot
 }

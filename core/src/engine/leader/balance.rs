@@ -1,4 +1,4 @@
-//! The next map when nothing is pending, and how many shards move at a time (rules M4, M8, P4).
+//! Deciding on the next map while no proposal is pending, and limiting how many shards move at a time (rules M4, M8, P4).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,23 +19,23 @@ use crate::types::ids::{Instance, LogIndex, NodeId, ShardId};
 use crate::types::settings::Balance;
 use crate::types::shard_map::{Assignment, ShardMap};
 
-/// What the committed map was found to need no change for.
+/// The eligible nodes for which the committed map needs no change. Saves running the placement again.
 #[derive(Debug)]
 pub(super) struct SettledFor {
     nodes: Nodes,
-    /// Only as long as shards are being handed over: voluntary moves wait for the end of that.
+    /// Valid only during the current hand-over, because voluntary moves wait for it to complete.
     until_served: bool,
 }
 
 impl SettledFor {
-    /// Whether nobody may have anything.
+    /// Whether no node is eligible.
     pub(super) fn is_empty(&self) -> bool {
         self.nodes == Nodes::default()
     }
 }
 
 impl LeaderState {
-    /// The application wants these weights: they come into force with the next map.
+    /// Sets the shard weights. They take effect with the next map.
     pub(in crate::engine) fn handle_weights(
         &mut self,
         cx: &Context<'_>,
@@ -50,7 +50,7 @@ impl LeaderState {
         self.reconsider = true;
     }
 
-    /// Rule M16: this is how much work the shards make at present.
+    /// Rule M16: records the measured load of each shard.
     pub(in crate::engine) fn handle_loads(
         &mut self,
         cx: &Context<'_>,
@@ -117,7 +117,7 @@ impl LeaderState {
         }
     }
 
-    /// Rule M16: whether the leader goes by the work that shards make. Weights that were set by hand take precedence.
+    /// Rule M16: whether the leader balances by measured load. Manually set weights take precedence.
     pub(super) fn uses_measured_loads(&self, cx: &Context<'_>) -> bool {
         let manual = match &self.weights {
             Some(weights) => weights.is_some(),
@@ -126,7 +126,8 @@ impl LeaderState {
         cx.settings.balance == Balance::Measured && !manual
     }
 
-    /// Whether shards may move only to spread the load better. Measured loads are never the same twice: then it has to be worth it.
+    /// Whether shards may move only to improve the balance. Measured loads fluctuate, so with them the gain must be
+    /// substantial.
     fn is_off_balance(&self, cx: &Context<'_>, nodes: &Nodes) -> bool {
         if !self.uses_measured_loads(cx) || mutated(Mutant::EveryLoadMovesShards) {
             return true;
@@ -137,8 +138,8 @@ impl LeaderState {
         })
     }
 
-    /// Rule M14: the shards that an operator has pinned, where that can be: the node shares the shards, and nothing is known that
-    /// keeps this one where it is, or away from the node.
+    /// Rule M14: the operator's pins that can be honoured now. The target node is eligible, and the shard is neither held by
+    /// a failed drain nor being kept away from that node.
     pub(super) fn pinned_by_order<'a>(
         &'a self,
         cx: &'a Context<'_>,
@@ -154,8 +155,11 @@ impl LeaderState {
         pins.filter(move |(shard, node)| shard.0 < cx.committed.shards() && may_have(*shard, node))
     }
 
-    /// Rule M4: changes that come shortly after one another become one map. The dead cannot wait, and after the last map
-    /// nothing comes; who leaves goes on serving. Begins the wait, and returns whether it is over.
+    /// Rule M4: batches changes that come in quick succession into one map. Starts the delay and returns whether it has
+    /// passed.
+    ///
+    /// The shorter delay (`cannot_wait`) applies if a node has died, because its shards are unserved, and to the final empty
+    /// map, which no change can follow. A leaving node still serves, so it can wait.
     fn try_settle(&mut self, cx: &Context<'_>, cannot_wait: bool) -> bool {
         let settle = if cannot_wait {
             cx.settings.timing.settle_deaths
@@ -170,7 +174,7 @@ impl LeaderState {
         cx.now >= settle_at
     }
 
-    /// Whether the owner of a pinned shard is still there to hold on to it. Wakes when it may be no more.
+    /// Whether the owner of a pinned shard is alive and not excused. Sets a timer for when that may change.
     fn is_owner_alive(&self, cx: &Context<'_>, shard: ShardId) -> bool {
         let Some(owner) = cx.committed.owner(shard) else {
             return false;
@@ -185,7 +189,7 @@ impl LeaderState {
         alive
     }
 
-    /// The next map: of the shards whose owner could keep them at most so many move.
+    /// Computes the next assignment, with at most `max_moves` voluntary moves.
     fn next_assignment(&self, cx: &Context<'_>, nodes: &Nodes, max_moves: usize) -> Assignment {
         let shards = if cx.committed.shards() == 0 {
             cx.settings.shards
@@ -200,7 +204,7 @@ impl LeaderState {
         let wanted = &nodes.wanted[..];
         let ordered: Vec<(ShardId, &NodeId)> = self.pinned_by_order(cx, wanted).collect();
         for (shard, node) in &ordered {
-            // Those that are on their way yet are placed like all others, and then moved.
+            // A pinned shard that is not on its node yet is placed like any other, then moved below.
             if cx
                 .committed
                 .owner(*shard)
@@ -229,16 +233,16 @@ impl LeaderState {
             &pinned,
             self.avoid.iter().map(|(&shard, (node, _))| (shard, node)),
         );
-        // What was measured is for this leader alone.
+        // Measured loads are local to this leader and are not written to the map.
         assignment.weights = manual.cloned();
         assignment
     }
 
-    /// How many shards may change their owner now although they need not.
+    /// How many voluntary moves are allowed now.
     fn budget(&self, cx: &Context<'_>) -> usize {
         match cx.settings.max_moves {
             _ if cx.orders.frozen && !mutated(Mutant::FrozenShardsMove) => 0,
-            // Nothing is measured yet: by numbers alone all would move that an earlier leader has placed by their work.
+            // No measurement yet. Balancing by count would undo an earlier leader's placement by load.
             _ if self.uses_measured_loads(cx) && self.loads.is_none() => 0,
             None => usize::MAX,
             Some(_) if self.is_handing_over(cx) => 0,
@@ -246,8 +250,8 @@ impl LeaderState {
         }
     }
 
-    /// Whether a live node does not serve yet what the map in force gives it. Not for longer than an `acquire` hook
-    /// may take: a node that cannot say so, or cannot acquire, must not hold up the others for ever.
+    /// Whether a live node does not yet serve all its shards of the committed map. Limited to `acquire_timeout`, so that a
+    /// node that cannot report or cannot acquire does not block the others for ever.
     fn is_handing_over(&self, cx: &Context<'_>) -> bool {
         let deadline = self.committed_at.max(self.awake_since) + cx.settings.timing.acquire_timeout;
         if cx.now >= deadline {
@@ -274,7 +278,7 @@ impl LeaderState {
     pub(super) fn propose(&mut self, cx: &Context<'_>, reason: &str, out: &mut VecDeque<Output>) {
         let mut nodes = self.nodes(cx);
         if nodes.wanted.is_empty() {
-            // Nobody may have what the operator keeps from all: it stays where it is.
+            // No node is eligible, so cordoned and drained nodes keep their shards.
             let here = cx.committed.members().iter().map(|m| &m.instance);
             let keeps = |instance: &&Instance| {
                 cx.cordons.contains_key(&instance.node)
@@ -307,19 +311,19 @@ impl LeaderState {
         );
     }
 
-    /// Pins and avoidances that have run out are a reason to look at the map again.
+    /// Expires pins and avoidances, and reconsiders the map if any has expired.
     pub(super) fn expire(&mut self, cx: &Context<'_>) {
         let now = cx.now;
         let mut any = false;
         let held = |(&shard, pin): (&ShardId, &Pin)| (!pin.expired).then_some(shard);
         let held: Vec<ShardId> = self.pins.iter().filter_map(held).collect();
         for shard in held {
-            // Whoever would not let go of it is gone: it need not wait.
+            // The owner that did not drain is gone, so the pin ends early.
             any |= !self.is_owner_alive(cx, shard) && self.pins.remove(&shard).is_some();
         }
         let pins = self.pins.values_mut().chain(self.benched.values_mut());
         for pin in pins.filter(|pin| !pin.expired && pin.until <= now) {
-            // It is kept: the next back-off depends on it.
+            // Keep the entry: the next backoff depends on it.
             pin.expired = true;
             any = true;
         }
@@ -337,7 +341,7 @@ impl LeaderState {
     }
 }
 
-/// Whether the assignment gives any shard or member another place, or a shard another weight, than the map does.
+/// Whether the assignment differs from the map in members, weights or owners.
 fn changes(assignment: &Assignment, map: &ShardMap) -> bool {
     assignment.members != map.members()
         || assignment.weights.as_ref() != map.weights()

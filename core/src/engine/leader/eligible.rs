@@ -1,4 +1,4 @@
-//! Who may have shards (rules M8 to M11).
+//! Which nodes are eligible for shards (rules M8 to M11).
 
 use std::collections::BTreeSet;
 
@@ -10,33 +10,32 @@ use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, NodeId};
 use crate::types::limits::MAX_CAPACITY;
 
-/// Who may have what.
+/// The eligible nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Nodes {
-    /// They share the shards.
+    /// The nodes over which the shards are balanced.
     pub(super) wanted: Vec<Candidate>,
-    /// They keep the shards that they have in the map in force, and get no others (rule M9).
+    /// Cordoned nodes, which keep their shards of the committed map and gain none (rule M9).
     pub(super) keepers: BTreeSet<Instance>,
 }
 
-/// What a node that is there and has caught up may have.
+/// What a live node that has caught up may own.
 enum Eligibility {
-    /// Its part.
+    /// Its full share.
     Wanted,
-    /// Its part, but only if nobody else is there: it came and went too often (rule M11).
+    /// A share only if no node is `Wanted`: it is flapping (rule M11).
     Flapping,
-    /// The same: its services are not ready (rule M10).
+    /// A share only if no node is `Wanted` or `Flapping`: its services are not ready (rule M10).
     Unready,
-    /// What it has.
+    /// Only the shards that it already owns.
     Keeps,
     /// Nothing.
     Nothing,
 }
 
 impl LeaderState {
-    /// Who should own shards: live members of the raft group that are not leaving and have caught up, and of which
-    /// nothing else is known that keeps shards from them. What only the cluster itself found out does not count if
-    /// otherwise nobody would be left: first those share that came and went too often, then those that are not ready.
+    /// The eligible nodes: raft members that are alive, caught up, not leaving, and not excluded by rules M9 to M11. If that
+    /// leaves none, the leader falls back to flapping nodes, then to unready ones, but never overrides an operator's cordon.
     pub(super) fn nodes(&self, cx: &Context<'_>) -> Nodes {
         let nodes: BTreeSet<NodeId> = cx.raft.members.keys().map(|id| id.node.clone()).collect();
         let (mut wanted, mut held_back, mut unready) = (Vec::new(), Vec::new(), Vec::new());
@@ -114,13 +113,13 @@ impl LeaderState {
     }
 }
 
-/// Whether the map in force names the run.
+/// Whether the committed map names this incarnation.
 pub(super) fn is_in_committed_map(cx: &Context<'_>, instance: &Instance) -> bool {
     let member = cx.committed.member(&instance.node);
     member.is_some_and(|member| member.instance == *instance)
 }
 
-/// What the node says of itself as this run; if it is not heard of yet, what the map says of the run before.
+/// The capacity that this incarnation gossips or, until that is known, the one that the map records for the node.
 fn capacity(cx: &Context<'_>, instance: &Instance) -> u32 {
     let gossip = cx.members.get(&instance.node);
     let reported = gossip.filter(|member| member.instance == *instance);

@@ -1,7 +1,7 @@
-//! Nodes that come and go too often wait longer before they get shards again (rule M11).
+//! Flap damping: a node that drops out of the map too often waits longer before it gets shards again (rule M11).
 //!
-//! A flap is a map in force without a run that the map before it named. All nodes see the same maps, so every node
-//! counts alike, on its own clock, and a new leader goes on with its own count.
+//! A flap is a committed map that lacks an incarnation named by the previous map. All nodes see the same maps, so each counts
+//! the same flaps on its own clock, and a new leader continues with its own count.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,24 +12,24 @@ use crate::types::time::Time;
 
 /// Flaps older than this are forgotten.
 pub const FLAP_WINDOW: Duration = Duration::from_secs(300);
-/// From so many flaps within the window on a node waits: fewer are ordinary, an upgrade and a mishap.
+/// A node waits once it has this many flaps within the window. Fewer are normal, such as an upgrade and a crash.
 pub const FLAP_LIMIT: usize = 3;
-/// The wait doubles so often at most: from twice `settle_joins` to [`FLAP_MOST`] times that.
+/// The wait doubles at most this often, from twice `settle_joins` to [`FLAP_MOST`] times `settle_joins`.
 const FLAP_DOUBLINGS: usize = 6;
-/// The longest wait, in `settle_joins`.
+/// The longest wait, as a multiple of `settle_joins`.
 pub const FLAP_MOST: u32 = 1 << FLAP_DOUBLINGS;
-/// Flaps that are remembered of each node: one more would change nothing.
+/// Flaps remembered for each node. More would not lengthen the wait.
 const MAX_REMEMBERED_FLAPS: usize = FLAP_LIMIT + FLAP_DOUBLINGS;
 
-/// When which node dropped out of the map.
+/// When each node dropped out of the map.
 #[derive(Debug, Default)]
 pub(crate) struct Flaps {
-    /// Invariant: at most `MAX_REMEMBERED_FLAPS` for each, in order; as many nodes as maps of one window name.
+    /// Invariant: at most `MAX_REMEMBERED_FLAPS` for each node, oldest first; only nodes named by maps within one window.
     by_node: BTreeMap<NodeId, VecDeque<Time>>,
 }
 
 impl Flaps {
-    /// Another map is in force. `is_planned`: whoever went because it was to go does not count.
+    /// Counts the flaps between two committed maps, except departures for which `is_planned` holds.
     pub(crate) fn handle_committed(
         &mut self,
         now: Time,
@@ -55,7 +55,7 @@ impl Flaps {
 
     fn count(&mut self, now: Time, node: &NodeId, settle: Duration) {
         let times = self.by_node.entry(node.clone()).or_default();
-        // A node that has just started applies old maps in one go: nobody really comes back within `settle`.
+        // A starting node replays old maps all at once. No node really returns within `settle`, so count those as one.
         if times.back().is_some_and(|&last| now < last + settle) {
             return;
         }
@@ -65,7 +65,7 @@ impl Flaps {
         }
     }
 
-    /// Until when the node gets no shards, if it is not in the map; `None`: it need not wait.
+    /// Until when the node gets no shards if it is not in the map; `None` if it need not wait.
     pub(crate) fn waits_until(&self, now: Time, node: &NodeId, settle: Duration) -> Option<Time> {
         let times = self.by_node.get(node)?;
         let counted = times.iter().filter(|&&at| now < at + FLAP_WINDOW).count();
@@ -75,7 +75,7 @@ impl Flaps {
         (now < until).then_some(until)
     }
 
-    /// All who wait now, as far as they are not in this map, and until when.
+    /// The waiting nodes that are not in `map`, and until when they wait.
     pub(crate) fn held_back(
         &self,
         now: Time,

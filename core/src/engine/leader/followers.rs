@@ -1,4 +1,4 @@
-//! What a leader knows of the other nodes from their pongs.
+//! The leader's view of the other nodes, built from their pongs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use crate::types::ids::{BootId, Instance, LogIndex, NodeId};
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-/// A decision looks at every node, and after a new map every node has news. So between two rounds of pings the leader acts at once on
-/// no more pongs than take this many looks; the others wait for the next round. In a cluster of a dozen nodes none ever does.
+/// Bounds the work that pongs trigger between two rounds of pings. Each decision visits every node, and after a new map every
+/// node reports progress. Pongs beyond this budget wait for the next round, which never happens with a dozen nodes.
 const MAX_URGENT_NODE_VISITS: usize = 1_024;
 
-/// One run of another node, as the leader knows it in this term.
+/// What the leader has learnt in this term about one incarnation of another node.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
-    /// When the last pong came.
+    /// When its last pong arrived.
     pub(super) heard: Option<Time>,
-    /// Newest stamp on its clock, and when that pong came here.
+    /// Its newest stamp, on its own clock, and when that pong arrived, on the leader's.
     pub(super) stamp: Option<(Time, Time)>,
-    /// When all that it was granted has certainly lapsed (rule L2): the pong that was echoed, and the lease of that time.
+    /// When all its grants have certainly expired (rule L2): the arrival of an echoed pong plus `L*`.
     pub(super) lease_expires_at: Option<Time>,
-    /// How long answers take it (rule L7).
+    /// The response latency that it reports (rule L7).
     pub(super) slowness: Duration,
-    /// Latest proposal it has applied, and since when this is known.
+    /// The latest proposal that it has applied, and when the leader learnt that.
     pub(super) applied: (LogIndex, Time),
     /// Latest proposal it acknowledged in this term.
     pub(super) acked: Option<LogIndex>,
-    /// Latest map in force of which it served all that it owns.
+    /// The latest committed map of which it has served all its shards.
     pub(super) served: LogIndex,
-    /// No grants until a map newer than this is in force (rule L5).
+    /// It gets no grants until a map newer than this one is committed (rule L5).
     pub(super) barred: Option<LogIndex>,
 }
 
 impl LeaderState {
-    /// The runs of a node that have answered in this term, oldest first, and when each did last.
+    /// The incarnations of a node that have responded in this term, oldest first, with the time of their last pong.
     pub(super) fn heard_incarnations(&self, node: &NodeId) -> impl Iterator<Item = (BootId, Time)> {
         let oldest = Instance {
             node: node.clone(),
@@ -47,18 +47,18 @@ impl LeaderState {
         incarnations.filter_map(|(instance, follower)| Some((instance.boot, follower.heard?)))
     }
 
-    /// When any run of the node answered last.
+    /// When any incarnation of the node last responded.
     pub(super) fn last_heard(&self, node: &NodeId) -> Option<Time> {
         self.heard_incarnations(node).map(|(_, heard)| heard).max()
     }
 
-    /// Whether the node answered a ping lately.
+    /// Whether the node has responded to a ping within `dead_after`.
     pub(in crate::engine) fn answers(&self, node: &NodeId, now: Time, timing: &Timing) -> bool {
         self.last_heard(node)
             .is_some_and(|heard| now < heard + timing.dead_after)
     }
 
-    /// How long answers take the slowest of those that answer.
+    /// The highest latency reported by a responsive follower.
     pub(in crate::engine) fn slowest(&self, now: Time, dead_after: Duration) -> Duration {
         let answers = |follower: &&Follower| follower.heard.is_some_and(|at| now < at + dead_after);
         let followers = self.followers.values().filter(answers);
@@ -87,13 +87,13 @@ impl LeaderState {
             follower.applied = (pong.applied, cx.now);
         }
         follower.served = follower.served.max(pong.served);
-        // An acknowledgement counts in the term of the leader that it was given to (rule P5).
+        // An acknowledgement counts only in the term in which it was given (rule P5).
         if pong.term == self.term {
             follower.acked = follower.acked.max(pong.acked);
         }
         if was_silent || before != progress(follower) || !pong.unacquirable.is_empty() {
             self.relevant_pongs += 1;
-            // The shards of a hand-over are not served until the last acknowledgement is acted on.
+            // The last acknowledgement is always handled at once: the moving shards are unserved until then.
             let has_acked = follower.acked == cx.pending.map(|pending| pending.map.index());
             let is_last = has_acked && self.awaited.remove(from) && self.awaited.is_empty();
             let urgent = (MAX_URGENT_NODE_VISITS / cx.members.len().max(1)).max(1);
@@ -103,7 +103,7 @@ impl LeaderState {
         let first = follower.lease_expires_at.is_none() && follower.barred.is_none();
         self.avoid_owner(cx, from, &pong.unacquirable);
         if first && self.is_active(cx) {
-            // Its first lease in this term: every millisecond until it is granted is unserved time.
+            // Grant its first lease of this term immediately: it may be unable to serve until then.
             self.ping(cx, &from.node, from.clone(), out);
         }
     }

@@ -1,4 +1,4 @@
-//! Pings, the grants in them, and when those have lapsed (rules L2 to L4).
+//! Lease grants, the pings that carry them, and when they have certainly expired (rules L2 to L4).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::types::time::Time;
 use crate::types::timing::Timing;
 
 impl LeaderState {
-    /// Every raft member, whoever is in the map, and whoever waits to be told that it may go.
+    /// Every other raft member, every node in the map, and every node that waits to be dismissed.
     pub(super) fn ping_targets(&self, cx: &Context<'_>) -> BTreeSet<NodeId> {
         let raft = cx.raft.members.keys().map(|id| &id.node);
         let map = cx
@@ -40,7 +40,7 @@ impl LeaderState {
         }
     }
 
-    /// The newest run known of a node: from its own pongs, from gossip, or from the map.
+    /// The newest known incarnation of a node, from its pongs, gossip or the map.
     pub(super) fn newest_incarnation(&self, cx: &Context<'_>, node: &NodeId) -> Instance {
         let heard = self.heard_incarnations(node).map(|(boot, _)| boot);
         let gossip = cx.members.get(node).map(|member| member.instance.boot);
@@ -89,7 +89,8 @@ impl LeaderState {
         });
     }
 
-    /// A grant for the newest stamp, unless the node is silent or barred. Remembers when it has certainly lapsed (rule L2).
+    /// Grants a lease on the node's newest stamp and records when it has certainly expired (rule L2). Returns `None` if the
+    /// leader is not active (rule L3) or the node is silent or barred (rule L5).
     pub(super) fn grant(&mut self, cx: &Context<'_>, instance: &Instance) -> Option<Grant> {
         if !self.is_active(cx) || !self.is_alive(cx, instance) {
             return None;
@@ -113,7 +114,8 @@ impl LeaderState {
         })
     }
 
-    /// Whether the run answers pings. A run that was never heard in this term has the benefit of the doubt at first.
+    /// Whether this incarnation responds to pings and no newer one has. One that has not responded in this term counts as
+    /// alive for the first `dead_after`.
     pub(super) fn is_alive(&self, cx: &Context<'_>, instance: &Instance) -> bool {
         if instance == cx.me {
             return true;
@@ -132,7 +134,7 @@ impl LeaderState {
         !is_superseded && cx.now < since + cx.settings.timing.dead_after
     }
 
-    /// Rules L2 and L4: when the lease of a silent run has certainly lapsed.
+    /// Rules L2 and L4: when every lease of this incarnation has certainly expired, so that it may be excused.
     pub(super) fn lease_expires_at(&self, cx: &Context<'_>, instance: &Instance) -> Time {
         let (previous_leader, spans) = match &self.ready {
             Some(ready) => (ready.previous.as_ref(), ready.spans),
@@ -177,7 +179,7 @@ impl LeaderState {
     }
 }
 
-/// `span*`: how long it takes until the span has passed on everybody's clock.
+/// The protocol's `duration*`: how long to wait until `duration` has passed on every node's clock, despite drift.
 fn with_drift(timing: &Timing, duration: Duration) -> Duration {
     if mutated(Mutant::LapseWithoutStar) {
         return duration;

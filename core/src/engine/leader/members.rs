@@ -1,4 +1,4 @@
-//! Who is in the raft group, and which nodes the operator keeps shards from (rules M0 to M3, M9).
+//! Proposing changes of the raft configuration, cordons and orders (rules M0 to M3, M9).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::engine::timer::Timer;
 use crate::types::cordons::Cordon;
 use crate::types::ids::{Instance, NodeId};
 
-/// For how long an order to remove a node counts, if it is not repeated.
+/// How long an order to remove a node stays valid unless it is repeated.
 const REMOVAL_ORDER_TTL: Duration = Duration::from_secs(5);
 
 impl LeaderState {
-    /// Rule M9: it goes into the log. Whether it got there is seen when it is applied; whoever asked asks again.
+    /// Rule M9: proposes a cordon. The caller repeats the request until it sees the entry applied.
     pub(in crate::engine) fn handle_cordon(
         &mut self,
         cx: &Context<'_>,
@@ -32,7 +32,7 @@ impl LeaderState {
         }
     }
 
-    /// Rule M14 or M15: it goes into the log. Whoever ordered it orders it again until it is there.
+    /// Rules M14 and M15: proposes an order. The caller repeats it until it is applied.
     pub(in crate::engine) fn propose_order(
         &mut self,
         cx: &Context<'_>,
@@ -47,7 +47,7 @@ impl LeaderState {
         }
     }
 
-    /// Rule M15: a node that is gone need not be waited for.
+    /// Rule M15: records that an operator removes the node, so that the leader need not wait for it to return.
     pub(in crate::engine) fn handle_removal(&mut self, cx: &Context<'_>, node: NodeId) {
         self.removed.retain(|_, until| cx.now < *until);
         self.removed.insert(node, cx.now + REMOVAL_ORDER_TTL);
@@ -57,7 +57,7 @@ impl LeaderState {
         self.removed.contains_key(node)
     }
 
-    /// A cordon ends with its node: one that has left, or was forgotten, begins anew if it ever comes back.
+    /// Clears the cordons of nodes that have left or were forgotten, so that they start uncordoned if they return.
     pub(super) fn clear_cordons(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
         let in_raft = |node: &NodeId| cx.raft.has(node);
         if cx.cordons.is_empty() || cx.now < self.next_cordon_cleanup || !in_raft(&cx.me.node) {

@@ -1,5 +1,15 @@
-//! What a leader does: pings and grants in `grants`, pongs in `followers`, excuses in `pending`, the next map in `balance`, the raft group in
-//! `members`, the end of a cluster that all leave in `farewell` (rules P1, P4, P5, L1 to L5, M4, M8, M13).
+//! The leader's state and decisions (rules P1, P4, P5, L1 to L5, M4, M8, M13).
+//!
+//! [`LeaderState`] exists from an election to the end of the term. The leader is *ready* once its own `LeaderOpened` entry is
+//! applied (rule P1), and *active* while a quorum has recently responded to its heartbeats (rule L3). Only an active leader
+//! grants leases and changes maps. [`LeaderState::drive`] runs after every input, and `decide` lists the decisions by
+//! priority.
+//!
+//! - `grants`, `followers`: pings with lease grants, and the pongs that respond to them.
+//! - `eligible`, `flaps`, `balance`, `reason`: which nodes may own shards, and the next map.
+//! - `pending`: bringing a proposal to its commit.
+//! - `members`, `raft_members`: the raft configuration.
+//! - `shutdown`: the shutdown of a whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,8 +34,8 @@ use flaps::Flaps;
 /// How long a shard is kept away from a node that could not acquire it.
 const AVOID_DURATION: Duration = Duration::from_secs(60);
 
-/// Epochs of a new cluster begin before this one, in the year 2220: then all of them fit into the 53 bits of a number in JSON,
-/// however long the cluster lives.
+/// Upper bound on a new cluster's epoch base, reached in the year 2220. It keeps every epoch within the 53 bits of a JSON
+/// number, however long the cluster lives.
 const MAX_EPOCH_BASE: u64 = 7_900_000_000_000_000;
 
 mod balance;
@@ -42,10 +52,10 @@ mod shutdown;
 use followers::Follower;
 use pending::Pin;
 
-/// Weights of the shards, or `None`: all weigh the same.
+/// The weight of each shard; `None` if all are equal.
 pub(super) type Weights = Option<Arc<[u32]>>;
 
-/// What the rest of the engine knows, read-only.
+/// A read-only view of the rest of the engine.
 pub(super) struct Context<'a> {
     pub(super) now: Time,
     pub(super) settings: &'a Settings,
@@ -53,23 +63,23 @@ pub(super) struct Context<'a> {
     pub(super) cluster: Option<ClusterId>,
     /// Whether this node itself may own shards: it is not leaving.
     pub(super) may_own: bool,
-    /// The version that the cluster has reached.
+    /// The cluster's protocol version.
     pub(super) version: u8,
-    /// From where the log counts epochs; 0: it has not said so.
+    /// The epoch base in the log; 0 if none is set (rule P7).
     pub(super) epochs_after: Epoch,
     /// The wall clock, in nanoseconds since 1970.
     pub(super) wall_nanos: u64,
-    /// Nodes that the operator keeps shards from (rule M9).
+    /// The cordoned and drained nodes (rule M9).
     pub(super) cordons: &'a Cordons,
-    /// What operators have ordered (rules M14, M15).
+    /// The operator's standing orders (rules M14, M15).
     pub(super) orders: &'a Orders,
-    /// Who came and went too often (rule M11).
+    /// The flap history (rule M11).
     pub(super) flaps: &'a Flaps,
     pub(super) committed: &'a ShardMap,
     pub(super) pending: Option<&'a Pending>,
     /// The proposal that this node itself has drained for.
     pub(super) own_acked: Option<LogIndex>,
-    /// The map of which this node itself serves all that it owns.
+    /// The committed map of which this node itself serves all its shards.
     pub(super) own_served: LogIndex,
     /// Shards that this node itself could not acquire.
     pub(super) own_unacquirable: &'a [ShardId],
@@ -77,24 +87,24 @@ pub(super) struct Context<'a> {
     pub(super) own_caught_up: bool,
     pub(super) members: &'a BTreeMap<NodeId, Member>,
     pub(super) raft: &'a RaftMembers,
-    /// When the answer to something that was asked may be another one.
+    /// Collects the earliest time at which a decision could change without any input.
     pub(super) alarm: Alarm,
 }
 
-/// An entry of this leader that is on its way through the log.
+/// An entry that this leader has proposed and that has not been applied yet.
 #[derive(Debug)]
 struct InFlight {
-    /// When to think it lost: `Propose` is fire-and-observe.
+    /// When to assume that it is lost, since `Propose` has no response.
     retry_at: Time,
 }
 
-/// What a leader learns when its term opens.
+/// What a leader learns when its `LeaderOpened` is applied.
 #[derive(Debug)]
 struct Ready {
     since: Time,
-    /// Who led the last ready term before.
+    /// The leader of the previous ready term.
     previous: Option<Instance>,
-    /// For how long leases of earlier terms may go on (rule L4).
+    /// The longest lease durations of earlier terms (rule L4).
     spans: LeaseSpans,
 }
 
@@ -104,72 +114,73 @@ pub(super) struct LeaderState {
     term: Term,
     /// `t` of rule L4: read after the deciding vote had arrived.
     elected_at: Time,
-    /// Once this leader's own `LeaderOpened` was applied (rule P1).
+    /// Set once this leader's own `LeaderOpened` is applied (rule P1).
     ready: Option<Ready>,
-    /// The longest times that it may promise: those that the log says (rule L7).
+    /// The longest lease durations that it may use: those that it has recorded in the log (rule L7).
     logged_limit: LeaseSpans,
-    /// What its next `LeaderOpened` says.
+    /// The durations for its next `LeaderOpened`.
     next_limit: LeaseSpans,
-    /// What it promises at present, and since when it has promised no more than that.
+    /// The durations that it uses now, and since when it has used none longer.
     granting: LeaseSpans,
     granting_since: Time,
-    /// For how long the next leader would wait, by the log.
+    /// The durations that the next leader would wait for, according to the log.
     successor_wait: LeaseSpans,
-    /// It said that longer leases have lapsed, and that has not been applied yet.
+    /// An `EarlierLeasesLapsed` entry has been proposed and not applied yet.
     expiry_in_flight: bool,
     /// `q` of rule L3.
     quorum_at: Option<Time>,
-    /// Answers to heartbeats sent before this do not count: the clocks parted meanwhile (rule L0).
+    /// Responses to heartbeats sent before this time are ignored, because the machine has been suspended since (rule L0).
     quorum_floor: Time,
-    /// When a leader that leaves may offer leadership to another node again.
+    /// When a leaving leader may try again to transfer leadership.
     next_transfer_at: Time,
-    /// Silence is counted from here at the earliest: until then this node itself did not run.
+    /// A follower's silence counts from this time at the earliest. Before it, this node was not ready or was suspended.
     awake_since: Time,
     followers: BTreeMap<Instance, Follower>,
     excused: BTreeSet<Instance>,
-    /// Live runs whose acknowledgement of the pending proposal was missing at the last decision.
+    /// Live incarnations that had not acknowledged the pending proposal at the last decision.
     awaited: BTreeSet<Instance>,
-    /// Since the last round of pings.
+    /// Pongs that reported a change since the last round of pings.
     relevant_pongs: usize,
     next_ping: Time,
-    /// Whether it acted when it was last driven (rule L3): otherwise only a quorum's answer wakes it, not a ping.
+    /// Whether it was active when it was last driven (rule L3). An inactive leader is woken by a quorum, not by its ping
+    /// timer.
     active: bool,
-    /// All may go: the others are told until then, when this node goes itself (rule M13).
+    /// During a whole-cluster shutdown: until when the leader dismisses the others before it exits itself (rule M13).
     shutdown_notice_until: Option<Time>,
     in_flight: Option<InFlight>,
     /// When the pending proposal of this term was applied here.
     pending_since: Time,
-    /// Members wanted other than those of the map: when to act on it (rule M4).
+    /// When to act on a difference between the eligible nodes and the map's members (rule M4).
     settle_at: Option<Time>,
     /// The members for which the committed map was found to need no change.
     settled_for: Option<balance::SettledFor>,
-    /// Something changed that may make `settled_for` untrue: look at the map again.
+    /// `settled_for` may be stale, so the placement must run again.
     reconsider: bool,
     pins: BTreeMap<ShardId, Pin>,
-    /// Runs that gain nothing for a while, because they still hold on to what they lost before (rule P4).
+    /// Incarnations that gain no shards for a while, because they have not drained shards lost earlier (rule P4a).
     benched: BTreeMap<Instance, Pin>,
     avoid: BTreeMap<ShardId, (NodeId, Time)>,
-    /// Weights that the next map brings, if it is to bring any.
+    /// Weights to include in the next map, if any were set.
     weights: Option<Weights>,
-    /// How much work each shard makes, as measured last (rule M16).
+    /// The last measured load of each shard (rule M16).
     loads: Option<Arc<[u32]>>,
-    /// Dead nodes that an operator removes, and until when that counts: whoever ordered it orders it again.
+    /// Nodes that an operator is removing, and when that order expires unless it is repeated.
     removed: BTreeMap<NodeId, Time>,
-    /// When cordons of nodes that are gone may be taken away again: the last time it may have been in vain.
+    /// When to retry clearing the cordons of departed nodes, in case the last proposal was lost.
     next_cordon_cleanup: Time,
-    /// When the map in force was applied here, or this leader became ready.
+    /// When the committed map was applied here, or this leader became ready.
     committed_at: Time,
     changing_members: bool,
     /// Voters that are leaving and keep their votes (rule M5).
     may_exit_as_voters: BTreeSet<NodeId>,
-    /// When a configuration change may be tried again: the last one was refused.
+    /// When to retry after a rejected configuration change.
     change_members_at: Time,
-    /// It speaks a newer version than some member, which was counted.
+    /// Whether the counter for a version that is held back by an older member has been incremented in this term.
     holds_version_back: bool,
-    /// Something came that may change what is to be done. Most of what a leader hears, hundreds of times a second, are
-    /// answers that only say that all is as it was: for those nothing is thought over.
+    /// An input may have changed a decision. Most inputs, hundreds each second, only confirm the known state and skip
+    /// `decide`.
     dirty: bool,
-    /// When waiting alone changes what is to be done, and why.
+    /// When a decision may change without any input, and why.
     next_timer: Option<(Time, Timer)>,
 }
 
@@ -226,7 +237,7 @@ impl LeaderState {
         self.ready.is_some()
     }
 
-    /// Rule L3: until when this leader may act and serve its own shards; `None` before it is ready.
+    /// Rule L3: until when this leader may act and serve its own shards; `None` until it is ready and has heard a quorum.
     pub(super) fn active_until(&self, timing: &Timing) -> Option<Time> {
         let mut is_ready = self.is_ready();
         // Deliberate faults.
@@ -238,7 +249,7 @@ impl LeaderState {
             .map(|q| q + self.lease_durations(timing).leader_bound)
     }
 
-    /// What this leader promises at present.
+    /// The lease durations to use now: the configured ones, capped by those recorded in the log (rule L7).
     fn lease_durations(&self, timing: &Timing) -> LeaseSpans {
         let wanted = timing.lease_spans();
         if mutated(Mutant::LongerLeasesUnsaid) {
@@ -247,7 +258,7 @@ impl LeaderState {
         wanted.shortest(self.logged_limit)
     }
 
-    /// Whether it may promise these times. If not, the log is to say so soon.
+    /// Returns whether the log already allows these lease durations. If not, schedules an entry that records them.
     pub(super) fn promise(&mut self, spans: LeaseSpans) -> bool {
         let is_logged = self.is_ready() && self.logged_limit.longest(spans) == self.logged_limit;
         if is_logged || mutated(Mutant::LongerLeasesUnsaid) {
@@ -266,17 +277,17 @@ impl LeaderState {
             .is_some_and(|until| cx.now < until)
     }
 
-    /// What is to be done is thought over with the next [`drive`](Self::drive).
+    /// Makes the next [`drive`](Self::drive) re-evaluate all decisions.
     pub(super) fn mark_dirty(&mut self) {
         self.dirty = true;
     }
 
-    /// Whether the map in force was found to need no change.
+    /// Whether the committed map needs no change.
     pub(super) fn is_settled(&self) -> bool {
         self.settled_for.is_some() && !self.reconsider && self.in_flight.is_none()
     }
 
-    /// Looks at the map again, though it was right for the nodes that there are.
+    /// Runs the placement again, even if the eligible nodes are unchanged.
     pub(super) fn reconsider(&mut self) {
         self.reconsider = true;
         self.dirty = true;
@@ -300,11 +311,11 @@ impl LeaderState {
         self.successor_wait = spans;
         if !self.expiry_in_flight {
             self.logged_limit = self.next_limit.shortest(spans);
-            // About to be given: it does not count as run out before it was.
+            // Count the new durations as used, so that they are not declared expired before their first grant.
             self.granting = self.granting.longest(self.logged_limit);
         }
         if self.ready.is_some() {
-            // Sent again, because the first was slow or longer times are promised: the first says who led before.
+            // A repeat, because the first was slow or the durations grew. Only the first names the previous leader.
             return;
         }
         self.ready = Some(Ready {
@@ -330,7 +341,7 @@ impl LeaderState {
             .take_if(|weights| weights.as_ref() == map.weights());
         self.excused.clear();
         self.reconsider = true;
-        // A shard that moved after all begins anew with the shortest back-off.
+        // A shard that has moved starts again with the shortest backoff.
         self.pins
             .retain(|&shard, _| map.epoch(shard) == before.epoch(shard));
         for follower in self.followers.values_mut() {
@@ -349,13 +360,13 @@ impl LeaderState {
         self.successor_wait = self.logged_limit;
     }
 
-    /// The cluster has reached another version, or epochs begin elsewhere.
+    /// The cluster's version or epoch base has been raised.
     pub(super) fn handle_raised(&mut self) {
         self.in_flight = None;
         self.reconsider = true;
     }
 
-    /// A configuration change ended. One that was refused is not tried again at once: raft would refuse it again.
+    /// A configuration change has completed. A rejected one is retried after a delay, since raft would reject it again now.
     pub(super) fn handle_members_changed(&mut self, now: Time, done: bool, timing: &Timing) {
         self.changing_members = false;
         if !done {
@@ -363,31 +374,30 @@ impl LeaderState {
         }
     }
 
-    /// The machine stood still until now: what others did not say meanwhile proves nothing. Answers whether it
-    /// should have acted.
+    /// This process was suspended until now, so the followers' silence proves nothing. Returns whether the leader was active.
     pub(super) fn handle_suspension(&mut self, now: Time) -> bool {
         self.awake_since = now;
         self.active
     }
 
-    /// The machine slept: what was heard before proves nothing about a quorum now (rule L0).
+    /// The machine was suspended: earlier responses prove nothing about a quorum now (rule L0).
     pub(super) fn handle_clock_jump(&mut self, now: Time) {
         self.quorum_at = None;
         self.quorum_floor = now;
         self.awake_since = now;
     }
 
-    /// Whether a leader that leaves may (again) try to hand leadership on.
+    /// Whether a leaving leader may try to transfer leadership now.
     pub(super) fn may_transfer_leadership(&self, now: Time) -> bool {
         self.is_ready() && now >= self.next_transfer_at
     }
 
-    /// Leadership was offered to another node; if nothing comes of it, it is offered again at this time.
+    /// A leadership transfer has been requested. If it has no effect, it is retried at `again`.
     pub(super) fn defer_next_transfer(&mut self, again: Time) {
         self.next_transfer_at = again;
     }
 
-    /// Shards that their owner could not acquire go to another node.
+    /// Keeps shards away from an owner that could not acquire them.
     fn avoid_owner(&mut self, cx: &Context<'_>, owner: &Instance, shards: &[ShardId]) {
         for &shard in shards {
             if shard.0 < cx.committed.shards() && cx.committed.owner(shard) == Some(owner) {
@@ -397,7 +407,7 @@ impl LeaderState {
         }
     }
 
-    /// All that follows from the state as it is now.
+    /// Opens the term, sends the pings that are due, and decides if anything may have changed.
     pub(super) fn drive(
         &mut self,
         cx: &Context<'_>,
@@ -422,11 +432,11 @@ impl LeaderState {
             return;
         }
         if self.next_ping <= cx.now {
-            // Raft's heartbeats keep the same beat (rule L8).
+            // Aligned with raft's heartbeats (rule L8).
             self.next_ping = cx.now.next_multiple_of(cx.settings.timing.ping);
             self.ping_all(cx, out);
             self.relevant_pongs = 0;
-            // What time alone changes, silence above all, is seen now at the latest.
+            // Catches whatever changes with time alone, above all a follower's silence.
             self.dirty = true;
         }
         if !self.active {
@@ -441,7 +451,8 @@ impl LeaderState {
         self.next_timer = cx.alarm.next();
     }
 
-    /// Thinks everything over.
+    /// Evaluates all decisions. At most one entry of the `match` below is in flight at a time, and its arms are in order of
+    /// priority.
     fn decide(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>, counters: &mut Counters) {
         self.drive_members(cx, out);
         self.clear_cordons(cx, out);
@@ -473,8 +484,8 @@ impl LeaderState {
             .is_none_or(|entry| entry.retry_at <= cx.now)
         {
             self.propose_leader_opened(cx, out);
-            // Raft refuses a new leader's writes until a first heartbeat is answered, if leadership was handed to
-            // it. Nobody is served until this entry is applied, and two of it do no harm: it is repeated soon.
+            // After a leadership transfer, raft rejects writes until a first heartbeat is acknowledged. Nothing is served
+            // until this entry is applied and a duplicate is harmless, so retry quickly.
             let retry_at = cx.now + cx.settings.timing.heartbeat;
             self.in_flight = Some(InFlight { retry_at });
         }
@@ -487,10 +498,10 @@ impl LeaderState {
         self.send(cx, LogMessage::LeaderOpened { leader, spans }, out);
     }
 
-    /// Rule L7: longer times stand in the log before they are promised. Whether that is under way.
+    /// Rule L7: records longer lease durations in the log before they are used. Returns whether it proposed an entry.
     fn propose_longer_leases(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
         let is_longer = self.logged_limit.longest(self.next_limit) != self.logged_limit;
-        // An entry that says less must not come behind the one that says more.
+        // An entry with shorter durations must not be appended after one with longer durations.
         let proposes = is_longer && !self.expiry_in_flight;
         if proposes {
             self.propose_leader_opened(cx, out);
@@ -498,7 +509,7 @@ impl LeaderState {
         proposes
     }
 
-    /// Pings all with the next [`drive`](Self::drive).
+    /// Makes the next [`drive`](Self::drive) ping all nodes.
     pub(super) fn ping_now(&mut self) {
         self.next_ping = Time::default();
     }
@@ -508,7 +519,7 @@ impl LeaderState {
         earliest([ping, self.next_timer])
     }
 
-    /// Without a quorum only those are pinged that are to be told that they may go.
+    /// An inactive leader pings only to dismiss the other nodes during a whole-cluster shutdown.
     fn should_ping(&self) -> bool {
         self.active || self.shutdown_notice_until.is_some()
     }
@@ -521,10 +532,10 @@ impl LeaderState {
         self.granting = current;
     }
 
-    /// Once all longer leases have run out, those of earlier leaders and this one's own, later leaders need not wait for them
-    /// any more: says so in the log. Whether it did.
+    /// Rule L4a: once all longer leases have expired, this leader's and its predecessors', records that later leaders need
+    /// not wait for them. Returns whether it proposed an entry.
     fn expire_earlier_leases(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
-        // Said once only: see `propose_longer_leases`. Should it be lost, the next leader waits longer.
+        // Proposed only once: see `propose_longer_leases`. If the entry is lost, the next leader merely waits longer.
         if self.expiry_in_flight || self.granting.longest(self.successor_wait) == self.granting {
             return false;
         }
@@ -542,9 +553,9 @@ impl LeaderState {
         true
     }
 
-    /// Proposes that the cluster reaches the newest version that all speak; whether it did.
+    /// Proposes raising the cluster to the newest version that all members support. Returns whether it proposed an entry.
     ///
-    /// This is the only place where the version rises, and nothing of a later one is ever proposed: see `send`.
+    /// The version rises nowhere else, and no entry of a later version than the cluster's may be proposed.
     fn raise_version(
         &mut self,
         cx: &Context<'_>,
@@ -570,8 +581,8 @@ impl LeaderState {
         true
     }
 
-    /// Rule P7: before there is any map, tokens are set to begin behind all that earlier clusters of this name can have given.
-    /// Whether that is under way.
+    /// Rule P7: before the first map, sets the epoch base above every epoch that an earlier cluster of this name can have
+    /// issued. Returns whether it proposed an entry.
     fn begin_epochs(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) -> bool {
         let message = LogMessage::EpochsBegin {
             after: epochs_after(cx),
@@ -599,19 +610,19 @@ impl LeaderState {
     }
 }
 
-/// Microseconds since 1970, by the clock that is furthest ahead: this node's, or any that a node has named its run by. No log
-/// grows by an entry each microsecond, so that a later cluster begins behind this one.
+/// The epoch base: microseconds since 1970 on the clock that is furthest ahead, this node's or the one behind any member's
+/// boot id. No log grows by an entry each microsecond, so a later cluster starts above this one's epochs.
 fn epochs_after(cx: &Context<'_>) -> Epoch {
     let boots = cx.members.values().map(|member| member.instance.boot.0);
     let micros = boots.chain([cx.wall_nanos]).map(|nanos| nanos / 1_000);
-    // A clock that is centuries ahead says nothing.
+    // Ignore a clock that is centuries ahead.
     let plausible = micros.filter(|&micros| micros < MAX_EPOCH_BASE);
     Epoch(plausible.max().unwrap_or(0).max(1))
 }
 
-/// The newest version that every raft member and every owner of shards speaks, as far as gossip knows them: one that it
-/// does not know may be of any release. Members that are down count like the others, for they may come back. Before there is a
-/// map one that is not known holds nobody up: its tokens would begin with 1 (rule P7), and it serves nobody yet.
+/// The newest version that every raft member and shard owner supports, according to gossip. Members that are down count too,
+/// because they may return. An unknown node counts as the oldest version, except before the first map: it serves nothing yet,
+/// and waiting for it would make epochs start at 1 (rule P7).
 fn supported_by_all(cx: &Context<'_>) -> u8 {
     let raft = cx.raft.members.keys().map(|id| &id.node);
     let pending = cx.pending.map(|pending| pending.map.members());

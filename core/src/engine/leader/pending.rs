@@ -1,4 +1,5 @@
-//! A proposal on its way: who has acknowledged it, who is excused, whose shards stay (rules P4, P4a, L5).
+//! Bringing a proposal to its commit: collecting acknowledgements, excusing silent nodes, and pinning shards that do not
+//! drain (rules P4, P4a, L5).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,15 +14,15 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{Instance, LogIndex, ShardId};
 use crate::types::time::Time;
 
-/// Longest back-off for a shard whose owner does not drain (rule P4).
+/// Longest backoff for a shard whose owner does not drain (rule P4).
 const DRAIN_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-/// A shard whose owner did not drain stays where it is until then (rule P4).
+/// Keeps a shard with an owner that did not drain it, until the backoff expires (rule P4).
 #[derive(Debug, Default)]
 pub(super) struct Pin {
     pub(super) until: Time,
     pub(super) expired: bool,
-    /// How long it stays at the next failure; zero: it is the first.
+    /// The backoff for the next failure; zero before the first.
     backoff: Duration,
 }
 
@@ -71,7 +72,7 @@ impl LeaderState {
             if !self.excused.contains(instance)
                 && let Some(follower) = self.followers.get_mut(instance)
             {
-                // It answers again before it was excused: nothing was decided without it.
+                // It responds again and was never excused, so no decision has relied on its silence.
                 follower.barred = None;
             }
             all_acked = false;
@@ -115,7 +116,7 @@ impl LeaderState {
         acked == Some(index)
     }
 
-    /// Rule L5 (a): it answers no pings, or has not applied the proposal within the ack timeout.
+    /// Rule L5 (a): whether it does not respond to pings, or has not applied the proposal within `ack_timeout`.
     fn is_silent(&self, cx: &Context<'_>, instance: &Instance, index: LogIndex) -> bool {
         if instance == cx.me {
             return false;
@@ -157,9 +158,10 @@ impl LeaderState {
         Some(applied_at.max(self.pending_since) + cx.settings.timing.drain_timeout)
     }
 
-    /// The shards that the instance loses stay for a while, twice as long at every failure; and the others that it
-    /// has stay with them, or the next proposal would take those for the balance's sake and wait for it again.
-    /// An instance that loses none still holds on to a shard that it lost in an earlier step: it gains nothing.
+    /// Rule P4: pins the instance's shards, for twice as long after each failure. All of them are pinned, or the next
+    /// proposal would move others to restore the balance and wait for the instance again.
+    ///
+    /// Rule P4a: an instance that loses nothing in this proposal still holds a shard that it lost earlier, and is benched.
     fn abort_drain(&mut self, cx: &Context<'_>, pending: &Pending, instance: &Instance) {
         let owned: Vec<ShardId> = cx.committed.owned_by(instance).map(|(s, _)| s).collect();
         let lost = |shard: &ShardId| pending.map.owner(*shard) != Some(instance);

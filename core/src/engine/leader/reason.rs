@@ -1,4 +1,4 @@
-//! Why shards move, as people are told it.
+//! The human-readable reason that accompanies a proposed map.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use crate::engine::map::placement::Candidate;
 use crate::engine::membership::Member;
 use crate::types::ids::{Instance, NodeId};
 
-/// A reason names no more nodes or shards of a kind than this: there may be thousands.
+/// Maximum number of nodes or shards named in one list. There may be thousands.
 const MAX_NAMED: usize = 5;
 
 impl LeaderState {
-    /// Why shards move, for people: which nodes went or came, and why.
+    /// Describes why shards move: which nodes went and why, which came, and which pins apply.
     pub(super) fn reason(
         &self,
         cx: &Context<'_>,
@@ -59,7 +59,7 @@ impl LeaderState {
     }
 }
 
-/// All of them, or the first ones and how many more there are; `None`: there are none.
+/// Joins the items, abbreviating a long list with "and N more"; `None` if it is empty.
 fn summarise(mut all: impl Iterator<Item = String>) -> Option<String> {
     let mut named: Vec<String> = all.by_ref().take(MAX_NAMED).collect();
     let more = all.count();

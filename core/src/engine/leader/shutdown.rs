@@ -1,4 +1,4 @@
-//! When everybody who is there leaves (rule M13): the last map names nobody, then all may go, the leader last.
+//! Whole-cluster shutdown (rule M13): the leader commits an empty map, dismisses all other nodes, and exits last.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,12 +10,13 @@ use crate::types::ids::{MemberKind, NodeId};
 use crate::types::time::Time;
 
 impl LeaderState {
-    /// Whether this node leaves, and with it everybody else who could have shards or a vote.
+    /// Whether this node and every other node that could own shards or vote are leaving.
     pub(super) fn all_are_leaving(&self, cx: &Context<'_>) -> bool {
         !cx.may_own && !others(cx).into_iter().any(|node| self.stays(cx, node))
     }
 
-    /// Gossip says who leaves. Who is not known to it, or wrongly held for dead, stays as long as it answers.
+    /// Whether the node stays, according to gossip. One that gossip does not know or shows as failed stays while it responds
+    /// to pings.
     fn stays(&self, cx: &Context<'_>, node: &NodeId) -> bool {
         let instance = self.newest_incarnation(cx, node);
         let member = cx
@@ -29,15 +30,15 @@ impl LeaderState {
         }
     }
 
-    /// Whether the map in force is the last: nobody stays, and nothing is left to be put down. (Shards of an owner that
-    /// does not drain are given up after `drain_timeout`, as ever.)
+    /// Whether the committed map is final: all nodes are leaving and no shard is left to release. (As in any hand-over, the
+    /// leader waits `drain_timeout` for an owner that does not drain.)
     fn all_may_exit(&self, cx: &Context<'_>) -> bool {
         let settled_for = self.settled_for.as_ref();
         let is_last = settled_for.is_some_and(SettledFor::is_empty);
         is_last && cx.pending.is_none() && self.all_are_leaving(cx)
     }
 
-    /// Tells the others that they may go, by several pings, before this node goes itself.
+    /// Starts or cancels the notice period, in which several pings dismiss the other nodes before this one exits.
     pub(super) fn drive_cluster_shutdown(&mut self, cx: &Context<'_>) {
         if !self.all_may_exit(cx) {
             self.shutdown_notice_until = None;
@@ -57,7 +58,7 @@ impl LeaderState {
     }
 }
 
-/// All who could have shards or a vote, but for this node.
+/// All other nodes that could own shards or vote.
 fn others<'a>(cx: &Context<'a>) -> BTreeSet<&'a NodeId> {
     let gossip = cx.members.iter();
     let gossip = gossip.filter(|(_, member)| member.kind != MemberKind::NonMember);

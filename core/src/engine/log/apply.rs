@@ -1,4 +1,4 @@
-//! What raft tells: who leads, and what the log holds.
+//! The engine's reaction to raft: changes of leadership and configuration, applied entries and installed snapshots.
 
 use crate::engine::*;
 

@@ -1,6 +1,6 @@
-//! What the log holds: one version byte, then postcard. Golden tests hold the bytes still.
+//! The entries of the replicated log. Each is a version byte followed by postcard; golden tests pin the bytes.
 //!
-//! The version byte is that of the first protocol version that knows the entry. See [`versions`](crate::versions).
+//! The version byte is the first protocol version that supports the entry. See [`versions`](crate::versions).
 
 use bytes::Bytes;
 use serde::de::Error as _;
@@ -14,30 +14,30 @@ use crate::types::orders::StandingOrder;
 use crate::types::timing::LeaseSpans;
 use crate::types::versions::{FIRST, VersionRange};
 
-/// Longest reason of a proposal, in bytes; a longer one is cut.
+/// Maximum length of a proposal's reason, in bytes. A longer one is truncated.
 pub const MAX_REASON_BYTES: usize = 256;
 
 /// An entry of the replicated log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogMessage {
-    /// Opens a term: names the leader, so that the next one knows who may still serve itself, and says for how long it
-    /// may serve and grant (rules P1, L4).
+    /// Opens a term (rules P1, L4). Names the leader and its lease durations, so that the next leader knows which node may
+    /// still be serving without a grant, and how long to wait.
     LeaderOpened {
         /// The leader of the entry's term.
         leader: Instance,
-        /// What it promises in this term.
+        /// The lease durations that it uses in this term.
         spans: LeaseSpans,
     },
-    /// A shard map that the leader proposes. Epochs and acknowledgers follow when it is applied (rule P2).
+    /// A shard map that the leader proposes. Epochs and the ack set are computed when it is applied (rule P2).
     ProposedShardMap {
-        /// The committed map that it was computed from; it is void on any other.
+        /// The committed map from which it was computed. The entry is void if another map is committed.
         base: LogIndex,
         /// See [`encode_assignment`](crate::engine::map::encoding::encode_assignment).
         assignment: Bytes,
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Everybody who must has drained: the proposal at `map` is in force, if it is the latest.
+    /// Every node of the ack set has drained or is excused. Commits the proposal at `map` if that is still the latest.
     ShardMapCommitted {
         /// The proposal.
         map: LogIndex,
@@ -48,46 +48,46 @@ pub enum LogMessage {
     App {
         /// The shard whose guard proposed it; `None`: not guarded.
         shard: Option<ShardId>,
-        /// Token of that guard.
+        /// That guard's epoch.
         epoch: Epoch,
         /// The application's bytes.
         bytes: Bytes,
     },
-    /// All members speak this version: from here on the log may hold what only that one knows. Itself it is of that
-    /// version, so that a node that does not speak it stops here.
+    /// All members support this version, so later entries may require it. The entry itself has that version, so that a node
+    /// without support stops here.
     VersionRaised {
         /// At least 2: a cluster begins with 1.
         version: u8,
     },
-    /// The operator keeps shards from a node, or does no longer (rule M9).
+    /// Sets or clears a node's cordon (rule M9).
     NodeCordoned {
-        /// The node, whichever run.
+        /// The node, in any incarnation.
         node: NodeId,
-        /// `None`: not any more.
+        /// The cordon; `None` clears it.
         cordon: Option<Cordon>,
     },
-    /// Nobody serves any more by what earlier leaders promised: only this leader's promises count from here on (L4).
-    /// Written where they differ, that is, where the configuration of the nodes does.
+    /// All leases of earlier leaders have expired, so only this leader's durations count from now on (rule L4). Written only
+    /// if the durations differ, as they do when nodes are configured differently.
     EarlierLeasesLapsed {
-        /// What the leader of the entry's term promises.
+        /// The lease durations of the leader of the entry's term.
         spans: LeaseSpans,
         /// Its term; void if the entry's own term differs (rule P1).
         term: Term,
     },
-    /// Every epoch that is given from here on is larger than this one. Written before the first map of a cluster, so that its
-    /// tokens are larger than those of any earlier cluster of its name (rule P7). Since version 2.
+    /// Every later epoch is larger than `after`. Written before a cluster's first map, so that its epochs exceed those of any
+    /// earlier cluster with its name (rule P7). Since version 2.
     EpochsBegin {
-        /// The largest that anybody may have seen.
+        /// The largest epoch that may have been issued before.
         after: Epoch,
     },
-    /// An operator orders something that stands until it is taken back (rules M14, M15). Since version 2.
+    /// An operator's order that applies until it is revoked (rules M14, M15). Since version 2.
     Ordered(StandingOrder),
 }
 
-/// Why bytes are no log message.
+/// Why a log message cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LogMessageError {
-    /// Nothing there.
+    /// The input is empty.
     #[error("a log message is empty")]
     Empty,
     /// Written by a newer release, after all members of the cluster had been upgraded to it.
@@ -115,7 +115,7 @@ pub enum LogMessageError {
         /// The bound.
         max: usize,
     },
-    /// Bytes are left over.
+    /// Bytes follow the message.
     #[error("{0} bytes follow the log message")]
     Trailing(usize),
     /// Anything else.
@@ -139,13 +139,13 @@ enum Body {
 
 /// How many variants [`Body`] has.
 const TYPES: u8 = 9;
-/// Those that the first version does not have: [`Body::VersionRaised`], [`Body::EpochsBegin`] and [`Body::Ordered`].
+/// The type bytes that version 1 lacks: [`Body::VersionRaised`], [`Body::EpochsBegin`] and [`Body::Ordered`].
 const TYPES_AFTER_VERSION_1: [u8; 3] = [4, 7, 8];
-/// The version that first had the last two.
+/// The version that introduced [`Body::EpochsBegin`] and [`Body::Ordered`].
 const VERSION_2: u8 = 2;
 
 impl LogMessage {
-    /// The first protocol version that knows it: whoever speaks none that high must not be made to apply it.
+    /// The first protocol version that supports this entry. It must not be proposed while a member supports only older ones.
     pub fn version(&self) -> u8 {
         match self {
             Self::LeaderOpened { .. }
@@ -159,7 +159,7 @@ impl LogMessage {
         }
     }
 
-    /// Version, type, content.
+    /// Encodes the version byte, the type byte and the content.
     pub fn encode(&self) -> Bytes {
         let body = match self.clone() {
             Self::LeaderOpened { leader, spans } => Body::LeaderOpened(leader, spans),
@@ -188,7 +188,7 @@ impl LogMessage {
             .into()
     }
 
-    /// Reads what [`encode`](Self::encode) wrote, for a node that speaks these versions: earlier ones can be read, too.
+    /// Decodes the output of [`encode`](Self::encode). Accepts every version up to `versions.newest`, even below the range.
     pub fn decode(bytes: &[u8], versions: VersionRange) -> Result<Self, LogMessageError> {
         if bytes.len() > MAX_LOG_MESSAGE_BYTES {
             return Err(LogMessageError::TooLarge {
@@ -248,7 +248,7 @@ impl LogMessage {
     }
 }
 
-/// Raft's own entries embed it in this one format.
+/// Raft entries embed a message in the format of [`LogMessage::encode`].
 impl Serialize for LogMessage {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.encode().serialize(serializer)

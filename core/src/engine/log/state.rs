@@ -1,7 +1,7 @@
-//! The part of the state machine that is ours: which map is committed, which proposal is pending, who leads.
+//! The protocol's part of the raft state machine: the committed map, the pending proposal and the last leader.
 //!
-//! Every replica feeds the same log entries to [`Replicated::apply`] and gets the same [`Change`]s. What a
-//! proposal means is decided here, when it is *applied*, never when it is made (rule P2).
+//! Every replica passes the same entries to [`Replicated::apply`] and gets the same [`Change`]s. The effect of a proposal is
+//! decided here, when it is *applied*, never when it is proposed (rule P2).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,40 +20,40 @@ use crate::types::shard_map::{Assignment, ShardMap, ack_set};
 use crate::types::timing::LeaseSpans;
 use crate::types::versions::FIRST;
 
-/// How many log indices [`force_new_cluster`](crate::recover::force_new_cluster) skips, so that epochs of the new
-/// cluster are larger than any that the lost nodes gave away.
+/// How many log indices [`force_new_cluster`](crate::recover::force_new_cluster) skips, so that the new cluster's epochs
+/// exceed any that the lost nodes issued.
 ///
-/// That holds unless their log was longer than this one by more than that. Where epochs follow the clock, the clock
-/// decides instead, if it can be right.
+/// That holds unless their log was ahead of this one by more than this. If epochs are based on the clock, a plausible clock
+/// is used instead.
 pub const EPOCH_LEAP: u64 = 1 << 32;
 
 /// A proposal that is neither committed nor superseded.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Pending {
-    /// The map it would make, with the epochs that follow from the map committed when it was applied.
+    /// The proposed map, with epochs derived from the map that was committed when the proposal was applied.
     pub map: Arc<ShardMap>,
     /// Term of the entry.
     pub term: Term,
-    /// Who must drain before it may be committed.
+    /// The incarnations that must acknowledge, or be excused, before it is committed.
     pub ack_set: Arc<BTreeSet<Instance>>,
 }
 
-/// Maps and leader as the log has them.
+/// The replicated state of the protocol.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Replicated {
-    /// The map that is in force.
+    /// The committed map.
     pub committed: Arc<ShardMap>,
     /// The latest proposal, until it is decided.
     pub pending: Option<Pending>,
     /// The last ready term and who led it (rule L4).
     pub opened: Option<(Term, Instance)>,
-    /// The longest that anybody may still go on serving by what leaders so far have promised (rule L4).
+    /// The longest durations of leases that may still be valid (rule L4).
     pub spans: LeaseSpans,
-    /// The version that the cluster has reached: nothing newer is in the log.
+    /// The cluster's protocol version. No entry in the log is newer.
     pub version: u8,
-    /// The nodes that the operator keeps shards from (rule M9).
+    /// The cordoned and drained nodes (rule M9).
     pub cordons: Arc<Cordons>,
-    /// Epochs are counted from here: that of a proposal is this and its log index (rule P7).
+    /// The epoch base: a proposal's new epochs are this plus its log index (rule P7).
     pub epochs_after: Epoch,
     /// The operator's standing orders (rules M14, M15).
     pub orders: Arc<Orders>,
@@ -74,19 +74,19 @@ impl Default for Replicated {
     }
 }
 
-/// What an entry did.
+/// The effect of an applied entry.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Change {
-    /// A leader opened its term; `previous` led the last ready term before.
+    /// A leader opened its term.
     LeaderOpened {
         /// The new leader.
         leader: Instance,
         /// Leader of the last ready term before this one.
         previous: Option<Instance>,
-        /// For how long leases of earlier terms, and of this one, may go on.
+        /// The longest lease durations of this and earlier terms.
         spans: LeaseSpans,
     },
-    /// Only what the leader of this term has promised counts from now on.
+    /// From now on, only the lease durations of this term's leader count.
     EarlierLeasesLapsed,
     /// A proposal took effect, superseding any pending one.
     Proposed {
@@ -94,31 +94,31 @@ pub enum Change {
         pending: Pending,
         /// The proposal that it superseded.
         superseded: Option<LogIndex>,
-        /// Why the leader proposed it, for people.
+        /// The leader's human-readable reason.
         reason: String,
     },
-    /// The pending proposal became the map in force.
+    /// The pending proposal was committed.
     Committed {
-        /// The map in force from now on.
+        /// The newly committed map.
         map: Arc<ShardMap>,
     },
-    /// The cluster has reached another version.
+    /// The cluster's protocol version was raised.
     VersionRaised {
-        /// Nothing newer is in the log.
+        /// The new version.
         version: u8,
     },
-    /// Epochs are larger than this from now on.
+    /// The epoch base was set.
     EpochsBegin {
-        /// From where they are counted.
+        /// All later epochs are larger than this.
         after: Epoch,
     },
     /// The entry has no effect, by rule P1 or P2 or because it does not fit the map it is based on.
     Void(VoidReason),
-    /// An application's entry: apply it, or refuse it because the shard's epoch is another (a stale token).
+    /// An application's entry, to be applied, or rejected because its epoch is stale.
     App(Result<(), StaleEpoch>),
-    /// These are the nodes that the operator keeps shards from, now.
+    /// The cordons after the entry.
     Cordoned(Arc<Cordons>),
-    /// These are the operator's standing orders, now.
+    /// The standing orders after the entry.
     Ordered(Arc<Orders>),
 }
 
@@ -129,7 +129,7 @@ pub enum VoidReason {
     OtherTerm,
     /// `ShardMapCommitted` for a proposal that is not the latest (rule P2).
     NotLatest,
-    /// A proposal based on a map that is not the one in force.
+    /// A proposal based on a map other than the committed one.
     OtherBase,
     /// A proposal that cannot be decoded or does not fit the cluster.
     Unreadable,
@@ -187,7 +187,7 @@ impl Replicated {
                 Change::VersionRaised { version: *version }
             }
             LogMessage::EpochsBegin { after } => {
-                // Never back: whatever is asked for, tokens only rise.
+                // The base never decreases, so that epochs only rise.
                 self.epochs_after = self.epochs_after.max(*after);
                 Change::EpochsBegin {
                     after: self.epochs_after,
@@ -214,12 +214,14 @@ impl Replicated {
         }
     }
 
-    /// The state as that of another cluster, whose log goes on from here behind `begins_after`: its epochs are larger than any
-    /// that this one has given, also those that are not known here, but that other nodes had after `last`. Those cannot be
-    /// ahead of the clock (rule P7; in microseconds), unless that is wrong; and no more than [`EPOCH_LEAP`] entries are lost.
+    /// Converts the state to that of a recovered cluster whose log continues after `begins_after`.
+    ///
+    /// Its epochs must exceed all that the old cluster issued, including those of lost entries after `last`. Those cannot be
+    /// ahead of `wall`, the time in microseconds (rule P7). If the clock is evidently wrong, this assumes that at most
+    /// [`EPOCH_LEAP`] entries were lost.
     pub(crate) fn begin_anew(&mut self, last: LogIndex, begins_after: LogIndex, wall: u64) {
         if self.version == FIRST {
-            // The log has leapt, and epochs are its indices.
+            // In version 1 epochs are log indices, and the log has already skipped ahead.
             return;
         }
         let newest = self.epochs_after.0.saturating_add(last.0);
@@ -281,8 +283,8 @@ impl Replicated {
         assignment: &Assignment,
     ) -> Result<ShardMap, crate::types::shard_map::AssignmentError> {
         let fresh = Epoch(self.epochs_after.0.saturating_add(index.0));
-        // The mutant stands for epochs carried in the entry: computed against the map that the *proposer*
-        // thought pending, not against the one committed when the entry is applied.
+        // Deliberate fault: epochs as if carried in the entry, computed from the map that the *proposer* saw as pending
+        // instead of the one committed when the entry is applied.
         if mutated(Mutant::EpochsFromPending)
             && let Some(pending) = &self.pending
         {
@@ -307,7 +309,7 @@ impl Replicated {
         }
     }
 
-    /// A draining owner's entries still pass: the *committed* map decides, not the pending one.
+    /// Checks an entry's epoch against the *committed* map, so that a draining owner's entries still pass.
     fn check_guard(&self, shard: Option<ShardId>, given: Epoch) -> Result<(), StaleEpoch> {
         let Some(shard) = shard else { return Ok(()) };
         let current = if shard.0 < self.committed.shards() {
@@ -329,7 +331,7 @@ impl Replicated {
         }
     }
 
-    /// For a raft snapshot: the committed map and the undecided proposal (rule P3).
+    /// Encodes the state for a raft snapshot, including the pending proposal (rule P3).
     pub fn encode(&self) -> Bytes {
         let pending = self
             .pending

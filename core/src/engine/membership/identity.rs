@@ -1,9 +1,8 @@
-//! What gossip says about a node: the identity that SWIM spreads.
+//! The identity that SWIM spreads: everything that gossip knows about a node.
 //!
-//! Everything that must reach every node, late joiners too, is part of the identity, because SWIM's anti-entropy
-//! (feeds of members, and the sender in each packet) spreads identities for ever and broadcasts only for a while.
-//! A change is a new identity of the same name: a larger `generation`. A node that was declared down comes
-//! back the same way.
+//! Whatever must reach every node, including late joiners, is part of the identity. SWIM's anti-entropy (member feeds, and
+//! the sender of each packet) spreads identities indefinitely, but broadcasts only for a while. A node publishes a change as
+//! a new identity with a larger `generation`, and returns in the same way after it was declared down.
 
 use std::net::{SocketAddr, SocketAddrV6};
 
@@ -13,44 +12,44 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{BootId, ClusterId, Instance, MemberKind, NodeId, PeerAddr, StoreId};
 use crate::types::versions::VersionRange;
 
-/// One version of what a node says about itself.
+/// One version of a node's description of itself.
 ///
-/// The order decides which of two versions stands, so the fields that count come first; the others only break
-/// ties, so that all nodes decide alike even about a node that contradicts itself.
+/// The derived order decides which of two versions wins, so the significant fields come first. The others break ties, so that
+/// all nodes agree even about a node that contradicts itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(super) struct Identity {
-    /// Stable name; at most one identity of each name stands.
+    /// The node's stable name. At most one identity is current for each name.
     pub(super) node: NodeId,
-    /// The run: a restarted node replaces its former run at once.
+    /// The incarnation. A restarted node immediately replaces its previous one.
     pub(super) boot: BootId,
-    /// Grows with every change of the fields below, and when the node was wrongly declared down.
+    /// Increases with every change of the profile, and when the node was wrongly declared down.
     pub(super) generation: u64,
-    /// What the node says.
+    /// The node's mutable attributes.
     pub(super) profile: Profile,
 }
 
 /// The part of an identity that its node changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(super) struct Profile {
-    /// Where the node is reached.
+    /// The node's address.
     pub(super) addr: SocketAddr,
     /// Its raft store.
     pub(super) store: StoreId,
-    /// What part it takes.
+    /// Whether it is a voter, a non-voter or a non-member.
     pub(super) kind: MemberKind,
     /// How many candidates it waits for to form a cluster.
     pub(super) expect: u16,
-    /// What share of the load it takes, compared to others.
+    /// Its share of the load relative to other nodes.
     pub(super) capacity: u32,
-    /// Version of its tags; 0: it has none and never had.
+    /// The version of its tags; 0 if it has never had any.
     pub(super) tag_version: u64,
-    /// It said that it leaves.
+    /// It has announced that it is leaving.
     pub(super) leaving: bool,
     /// Its services have not been ready for a while (rule M10).
     pub(super) unready: bool,
     /// The initialised cluster that it belongs to.
     pub(super) cluster: Option<ClusterId>,
-    /// The versions of the protocol that it speaks.
+    /// The protocol versions that it supports.
     pub(super) versions: VersionRange,
 }
 
@@ -69,7 +68,7 @@ impl Identity {
         }
     }
 
-    /// The same run with something else to say; `None` when the generations are used up.
+    /// The next generation with this profile; `None` if the counter would overflow.
     pub(super) fn successor(&self, profile: Profile) -> Option<Self> {
         Some(Self {
             generation: self.generation.checked_add(1)?,
@@ -79,7 +78,7 @@ impl Identity {
     }
 }
 
-/// The address as it survives the wire: flow information and scope mean nothing to other hosts.
+/// Strips IPv6 flow information and scope, which mean nothing to other hosts and are not encoded.
 pub(super) fn portable(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V4(_) => addr,

@@ -1,4 +1,4 @@
-//! What others say: what is refused, and why.
+//! Validation of incoming gossip: what is rejected, and why.
 
 use foca::{Message, State};
 
@@ -9,19 +9,20 @@ use crate::types::ids::{BootId, ClusterId, NodeId, PeerAddr};
 use crate::types::peer::Peer;
 use crate::types::time::Time;
 
-/// The same foreign cluster is reported by the same node at most this often, in probe intervals.
+/// Minimum time between two reports of the same foreign node, in probe intervals.
 const PROBES_PER_REJECTION: u32 = 10;
-/// Nodes of foreign clusters that are kept apart from each other in that.
+/// Maximum number of foreign nodes that are tracked for that rate limit.
 const MAX_REJECTIONS: usize = 256;
 
 impl Membership {
-    /// The cluster of that node, if it is not the one of this node.
+    /// The node's cluster, if it differs from this node's.
     pub(super) fn foreign(&self, identity: &Identity) -> Option<ClusterId> {
         let own = self.profile.cluster?;
         identity.profile.cluster.filter(|theirs| *theirs != own)
     }
 
-    /// Two clusters of one name never merge. Both are told, and neither believes anything.
+    /// Rejects a packet from another cluster with the same name. Such clusters never merge: both sides report the meeting,
+    /// and neither accepts the other's gossip.
     pub(super) fn reject_foreign(&mut self, from: &Peer, packet: &Packet, cluster: ClusterId) {
         self.counters.add("gossip of another cluster");
         let node = &from.instance.node;
@@ -36,7 +37,7 @@ impl Membership {
             let refusal = Packet::Refusal(self.swim.identity().clone());
             self.send(to, &refusal);
         }
-        // A member of this cluster may have the same name.
+        // Do not declare down a member of this cluster that merely shares the sender's name.
         let is_sender = |known: &&Known| {
             let is_member = known.identity.profile.cluster.is_some();
             known.state.is_there() && (!is_member || known.identity.boot == from.instance.boot)
@@ -71,7 +72,7 @@ impl Membership {
     pub(super) fn handle_message(&mut self, mut message: SwimMessage) {
         let is_undead = message.header.message == Message::TurnUndead;
         if self.leave_notices.is_some() {
-            // Two nodes that both leave would otherwise answer each other's goodbye for ever.
+            // Otherwise two leaving nodes would respond to each other's leave notices for ever.
             let is_leave_notice = message
                 .members
                 .iter()
@@ -84,7 +85,7 @@ impl Membership {
         let own = self.swim.identity().clone();
         let dst = &message.header.dst;
         if dst.node != own.node || *dst > own {
-            // Another run of this node lives, or lived, and this one is not meant.
+            // Addressed to another node, or to a newer identity of this one.
             self.counters.add("gossip for another run");
             if dst.node == own.node && self.foreign(dst).is_none() {
                 self.observe_own_incarnation(dst.boot);
@@ -93,7 +94,7 @@ impl Membership {
         }
         if *dst < own {
             if is_undead {
-                // The sender buried an earlier self of this node and has not heard of the present one.
+                // The sender has declared an earlier identity of this node down and does not know the current one.
                 let to = message.header.src.peer_addr();
                 return self.send(to, &Packet::Join(own));
             }
@@ -115,14 +116,14 @@ impl Membership {
         self.pull_tags();
     }
 
-    /// Somebody speaks of a run of this node. Of two runs the newer one stands: everybody else believes it, too.
+    /// Gossip mentions an incarnation of this node. The newer of two wins, as it does on all other nodes.
     pub(super) fn observe_own_incarnation(&mut self, boot: BootId) {
         if boot > self.instance.boot {
             self.outputs.push_back(MembershipOutput::Superseded(boot));
         }
     }
 
-    /// Takes out what must not be believed; whether the rest makes sense.
+    /// Removes the updates that must not be accepted. Returns whether the rest of the message is usable.
     fn sanitise(&mut self, message: &mut SwimMessage) -> bool {
         let own = self.swim.identity().clone();
         let about = match &message.header.message {
@@ -153,7 +154,7 @@ impl Membership {
                 None
             };
             dropped.extend(reason);
-            // An earlier self of this node is nothing to remember; whoever speaks of it hears from the present one.
+            // Drop earlier identities of this node. A peer that still gossips one will hear from the current one.
             reason.is_none() && (id.node != own.node || *id == own)
         });
         self.observe_own_incarnation(newest_incarnation);

@@ -1,4 +1,4 @@
-//! When and whom to ask to be let in: seeds at first, then seeds and failed members that may be the other half.
+//! The schedule of join requests: first to seeds, later also to failed members, which may be across a partition.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,41 +9,41 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::types::time::Time;
 
-/// Addresses asked in one round while alone.
+/// Seeds contacted in one round while this node is alone.
 const SEEDS_PER_ROUND_ALONE: usize = 8;
-/// Seeds that are no members, asked in one round otherwise.
+/// Seeds that are not members, contacted in one round otherwise.
 const SEEDS_PER_ROUND: usize = 2;
-/// Addresses of forgotten members that are remembered.
+/// Maximum number of remembered addresses of forgotten members.
 const MAX_LOST: usize = 32;
-/// Failed members asked in one round.
+/// Failed members contacted in one round.
 const FAILED_PER_ROUND: usize = 3;
-/// While alone the interval doubles this often, from one probe interval.
+/// While this node is alone, the interval starts at one probe interval and doubles this many times.
 const MAX_DOUBLINGS: u32 = 4;
-/// The interval otherwise, in probe intervals. A member that comes back without its memory must be found before it forms a
+/// The interval otherwise, in probe intervals. A member that restarts without its data must be found before it forms a
 /// cluster of its own (rule B5).
 const PROBES_PER_ROUND: u32 = 8;
-/// A node that is learning asks members for more of them this often in a probe interval.
+/// Member feeds requested in each probe interval while this node is still discovering members.
 const CATCH_UPS_PER_PROBE: u32 = 4;
-/// A feed holds a random part of the members. The node stops asking when it could have been told all of them so many times over, and
-/// has learnt nothing.
+/// A feed holds a random subset of the members. The node stops requesting feeds once they could have covered all members this
+/// many times without revealing a new one.
 const FRUITLESS_CATCH_UPS: u32 = 8;
-/// A feed with fewer members holds all that its sender knows.
+/// A feed with fewer members is complete: it holds all that its sender knows.
 const SMALLEST_FULL_FEED: usize = 8;
 
-/// The schedule.
+/// The schedule of join requests.
 #[derive(Debug)]
 pub(super) struct Joining {
     probe: Duration,
     seeds: Vec<SocketAddr>,
-    /// Where members were that failed and are forgotten, the latest last: after a long partition the seeds may be gone.
+    /// Addresses of failed members that were forgotten, the latest last. After a long partition the seeds may be gone.
     lost: VecDeque<SocketAddr>,
     cursor: usize,
-    /// Rounds since the node was last not alone.
+    /// Consecutive rounds in which this node was alone.
     rounds_alone: u32,
     next: Option<Time>,
-    /// When to ask a member for more of the members that it knows.
+    /// When to request the next member feed.
     catch_up: Option<Time>,
-    /// Questions still to be asked unless one teaches something.
+    /// Feeds still to be requested. Reset whenever one reveals a new member.
     catch_ups: u32,
 }
 
@@ -61,14 +61,14 @@ impl Joining {
         }
     }
 
-    /// Begins at once, with these addresses.
+    /// Starts a round immediately, with these seeds.
     pub(super) fn start(&mut self, now: Time, seeds: Vec<SocketAddr>) {
         self.seeds = seeds;
         self.rounds_alone = 0;
         self.next = Some(now);
     }
 
-    /// A member that failed is forgotten: from now on its address is asked like a seed.
+    /// Treats the address of a forgotten failed member like a seed from now on.
     pub(super) fn remember(&mut self, addr: SocketAddr) {
         self.lost.retain(|lost| *lost != addr);
         if self.lost.len() == MAX_LOST {
@@ -77,7 +77,7 @@ impl Joining {
         self.lost.push_back(addr);
     }
 
-    /// The last other member is gone, or a member failed: the schedule must not rest.
+    /// Makes sure that a round is scheduled, because a member is gone.
     pub(super) fn wake(&mut self, now: Time, alone: bool) {
         let wait = if alone {
             self.probe
@@ -88,7 +88,7 @@ impl Joining {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
-    /// A feed taught new members; there may be more. It held `fed` of the `known` ones.
+    /// A feed revealed new members, so there may be more. It held `fed` of the `known` ones.
     pub(super) fn learnt(&mut self, now: Time, fed: usize, known: usize) {
         let feeds_for_all = (known / fed.max(SMALLEST_FULL_FEED)).max(1);
         self.catch_ups = FRUITLESS_CATCH_UPS * feeds_for_all as u32;
@@ -100,7 +100,7 @@ impl Joining {
         self.next.into_iter().chain(self.catch_up).min()
     }
 
-    /// Plans the next round, if one is due now; whether it was.
+    /// Returns whether a round is due, and if so schedules the next one.
     pub(super) fn begin_round(&mut self, now: Time, alone: bool, rng: &mut ChaCha8Rng) -> bool {
         if self.next.is_none_or(|next| next > now) {
             return false;
@@ -112,18 +112,18 @@ impl Joining {
             self.rounds_alone = 0;
             self.probe * PROBES_PER_ROUND
         };
-        // Nodes that started together must not ask in step for ever.
+        // Jitter keeps nodes that started together from staying synchronised.
         let jitter = wait / 1000 * rng.random_range(0..250);
         self.next = Some(now + wait + jitter);
         true
     }
 
-    /// Nothing to ask: the schedule rests until it is woken.
+    /// There is no address to contact: stops the schedule until [`wake`](Self::wake).
     pub(super) fn rest(&mut self) {
         self.next = None;
     }
 
-    /// As [`begin_round`](Self::begin_round), of the short ones after a start.
+    /// Like [`begin_round`](Self::begin_round), for the feed requests after a start.
     pub(super) fn begin_catch_up(&mut self, now: Time) -> bool {
         let due = self.catch_up.is_some_and(|at| at <= now);
         if due {
@@ -134,7 +134,7 @@ impl Joining {
         due
     }
 
-    /// The seeds of this round, and addresses like them, in turn, without those that `is_member`.
+    /// The seeds and remembered addresses for this round, chosen round-robin, skipping those of members.
     pub(super) fn seeds(
         &mut self,
         alone: bool,
@@ -156,7 +156,7 @@ impl Joining {
         !self.seeds.is_empty() || !self.lost.is_empty()
     }
 
-    /// Some of the failed members, at random.
+    /// A random sample of the failed members.
     pub(super) fn sample<T>(mut failed: Vec<T>, rng: &mut ChaCha8Rng) -> Vec<T> {
         let mut chosen = Vec::new();
         while !failed.is_empty() && chosen.len() < FAILED_PER_ROUND {

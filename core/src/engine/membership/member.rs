@@ -25,7 +25,7 @@ impl MemberState {
 /// A node as gossip knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its name and run.
+    /// Its name and incarnation.
     pub instance: Instance,
     /// The address where its peers reach it.
     pub addr: SocketAddr,
@@ -35,19 +35,19 @@ pub struct Member {
     pub kind: MemberKind,
     /// Its [`bootstrap_expect`](crate::Builder::bootstrap_expect).
     pub expect: u16,
-    /// The protocol versions that it speaks.
+    /// The protocol versions that it supports.
     pub versions: VersionRange,
     /// Its share of the load relative to the other nodes.
     pub capacity: u32,
     /// Whether it is alive, according to gossip.
     pub state: MemberState,
-    /// Whether its services can be given shards: they have not failed to be ready for `unready_after` (rule M10).
+    /// Whether it can be given shards: `false` once its services have not been ready for `unready_after` (rule M10).
     pub ready: bool,
-    /// Version of `tags`. Gossip may speak of a newer one already, which is then on its way.
+    /// Version of `tags`. Gossip may already announce a newer one, which is then being fetched.
     pub tag_version: u64,
-    /// Its tags, as far as they were pulled; those of an earlier run are not shown.
+    /// Its tags as last fetched. Those of an earlier incarnation are not shown.
     pub tags: Arc<Tags>,
-    /// Since when, on this node's clock, it is in `state` as this run.
+    /// When this incarnation entered `state`, on the observing node's clock.
     pub since: Time,
 }
 
@@ -57,7 +57,7 @@ impl Member {
         matches!(self.state, MemberState::Alive | MemberState::Suspect)
     }
 
-    /// Whether it has announced that it leaves, and may be gone by now.
+    /// Whether it has announced that it is leaving. It may be gone by now.
     pub(crate) fn is_leaving_or_left(&self) -> bool {
         matches!(self.state, MemberState::Leaving | MemberState::Left)
     }
@@ -79,7 +79,7 @@ impl Member {
         }
     }
 
-    /// Takes over what gossip says now; answers what that means to somebody who watches.
+    /// Applies an update from gossip and returns the resulting event, if any.
     pub(super) fn update(
         &mut self,
         identity: &Identity,
@@ -111,7 +111,7 @@ impl Member {
         event
     }
 
-    /// Suspicion comes and goes without an event; everything else that a member says about itself is one.
+    /// Whether the change merits an event. Becoming suspect, or alive again, does not.
     fn differs_visibly(&self, next: &Self) -> bool {
         let is_leaving = |member: &Self| member.state == MemberState::Leaving;
         let said = |member: &Self| {
@@ -125,13 +125,13 @@ impl Member {
 /// Something that happened to a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MemberEvent {
-    /// A node is there that was not, or it is there as another run.
+    /// A node appeared, returned or restarted.
     Joined(Instance),
-    /// It said that it leaves, and is gone.
+    /// It announced that it was leaving, and is gone.
     Left(Instance),
-    /// It stopped answering.
+    /// It stopped responding.
     Failed(Instance),
-    /// Its address, store, part, readiness or tags changed, or it said that it is about to leave.
+    /// Its address, store, kind, readiness or tags changed, or it announced that it is leaving.
     Updated(Instance),
 }
 

@@ -1,17 +1,20 @@
-//! Who is in the cluster: SWIM gossip, with tags, leaving told apart from failing, and halves that find each other.
+//! Cluster membership by SWIM gossip, with tags, graceful leaves and recovery from partitions.
 //!
-//! [`Membership`] is a machine without IO, driven like the engine: feed it gossip and the passing of time, then
-//! drain [`poll_output`](Membership::poll_output) and arm a timer for [`poll_timeout`](Membership::poll_timeout).
-//! foca spreads identities and probes members; what is ours on top of it:
+//! [`Membership`] is a state machine without IO, driven like the engine: pass it gossip and the time, then drain
+//! [`poll_output`](Membership::poll_output) and arm a timer for [`poll_timeout`](Membership::poll_timeout). The foca crate
+//! spreads identities and probes members. This module adds the following:
 //!
-//! - everything that must reach everybody, late joiners too, is part of the identity (`identity`);
-//! - packets of other cluster names, of other clusters and with a claimed sender are refused (`packet`, here);
-//! - seeds and failed members are asked again and again, so that halves of a partition become one (`joining`);
-//! - suspects are asked directly whether they live (`suspicion`);
-//! - tags are pulled when their gossiped version is newer than the one held (`tag_pulls`, [`Tags`]).
+//! - Whatever must reach every node, including late joiners, is part of the identity (`identity`).
+//! - Packets with another cluster name, another cluster id or a forged sender are rejected (`packet`, `inbound`).
+//! - Seeds and failed members are contacted repeatedly, so that the halves of a partition merge again (`joining`).
+//! - Suspects are pinged directly (`suspicion`).
+//! - Tags are fetched when gossip announces a newer version (`tag_pulls`, [`Tags`]).
 //!
-//! The sources: SWIM (Das, Gupta, Motivala, 2002) with suspicion; Lifeguard (Dadgar, Phillips, Currey, 2017) for
-//! not trusting oneself after a stall; serf for "a member that said it leaves has left when it is gone".
+//! *Incarnation* means one lifetime of a process ([`BootId`]), except in foca's types, where it is SWIM's refutation counter.
+//!
+//! Sources: SWIM with suspicion (Das, Gupta, Motivala, 2002); Lifeguard (Dadgar, Phillips, Currey, 2017), for a node
+//! distrusting its own timers after a suspension; serf, for counting a member as left if it announced its leave before it
+//! disappeared.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -60,67 +63,67 @@ use round_trips::RoundTrips;
 use swim::Swim;
 use tag_pulls::TagPulls;
 
-/// How often goodbyes are repeated while the node is still driven.
+/// How many rounds of leave notices are sent while the node is still running.
 const LEAVE_NOTICE_ROUNDS: u32 = 3;
 
-/// The times of gossip.
+/// Gossip's intervals and timeouts.
 #[derive(Clone, Debug)]
 pub struct MembershipTiming {
-    /// Interval of probes: each node probes one other.
+    /// The probe interval. In each, a node probes one other node.
     pub probe: Duration,
-    /// How long a suspect may take to deny that it is dead.
+    /// How long a suspect has to refute the suspicion.
     pub suspect: Duration,
-    /// How long a member that left or failed is shown.
+    /// How long a member that left or failed is still listed.
     pub stale_after: Duration,
 }
 
-/// What the machine is told at its birth.
+/// The configuration of [`Membership`].
 #[derive(Clone, Debug)]
 pub struct MembershipConfig {
-    /// Packets of clusters of other names are dropped.
+    /// Packets with another cluster name are dropped.
     pub cluster: ClusterName,
-    /// This node and run.
+    /// This node's name and incarnation.
     pub instance: Instance,
-    /// Where others reach it.
+    /// The address at which peers reach it.
     pub addr: SocketAddr,
     /// Its raft store.
     pub store: StoreId,
-    /// What part it takes.
+    /// Whether it is a voter, a non-voter or a non-member.
     pub kind: MemberKind,
     /// How many candidates it waits for to form a cluster.
     pub expect: u16,
-    /// What share of the load it takes, compared to others; at least 1.
+    /// Its share of the load relative to other nodes; at least 1.
     pub capacity: u32,
     /// Its tags.
     pub tags: Tags,
-    /// The versions of the protocol that it speaks.
+    /// The protocol versions that it supports.
     pub versions: VersionRange,
-    /// Times.
+    /// Intervals and timeouts.
     pub timing: MembershipTiming,
 }
 
-/// What the machine wants done.
+/// An action that [`Membership`] requests.
 #[derive(Clone, PartialEq, Debug)]
 pub enum MembershipOutput {
     /// Send a gossip packet, at most [`MAX_GOSSIP_BYTES`](crate::limits::MAX_GOSSIP_BYTES).
     Send {
-        /// To whom.
+        /// The receiver.
         to: PeerAddr,
-        /// What.
+        /// The packet.
         payload: Bytes,
     },
-    /// Fetch a member's tags over a stream; answer with [`Membership::tags_pulled`].
+    /// Fetch a member's tags over a stream, then call [`Membership::tags_pulled`].
     PullTags {
-        /// From whom.
+        /// The member's address.
         from: PeerAddr,
-        /// Whose.
+        /// The member.
         instance: Instance,
-        /// The version that gossip speaks of; the answer may be newer.
+        /// The version that gossip announces. The response may be newer.
         version: u64,
     },
     /// Something happened to a member.
     Event(MemberEvent),
-    /// A node of this name belongs to another cluster. Nothing that it says is believed.
+    /// The node belongs to another cluster with the same name. Its gossip is rejected.
     ForeignCluster {
         /// The node.
         node: NodeId,
@@ -129,41 +132,41 @@ pub enum MembershipOutput {
     },
     /// A member reports that this recovered cluster has replaced theirs.
     Replaced(ClusterId),
-    /// A newer run of this node is in the cluster: this one must end.
+    /// A newer incarnation of this node is in the cluster, so this one must stop.
     Superseded(BootId),
 }
 
-/// Reads gossip of the cluster of this name and writes it again, for fuzz targets; `None` if it is none.
+/// Decodes and re-encodes a gossip packet of this cluster, for fuzz targets; `None` if it is invalid.
 pub(crate) fn reencode(cluster: &ClusterName, bytes: &[u8]) -> Option<Bytes> {
     let digest = NameDigest::of(cluster);
     Some(digest.encode(&digest.decode(bytes).ok()?))
 }
 
-/// What is known of another node, shown or not.
+/// What is known about another node, whether or not it is listed.
 #[derive(Debug)]
 struct Known {
     identity: Identity,
     state: MemberState,
-    /// Since when it is there, or is not.
+    /// When it last appeared or disappeared.
     since: Time,
-    /// It is not shown any more.
+    /// It is no longer listed in `members`.
     stale: bool,
-    /// The raft group has given it up.
+    /// It has been removed from the raft group.
     dismissed: bool,
 }
 
-/// The machine. See the [module](self) for its use.
+/// One node's gossip state. See the [module](self) for how to drive it.
 pub struct Membership {
     now: Time,
     digest: NameDigest,
     timing: MembershipTiming,
     instance: Instance,
-    /// What this node has to say; gossiped as soon as `revise` may.
+    /// This node's current profile, gossiped as soon as the rate limit in `revise` allows.
     profile: Profile,
     next_revision: Time,
-    /// Rounds of goodbyes still to come, and when, once the node has left.
+    /// Once the node has left: the remaining rounds of leave notices, and when the next is due.
     leave_notices: Option<(u32, Time)>,
-    /// The recovered cluster that has replaced this node's. It is announced with the goodbyes.
+    /// The recovered cluster that has replaced this node's. It is announced with the leave notices.
     replaced_by: Option<ClusterId>,
 
     swim: Swim,
@@ -172,17 +175,17 @@ pub struct Membership {
     round_trips: RoundTrips,
     rng: ChaCha8Rng,
 
-    /// Invariant: the nodes that `swim` knows, as they were when it was last looked at.
+    /// Invariant: the nodes that `swim` knew at the last `sync`.
     known: BTreeMap<NodeId, Known>,
     /// Invariant: this node, and those of `known` that are not stale.
     members: BTreeMap<NodeId, Member>,
     /// The members of the raft group. Those that have left are expected to return.
     group: BTreeSet<NodeId>,
-    /// How often `members` changed.
+    /// The number of changes to `members`.
     revision: u64,
     heard: Option<ClusterId>,
     next_sweep: Option<Time>,
-    /// When suspects are asked whether they live.
+    /// When to ping the suspects next.
     next_suspect_ping: Option<Time>,
     rejections: BTreeMap<NodeId, Time>,
 
@@ -191,7 +194,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A node that has just started and knows nobody. `rng` decides gossip partners and jitter.
+    /// Creates the state of a node that has just started and knows no peers. `rng` chooses gossip partners and jitter.
     pub fn new(mut config: MembershipConfig, mut rng: ChaCha8Rng, now: Time) -> Self {
         config.timing.probe = config.timing.probe.max(MIN_PROBE);
         let profile = Profile {
@@ -243,7 +246,7 @@ impl Membership {
         }
     }
 
-    /// Asks these addresses to be let in, until somebody answers, and later those that are no members.
+    /// Sends join requests to these seeds until one responds, and from then on to those that are not members.
     pub fn join(&mut self, now: Time, seeds: &[SocketAddr]) {
         self.advance(now);
         let seeds: BTreeSet<_> = seeds.iter().map(|seed| portable(*seed)).collect();
@@ -252,7 +255,7 @@ impl Membership {
         self.send_join_requests();
     }
 
-    /// A gossip packet. Whatever is wrong with it is counted and dropped.
+    /// Handles a gossip packet. An invalid one is counted and dropped.
     pub fn handle_gossip(&mut self, now: Time, from: &Peer, bytes: &[u8]) {
         self.advance(now);
         let packet = match self.digest.decode(bytes) {
@@ -289,7 +292,7 @@ impl Membership {
         }
     }
 
-    /// Fires what is due.
+    /// Fires the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.advance(now);
         if self.leave_notices.is_some() {
@@ -310,7 +313,7 @@ impl Membership {
         self.pull_tags();
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due; `None`: not before the next call of another kind.
+    /// When [`handle_timeout`](Self::handle_timeout) is due; `None` if no timer is pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         if let Some((rounds, at)) = self.leave_notices {
             return (rounds > 0).then_some(at);
@@ -327,27 +330,27 @@ impl Membership {
         times.into_iter().flatten().min()
     }
 
-    /// What to do next; `None`: nothing until the next call of another kind.
+    /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<MembershipOutput> {
         self.outputs.pop_front()
     }
 
-    /// Every member, this node too; those that left or failed are shown for `stale_after`.
+    /// Every member, including this node. Those that left or failed stay listed for `stale_after`.
     pub fn members(&self) -> &BTreeMap<NodeId, Member> {
         &self.members
     }
 
-    /// The initialised cluster that others who are there belong to; the smallest id if they differ.
+    /// The initialised cluster to which live peers belong; the smallest id if they differ.
     pub fn heard_cluster(&self) -> Option<ClusterId> {
         self.heard
     }
 
-    /// What was counted.
+    /// Counts of the rare situations reached so far.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// This node belongs to an initialised cluster; members of others are not members any more.
+    /// Sets this node's initialised cluster, and declares the members of other clusters down.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         if self.profile.cluster == Some(cluster) {
             return;
@@ -378,12 +381,12 @@ impl Membership {
         self.revise();
     }
 
-    /// Probes and suspicions take longer from now on, or less long.
+    /// Scales the probe interval and the suspicion timeout.
     pub fn set_pace(&mut self, pace: TimeoutScale) {
         self.swim.set_pace(pace);
     }
 
-    /// Others reach this node at another address from now on.
+    /// Changes this node's address.
     pub fn set_addr(&mut self, now: Time, addr: SocketAddr) {
         self.advance(now);
         self.profile.addr = portable(addr);
@@ -392,11 +395,11 @@ impl Membership {
             self.revision += 1;
         }
         self.revise();
-        // Whoever lost sight of this node is asked again.
+        // Contact the peers that lost this node when it moved.
         self.joining.wake(now, true);
     }
 
-    /// Replaces this node's tags. Others are told of the new version within a probe interval.
+    /// Replaces this node's tags. The new version is gossiped within a probe interval.
     pub fn set_tags(&mut self, now: Time, tags: Tags) {
         self.advance(now);
         let Some(own) = self.members.get_mut(&self.instance.node) else {
@@ -414,7 +417,7 @@ impl Membership {
         }
     }
 
-    /// Whether this node can be given shards. Others are told within a probe interval.
+    /// Sets whether this node can be given shards. A change is gossiped within a probe interval.
     pub fn set_ready(&mut self, now: Time, ready: bool) {
         self.advance(now);
         if self.profile.unready != ready {
@@ -430,7 +433,7 @@ impl Membership {
         }
     }
 
-    /// The answer to [`MembershipOutput::PullTags`]; `None`: it failed and is tried again later.
+    /// Completes [`MembershipOutput::PullTags`]. With `None` the pull failed and is retried later.
     pub fn tags_pulled(&mut self, now: Time, from: Instance, version: u64, tags: Option<Tags>) {
         self.advance(now);
         let (Some(known), Some(member)) =
@@ -463,20 +466,20 @@ impl Membership {
         self.pull_tags();
     }
 
-    /// Grows with every change of [`members`](Self::members), those included that are no event: a suspicion, a
-    /// member that is forgotten.
+    /// Increases with every change of [`members`](Self::members), including those without an event, such as a suspicion or a
+    /// forgotten member.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Tells others that this node is about to leave; it stays a member until [`leave`](Self::leave).
+    /// Announces that this node is leaving. It stays a member until [`leave`](Self::leave).
     pub fn announce_leaving(&mut self, now: Time) {
         self.advance(now);
         self.profile.leaving = true;
         self.revise();
     }
 
-    /// The last word: others see that this node left. Afterwards the machine only repeats that.
+    /// Announces that this node has left. From then on it only repeats that notice.
     pub fn leave(&mut self, now: Time) {
         self.advance(now);
         if self.leave_notices.is_some() {
@@ -496,13 +499,13 @@ impl Membership {
         self.leave(now);
     }
 
-    // What happens by itself.
+    // Timers.
 
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
-    /// A timer that is late by more than a probe interval: this process did not run.
+    /// A timer that is more than a probe interval late means that this process was suspended.
     fn detect_suspension(&mut self) {
         let late = self.swim.poll_timeout().map(|due| self.now.since(due));
         if let Some(stalled) = late.filter(|late| *late > self.timing.probe) {
@@ -511,7 +514,7 @@ impl Membership {
         }
     }
 
-    /// Asks seeds and missing members to be let in, and a member for more members.
+    /// Sends the join requests that are due: to seeds and missing members, and to a live member for its feed.
     fn send_join_requests(&mut self) {
         if self.joining.poll_timeout().is_none_or(|at| at > self.now) {
             return;

@@ -1,4 +1,4 @@
-//! What this node says about itself, to the last word.
+//! What this node gossips about itself: profile changes and leave notices.
 
 use foca::{Header, Member as SwimMember, Message};
 use rand::RngExt;
@@ -7,14 +7,14 @@ use super::identity::Identity;
 use super::packet::{Packet, SwimMessage};
 use super::{MemberState, Membership};
 
-/// Members that are told goodbye directly.
+/// How many members receive a leave notice directly in each round.
 const LEAVE_NOTICE_FAN_OUT: usize = 16;
 /// First protocol version with [`Packet::Replaced`].
 const REPLACED_SINCE: u8 = 4;
 
 impl Membership {
-    /// Says what changed, if anything did. Not more often than once in a probe interval, except what must not wait:
-    /// each change makes SWIM begin anew with its probes.
+    /// Gossips the profile if it has changed. Each change restarts SWIM's probing, so except for urgent changes callers wait
+    /// for `next_revision`, one probe interval later.
     pub(super) fn revise(&mut self) {
         let current = self.swim.identity();
         if current.profile == self.profile || self.leave_notices.is_some() {
@@ -43,7 +43,7 @@ impl Membership {
         }
     }
 
-    /// Goodbyes to some members that are there, a few times while the node is still driven.
+    /// Sends the next round of leave notices to random live members, if one is due.
     pub(super) fn send_leave_notices(&mut self) {
         let Some((rounds, _)) = self
             .leave_notices

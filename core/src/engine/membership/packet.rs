@@ -1,7 +1,7 @@
-//! Gossip on the wire: a header of ours, then what SWIM says.
+//! The wire format of gossip: a header, followed by the SWIM message.
 //!
-//! The header lets packets of another cluster name be dropped before anything else is believed. Whatever SWIM is
-//! given was decoded and checked here first, so that hostile bytes end here, as a [`PacketError`].
+//! The header lets a node drop packets with another cluster name before it decodes anything else. Everything is decoded and
+//! validated here before foca sees it, so malformed input ends as a [`PacketError`].
 
 use bytes::{Buf, BufMut, Bytes};
 use foca::{Header, Member, Message, State};
@@ -15,7 +15,7 @@ use crate::types::limits::MAX_GOSSIP_BYTES;
 const VERSION: u8 = 1;
 /// Version, digest of the cluster's name, kind.
 const HEADER_BYTES: usize = 1 + 8 + 1;
-/// What is left to SWIM.
+/// Maximum size of the SWIM message in a packet.
 pub(super) const MAX_SWIM_BYTES: usize = MAX_GOSSIP_BYTES - HEADER_BYTES;
 
 const KIND_SWIM: u8 = 0;
@@ -41,15 +41,15 @@ pub(super) enum PacketError {
 pub(super) enum Packet {
     /// SWIM's own messages.
     Swim(Box<SwimMessage>),
-    /// To whoever is at an address: here I am, who are you and whom do you know?
+    /// A join request to whichever node has the address. It responds with a feed of its members.
     Join(Identity),
-    /// The receiver belongs to another cluster of the same name: nothing that it says is believed.
+    /// The receiver belongs to another cluster with the same name, and its gossip is rejected.
     Refusal(Identity),
     /// The sender's cluster was replaced by this recovered one (rule B4a). Since version 4.
     Replaced(Identity, ClusterId),
 }
 
-/// A message of SWIM with what is piggybacked on it.
+/// A SWIM message with its piggybacked member updates.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct SwimMessage {
     pub(super) header: Header<Identity>,
@@ -65,7 +65,7 @@ impl Packet {
     }
 }
 
-/// What tells clusters of different names apart in packets. Not a secret: the transport authenticates.
+/// The hash of the cluster name in each packet. It is not a secret: the transport authenticates peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NameDigest(u64);
 
@@ -84,12 +84,12 @@ impl NameDigest {
         packet.into()
     }
 
-    /// A packet around what SWIM wants to send.
+    /// Adds the header to a message that foca has encoded.
     pub(super) fn frame_swim(self, body: &[u8]) -> Bytes {
         self.frame(KIND_SWIM, body)
     }
 
-    /// A packet. What does not fit is left out from the end: gossip repeats itself.
+    /// Encodes a packet. Trailing updates that do not fit are omitted, since gossip repeats them.
     pub(super) fn encode(self, packet: &Packet) -> Bytes {
         match packet {
             Packet::Swim(message) => self.frame(KIND_SWIM, &message.encode()),
@@ -99,7 +99,7 @@ impl NameDigest {
         }
     }
 
-    /// Reads a packet; nothing of it is used unless all of it is well-formed.
+    /// Decodes a packet, rejecting all of it if any part is malformed.
     pub(super) fn decode(self, mut bytes: &[u8]) -> Result<Packet, PacketError> {
         if bytes.len() < HEADER_BYTES || bytes.len() > MAX_GOSSIP_BYTES {
             return Err(PacketError::Size(bytes.len()));
@@ -128,7 +128,7 @@ impl NameDigest {
 }
 
 impl SwimMessage {
-    /// In SWIM's format, at most [`MAX_SWIM_BYTES`].
+    /// Encodes the message for foca, in at most [`MAX_SWIM_BYTES`].
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut body = plain(&WireHeader::from(&self.header));
         if carries_members(&self.header.message) {
@@ -173,7 +173,7 @@ fn carries_members(message: &Message<Identity>) -> bool {
     )
 }
 
-/// How SWIM's types are written; the same for what SWIM sends and what it is given.
+/// The encoding of foca's types, in both directions.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Codec;
 

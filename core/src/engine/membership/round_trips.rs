@@ -1,4 +1,4 @@
-//! How long the answers of other nodes take, by the probes of gossip: every node is probed, whoever leads.
+//! Round-trip times to other nodes, measured by gossip's probes, which every node sends whether or not it leads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -8,16 +8,16 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{MemberKind, NodeId};
 use crate::types::time::Time;
 
-/// Answers of a node that are looked at: the quickest of them counts.
+/// Samples kept for each node. Their minimum is its round-trip time.
 const MAX_SAMPLES: usize = 5;
-/// A single late answer may be due to a process that stood still.
+/// A single slow sample may come from a suspended process, so it does not count.
 const MIN_SAMPLES: usize = 2;
-/// A slow answer is checked when it is this old. In a large cluster gossip takes minutes to come back to the same node.
+/// A slow node is probed again after this time. In a large cluster, gossip takes minutes to return to the same node.
 const RECHECK_DELAY: Duration = Duration::from_secs(2);
-/// Nodes whose slow answers are checked at once.
+/// Maximum number of slow nodes that are probed again at once.
 const MAX_CHECKED: usize = 4;
 
-/// The latest answers of each node.
+/// The latest samples of each node.
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips(BTreeMap<NodeId, Samples>);
 
@@ -34,7 +34,8 @@ impl Samples {
         let is_independent = now - took >= self.heard_at;
         self.heard_at = now;
         match self.latest.back_mut() {
-            // Asked before the last answer came: when a process goes on that stood still, it answers all at once.
+            // Sent before the previous response arrived. A resumed process responds to all probes at once, so count them as
+            // one.
             Some(last) if !is_independent => *last = took.min(*last),
             _ => self.latest.push_back(took),
         }
@@ -57,7 +58,7 @@ impl Membership {
         }
     }
 
-    /// How long each voter that is there takes to answer.
+    /// The round-trip time of each live voter.
     fn round_trips(&self) -> impl Iterator<Item = (Duration, &NodeId, &Samples)> {
         self.round_trips.0.iter().filter_map(|(node, samples)| {
             let (took, known) = (samples.minimum()?, self.known.get(node)?);
@@ -66,7 +67,7 @@ impl Membership {
         })
     }
 
-    /// How long the slowest voter that is there takes to answer.
+    /// The round-trip time of the slowest live voter.
     pub fn slowest_round_trip(&self) -> Duration {
         self.round_trips()
             .map(|(took, ..)| took)
@@ -74,7 +75,7 @@ impl Membership {
             .unwrap_or_default()
     }
 
-    /// Probes a member out of turn, without the help of others: see [`has_answered`](Self::has_answered).
+    /// Probes a member directly and out of turn. See [`has_answered`](Self::has_answered).
     pub(in crate::engine) fn probe_directly(&mut self, node: &NodeId) {
         if let Some(known) = self
             .known
@@ -86,13 +87,14 @@ impl Membership {
         }
     }
 
-    /// Whether a member has answered a direct probe at or after `since`.
+    /// Whether a member has responded to a direct probe at or after `since`.
     pub(in crate::engine) fn has_answered(&self, node: &NodeId, since: Time) -> bool {
         let samples = self.round_trips.0.get(node);
         samples.is_some_and(|samples| samples.heard_at >= since)
     }
 
-    /// Probes the slowest voters again, if they took longer than `threshold` a while ago: they may only have been busy (rule L7).
+    /// Probes the slowest voters again if their round trips exceeded `threshold` a while ago. They may only have been busy
+    /// (rule L7).
     pub(in crate::engine) fn recheck_slow_voters(&mut self, threshold: Duration) {
         if self.leave_notices.is_some() || mutated(Mutant::SlowAnswersKept) {
             return;

@@ -1,20 +1,20 @@
-//! A suspect is told so, directly and at once, by everybody who suspects it.
+//! Every node that suspects a member notifies it directly and immediately.
 //!
-//! SWIM alone lets gossip carry the accusation and the denial; where packets are lost, either may come too late,
-//! and a node that lives is called failed. (Lifeguard calls this its buddy system, and does it with ordinary probes.)
+//! Plain SWIM leaves the suspicion and its refutation to gossip. Under packet loss either may arrive too late, and a live
+//! node is declared failed. Lifeguard calls this remedy its buddy system, and uses ordinary probes for it.
 
 use foca::{Header, Message, State};
 
 use super::Membership;
 use super::packet::{Packet, SwimMessage};
 
-/// How often a suspect is asked in a probe interval.
+/// How often a suspect is pinged in each probe interval.
 const SUSPECT_PINGS_PER_PROBE: u32 = 2;
-/// Suspects that are asked in one round.
+/// Maximum number of suspects pinged in one round.
 const MAX_SUSPECTS_PER_ROUND: usize = 32;
 
 impl Membership {
-    /// A ping that carries the accusation: the answer carries the denial.
+    /// Sends each suspect a ping that carries the suspicion. Its response carries the refutation.
     pub(super) fn ping_suspects(&mut self) {
         if self.next_suspect_ping.is_none_or(|at| at > self.now) {
             return;

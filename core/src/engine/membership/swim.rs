@@ -1,4 +1,4 @@
-//! SWIM without IO: foca, its timers, and what it wants sent.
+//! A wrapper around foca, the SWIM implementation, that holds its timers and outgoing packets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -17,40 +17,40 @@ use crate::types::ids::NodeId;
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
-/// Members asked to probe on our behalf, and told of news at once.
+/// How many members are asked for an indirect probe, and how many receive each round of gossip.
 const FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// An answer to a probe is late after this part of the interval; then others are asked to try.
+/// A direct probe times out after the probe interval divided by this. Indirect probes follow.
 const PROBE_TIMEOUT_DIVISOR: u32 = 3;
-/// News is repeated several times within one probe interval, so that it outruns suspicion.
+/// Rounds of gossip in each probe interval: several, so that a refutation arrives before the suspicion times out.
 const GOSSIPS_PER_PROBE: u32 = 4;
-/// Anti-entropy: a member is asked for the members that it knows every so many probe intervals.
+/// Anti-entropy: the interval at which a member feed is requested, in probe intervals.
 const PROBES_PER_FEED: u32 = 25;
 
-/// Probes whose answers may still come.
+/// Maximum number of probes that are tracked while they await a response.
 const MAX_PROBES: usize = 64;
 
-/// foca with everything that it needs from outside.
+/// foca with its timers and outgoing packets.
 pub(super) struct Swim {
     foca: Foca<Identity, Codec, ChaCha8Rng, NoCustomBroadcast>,
     config: Config,
     timers: Timers,
-    /// Timers for repeating news, put aside while there is none.
+    /// Gossip timers, parked while there are no updates to spread.
     parked: Vec<Timer<Identity>>,
-    /// What is to be sent, to whom, in SWIM's format.
+    /// Outgoing SWIM messages and their receivers.
     sends: Vec<(Identity, Vec<u8>)>,
-    /// The latest probes of ours: whom, by which number, and when.
+    /// This node's latest probes: target, number and time sent.
     probes: VecDeque<(NodeId, ProbeNumber, Time)>,
     /// The number of the latest probe out of turn.
     extra_probes: ProbeNumber,
-    /// Calls that foca refused; each is a packet that was well-formed but made no sense.
+    /// Calls that foca rejected, each for a packet that was well-formed but invalid.
     rejected: u64,
 }
 
 struct Timers {
-    /// By the time they are due; the number keeps those of one moment in their order.
+    /// By due time, then in the order of submission.
     due: BTreeMap<(Time, u64), Timer<Identity>>,
     count: u64,
-    /// How much longer everything takes than foca was told: it cannot be told anything else later.
+    /// Applied to every delay that foca requests, because its intervals cannot be reconfigured.
     pace: TimeoutScale,
 }
 
@@ -61,7 +61,7 @@ struct Effects<'a> {
 }
 
 impl Runtime<Identity> for Effects<'_> {
-    /// Nothing is learnt from notifications: the state afterwards says more (suspicion, too).
+    /// Notifications are ignored: the resulting state is more informative, and includes suspicion.
     fn notify(&mut self, _notification: Notification<'_, Identity>) {}
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
@@ -91,18 +91,18 @@ fn config(timing: &MembershipTiming) -> Config {
         num_indirect_probes: FAN_OUT,
         max_transmissions: transmissions(1),
         suspect_to_down_after: timing.suspect,
-        // The owner decides when to forget: see `forget`.
+        // `Membership` decides when to forget a member: see `forget`.
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_SWIM_BYTES).unwrap_or(NonZeroUsize::MIN),
         notify_down_members: true,
         periodic_announce: periodic(timing.probe * PROBES_PER_FEED, NonZeroUsize::MIN),
-        // The owner does that, also while no member is known to be up, when foca's timers rest.
+        // `Membership` does this itself, even while no member is up and foca's timers are stopped.
         periodic_announce_to_down_members: None,
         periodic_gossip: periodic(timing.probe / GOSSIPS_PER_PROBE, FAN_OUT),
     }
 }
 
-/// How often one piece of news is sent on: a little more than an epidemic needs, for losses.
+/// How often each update is retransmitted: a little more than an epidemic needs, to allow for loss.
 fn transmissions(members: usize) -> NonZeroU8 {
     let rounds = 4 + (members + 1).ilog2();
     u8::try_from(rounds)
@@ -130,12 +130,12 @@ impl Swim {
         }
     }
 
-    /// What this node says about itself at present.
+    /// This node's current identity.
     pub(super) fn identity(&self) -> &Identity {
         self.foca.identity()
     }
 
-    /// Everything that is known of the others, those that are down too, in no particular order.
+    /// All other known members, including those that are down, in no particular order.
     pub(super) fn states(&self) -> impl ExactSizeIterator<Item = &Member<Identity>> {
         self.foca.iter_membership_state()
     }
@@ -144,30 +144,30 @@ impl Swim {
         std::mem::take(&mut self.sends)
     }
 
-    /// Calls refused since this was last asked.
+    /// Takes the number of calls that foca has rejected.
     pub(super) fn take_rejected(&mut self) -> u64 {
         std::mem::take(&mut self.rejected)
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) has something to do.
+    /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         self.timers.due.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// This node itself stood still: what was to happen meanwhile happens as much later. Otherwise it would call
-    /// those dead whose answers it has not read yet.
+    /// Delays all timers by the time for which this process was suspended. Otherwise it would declare members dead whose
+    /// responses it has not read yet.
     pub(super) fn postpone(&mut self, stalled: Duration) {
         let due = std::mem::take(&mut self.timers.due);
         let later = |((at, number), timer)| ((at + stalled, number), timer);
         self.timers.due = due.into_iter().map(later).collect();
     }
 
-    /// Fires what is due, in order; whether anything was.
+    /// Fires the due timers in order. Returns whether there were any.
     pub(super) fn handle_timeout(&mut self, now: Time) -> bool {
         if self.poll_timeout().is_none_or(|at| at > now) {
             return false;
         }
-        // What the timers set is not due before a later call: a long gap must not become a burst of probes.
+        // Timers that these handlers set wait for a later call, so that a long gap does not cause a burst of probes.
         let due = self
             .timers
             .due
@@ -201,7 +201,7 @@ impl Swim {
         }
     }
 
-    /// Probes a member out of turn, only to see how long its answer takes.
+    /// Probes a member out of turn, only to measure the round trip.
     pub(super) fn probe(&mut self, now: Time, member: Identity) {
         self.extra_probes = self.extra_probes.wrapping_add(1);
         let probe = SwimMessage {
@@ -217,7 +217,7 @@ impl Swim {
         self.record_probe(now, self.sends.len() - 1);
     }
 
-    /// How long the answer to a probe took, if this is one.
+    /// The round-trip time, if the message acknowledges one of this node's probes.
     pub(super) fn round_trip_of(&mut self, now: Time, message: &SwimMessage) -> Option<Duration> {
         let Message::Ack(number) = message.header.message else {
             return None;
@@ -229,7 +229,7 @@ impl Swim {
         Some(now.since(sent))
     }
 
-    /// From now on everything takes longer, or less long.
+    /// Scales all timers that are set from now on.
     pub(super) fn set_pace(&mut self, pace: TimeoutScale) {
         self.timers.pace = pace;
     }
@@ -239,17 +239,17 @@ impl Swim {
         self.call(now, |foca, effects| foca.handle_data(&bytes, effects));
     }
 
-    /// Says something new about this node and tells some members at once.
+    /// Changes this node's identity and gossips it to some members immediately.
     pub(super) fn change_identity(&mut self, now: Time, identity: Identity) {
         self.call(now, |foca, effects| foca.change_identity(identity, effects));
-        // foca begins anew with that, and probes nobody before it hears something. If nobody is left who could say
-        // anything, it would never find out.
+        // foca resets itself and probes no member until it receives something. Without this empty update, it would never
+        // notice that all its peers are gone.
         self.call(now, |foca, effects| {
             foca.apply_many(std::iter::empty(), false, effects)
         });
     }
 
-    /// Counts a member as down without telling others.
+    /// Marks a member as down without gossiping that.
     pub(super) fn declare_down(&mut self, now: Time, identity: Identity) {
         let down = std::iter::once(Member::down(identity));
         self.call(now, |foca, effects| foca.apply_many(down, false, effects));
@@ -261,17 +261,17 @@ impl Swim {
         self.call(now, |foca, effects| foca.handle_timer(timer, effects));
     }
 
-    /// Adapts how often news is repeated to the number of members.
+    /// Adapts the number of retransmissions to the number of members.
     pub(super) fn resize(&mut self, members: usize) {
         let max_transmissions = transmissions(members);
         if max_transmissions != self.config.max_transmissions {
             self.config.max_transmissions = max_transmissions;
-            // Refused only if intervals change, which they do not.
+            // Fails only if intervals change, which they do not.
             let _ = self.foca.set_config(self.config.clone());
         }
     }
 
-    /// Never again: all timers are dropped.
+    /// Drops all timers, permanently.
     pub(super) fn stop(&mut self) {
         self.timers.due.clear();
         self.parked.clear();
@@ -294,7 +294,7 @@ impl Swim {
             self.rejected += 1;
         }
         if self.foca.updates_backlog() > 0 {
-            // As long as news would wait on average if the timer had gone on.
+            // The average wait for the next round if the timer had kept running.
             let after = self.config.probe_period / GOSSIPS_PER_PROBE / 2;
             for timer in self.parked.drain(..) {
                 effects.submit_after(timer, after);

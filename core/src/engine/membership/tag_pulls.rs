@@ -1,4 +1,4 @@
-//! Which tags to fetch, when: a few at a time, later and later when it fails.
+//! The schedule for fetching tags, with bounded concurrency and exponential backoff.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,25 +7,25 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
-/// Pulls under way at once: a node that joins hundreds must not open hundreds of streams.
+/// Maximum number of pulls in flight, so that joining hundreds of nodes does not open hundreds of streams.
 pub(super) const MAX_PULLS: usize = 8;
-/// A pull that was not answered by then counts as failed.
+/// A pull without a response counts as failed after this time.
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait after a failure.
+/// Longest backoff after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Pull {
     failures: u32,
-    /// Under way: when it counts as failed. Otherwise: when it may begin.
+    /// If in flight, when it times out; otherwise when it may start.
     at: Time,
     in_flight: bool,
 }
 
-/// The members whose tags are older than gossip says.
+/// The members for which gossip announces newer tags than this node holds.
 #[derive(Debug)]
 pub(super) struct TagPulls {
-    /// First wait after a failure.
+    /// Initial backoff after a failure.
     wait: Duration,
     pulls: BTreeMap<NodeId, Pull>,
 }
@@ -38,7 +38,7 @@ impl TagPulls {
         }
     }
 
-    /// A newer version exists. One that is waited for or under way already is not asked for twice.
+    /// Schedules a pull, unless one is already scheduled or in flight.
     pub(super) fn want(&mut self, now: Time, node: &NodeId) {
         if !self.pulls.contains_key(node) {
             let pull = Pull {
@@ -50,12 +50,12 @@ impl TagPulls {
         }
     }
 
-    /// Nothing to fetch any more: the newest is held, or the member is gone, or it is another run.
+    /// Cancels the pull: the tags are current, or the member is gone or has restarted.
     pub(super) fn forget(&mut self, node: &NodeId) {
         self.pulls.remove(node);
     }
 
-    /// Tries again later.
+    /// Schedules a retry with backoff.
     pub(super) fn failed(&mut self, now: Time, node: &NodeId) {
         if let Some(pull) = self.pulls.get_mut(node) {
             let wait = self.wait * (1 << pull.failures.min(16));
@@ -65,7 +65,7 @@ impl TagPulls {
         }
     }
 
-    /// Begins those whose time has come, the longest due first, as many as the bound lets.
+    /// Starts the pulls that are due, the most overdue first, up to [`MAX_PULLS`] in flight.
     pub(super) fn start_due(&mut self, now: Time) -> Vec<NodeId> {
         if mutated(Mutant::TagPullOff) {
             return Vec::new();

@@ -1,16 +1,16 @@
-//! From what SWIM knows to what is shown: who came, who went, who is forgotten.
+//! Deriving the member list and its events from SWIM's state.
 
 use super::identity::Identity;
 use super::{Known, Member, MemberEvent, MemberState, Membership, MembershipOutput};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
-/// A dead member is remembered, though not shown, for so many `stale_after`: it may be the other half of a long
-/// partition, and old gossip must not bring it back.
+/// A dead member is remembered for this many times `stale_after`, though no longer listed. It may be across a long partition,
+/// and old gossip must not revive it.
 const RETENTION_FACTOR: u32 = 4;
 
 impl Membership {
-    /// Compares with what SWIM knows now; how many members are there that were not.
+    /// Updates the view from SWIM's state. Returns how many members appeared.
     pub(super) fn sync(&mut self) -> usize {
         let mut changed = Vec::new();
         let mut any_suspect = false;
@@ -40,7 +40,7 @@ impl Membership {
         joined
     }
 
-    /// One member is not as it was; whether it is there and was not.
+    /// Applies one member's change. Returns whether the member appeared.
     pub(super) fn learn(&mut self, identity: &Identity, state: MemberState) -> bool {
         self.revision += 1;
         let now = self.now;
@@ -97,8 +97,8 @@ impl Membership {
         state.is_there() && !was_there
     }
 
-    /// The group has given a node up. If it is lost, it is not shown any more, and nobody looks for it where it was. The leader may
-    /// have known first: then this holds as soon as it is lost for this node, too.
+    /// The node was removed from the raft group. Once gossip shows it as failed, which may be later than the leader noticed,
+    /// it is no longer listed or contacted.
     pub(in crate::engine) fn dismiss(&mut self, node: &NodeId) {
         self.group.remove(node);
         let Some(known) = self.known.get_mut(node) else {
@@ -111,7 +111,7 @@ impl Membership {
         }
     }
 
-    /// The group has the node.
+    /// The node is a member of the raft group.
     pub(in crate::engine) fn readmit(&mut self, node: &NodeId) {
         if !self.group.contains(node) {
             self.group.insert(node.clone());
@@ -125,7 +125,7 @@ impl Membership {
         !self.known.values().any(|known| known.state.is_there())
     }
 
-    /// Hides members that are gone for long, and forgets those gone for much longer.
+    /// Unlists members that have been gone for `stale_after`, and later forgets them.
     pub(super) fn sweep(&mut self) {
         let (now, shown) = (self.now, self.timing.stale_after);
         let remembered = shown.saturating_mul(RETENTION_FACTOR);

@@ -1,4 +1,4 @@
-//! Shards that wait for the application: what is proposed under one owner must be there when the next one serves (rule S8).
+//! Defers `acquire` until the application has applied all that was proposed under a shard's previous owners (rule S8).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,14 +7,14 @@ use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-/// How far the application is behind the maps, and what waits for it.
+/// How far the application lags behind the maps, and the shards that wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    /// It has still to apply entries before this one.
+    /// The application has not yet applied all entries before this index.
     behind: Option<LogIndex>,
-    /// To be acquired when it has. Invariant: empty, if it is not behind.
+    /// The shards to acquire once it has. Invariant: empty unless `behind` is set.
     deferred: BTreeMap<ShardId, Epoch>,
-    /// When that takes too long.
+    /// When the wait times out.
     deadline: Option<Time>,
 }
 
@@ -29,7 +29,7 @@ impl CatchUp {
         }
     }
 
-    /// The application has come so far: what may be acquired now.
+    /// The application has applied all entries before `index`. Returns the shards that may now be acquired.
     pub(crate) fn handle_caught_up(&mut self, index: LogIndex) -> Vec<(ShardId, Epoch)> {
         self.behind = self.behind.filter(|behind| *behind > index);
         match self.behind {
@@ -38,7 +38,7 @@ impl CatchUp {
         }
     }
 
-    /// These are to be acquired. Returns those that need not wait.
+    /// Defers these shards if the application is behind. Returns those that may be acquired now.
     pub(crate) fn defer(
         &mut self,
         now: Time,
@@ -53,13 +53,13 @@ impl CatchUp {
         Vec::new()
     }
 
-    /// These are not to be acquired any more. Returns those that never were.
+    /// Cancels the acquisition of these shards. Returns those that were still deferred.
     pub(crate) fn forget(&mut self, shards: &[(ShardId, Epoch)]) -> BTreeSet<(ShardId, Epoch)> {
         let waits = |(shard, _): &&(ShardId, Epoch)| self.deferred.remove(shard).is_some();
         shards.iter().filter(waits).copied().collect()
     }
 
-    /// What has waited too long.
+    /// Takes the deferred shards if their wait has timed out.
     pub(crate) fn handle_timeout(&mut self, now: Time) -> Vec<(ShardId, Epoch)> {
         match self.deadline {
             Some(at) if at <= now => self.take(),

@@ -5,19 +5,19 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::LogIndex;
 use crate::types::time::Time;
 
-/// Grants that wait for their map to be applied; a leader sends one each ping, so more are never useful.
+/// Maximum number of grants that wait for their map to be applied. Every ping brings a new one, so more are never useful.
 const MAX_UNAPPLIED: usize = 16;
 
-/// A grant that was accepted but does not count yet.
+/// A grant that was accepted but has not taken effect.
 #[derive(Debug)]
 struct UnappliedGrant {
     until: Time,
     map: LogIndex,
 }
 
-/// What this node may serve under, and until when.
+/// This node's lease.
 ///
-/// Invariant: `view.generation` is larger than that of every lapse before `view.until` was last moved.
+/// Invariant: `view.generation` increases whenever an expired lease is renewed.
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
     view: LeaseView,
@@ -33,7 +33,7 @@ impl Lease {
         now < self.view.until
     }
 
-    /// Takes a grant that stands until `until`: it counts once proposal `map` or a later one is applied (L1).
+    /// Accepts a grant that is valid until `until`. It takes effect once proposal `map` or a later one is applied (rule L1).
     pub(crate) fn grant(&mut self, now: Time, until: Time, map: LogIndex, applied: LogIndex) {
         if applied >= map || mutated(Mutant::GrantCountsAtOnce) {
             return self.extend(now, until);
@@ -44,7 +44,7 @@ impl Lease {
         self.unapplied.push(UnappliedGrant { until, map });
     }
 
-    /// A proposal was applied: grants that waited for it count from now on.
+    /// A proposal was applied: the grants that waited for it take effect.
     pub(crate) fn applied(&mut self, now: Time, applied: LogIndex) {
         let counting = self
             .unapplied
@@ -58,7 +58,7 @@ impl Lease {
         }
     }
 
-    /// Moves the end of the lease forwards, never backwards. After a lapse it is a new lease (S6).
+    /// Extends the lease; never shortens it. Renewing an expired lease starts a new generation (rule S6).
     pub(crate) fn extend(&mut self, now: Time, until: Time) {
         if until <= self.view.until || until <= now {
             return;
@@ -69,7 +69,7 @@ impl Lease {
         self.view.until = until;
     }
 
-    /// Moves the end of the lease backwards to `until`, and forgets grants that do not count yet.
+    /// Shortens the lease to at most `until`, and drops the grants that have not taken effect.
     pub(crate) fn cap(&mut self, until: Time) {
         self.view.until = self.view.until.min(until);
         if !mutated(Mutant::WaitingGrantsKept) {

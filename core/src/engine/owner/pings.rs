@@ -1,9 +1,9 @@
-//! Pings and pongs: grants of the lease, and what nodes acknowledge.
+//! Handling pings and pongs: accepting lease grants, and acknowledging proposals.
 
 use crate::engine::message::{Grant, Ping, Pong};
 use crate::engine::*;
 
-/// Most shards that one pong complains about; the others wait for their turn.
+/// Maximum number of unacquirable shards reported in one pong. The rest are reported later.
 pub const MAX_UNACQUIRABLE: usize = 8;
 
 impl Engine {
@@ -86,8 +86,8 @@ impl Engine {
         });
     }
 
-    /// The latest proposal that this node has applied. One that owns nothing does not say so before its application has come as
-    /// far: it could not acquire anything, so it is to be given nothing (rule S8).
+    /// The latest applied proposal, as reported to the leader. A node without shards reports 0 until its application has
+    /// caught up: it could not acquire any, so it must not be given any (rule S8).
     fn reported_applied(&self) -> LogIndex {
         match self.is_owner() || self.catch_up.is_caught_up() {
             true => self.latest(),
@@ -95,7 +95,7 @@ impl Engine {
         }
     }
 
-    /// Rule S2: the acknowledgement goes out as soon as the drain ends; pongs repeat it.
+    /// Rule S2: sends the acknowledgement as soon as the drain completes. Later pongs repeat it.
     pub(crate) fn announce_ack(&mut self) {
         let acked = self.acked();
         if acked == self.announced_ack {

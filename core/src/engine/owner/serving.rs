@@ -1,4 +1,4 @@
-//! Which shards this node answers for, and the steps on the way in and out (rules S1 to S3).
+//! The shards that this node serves, and their stages: acquiring, open, draining (rules S1 to S3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,23 +8,23 @@ use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 
-/// First wait after an `acquire` hook failed; doubles with each failure.
+/// Initial backoff after an `acquire` hook has failed. It doubles with each failure.
 const ACQUIRE_BACKOFF: Duration = Duration::from_millis(100);
-/// Longest wait between two runs of an `acquire` hook.
+/// Longest backoff between two attempts of an `acquire` hook.
 const ACQUIRE_BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Failures of `acquire` after which the leader is asked to place the shard elsewhere.
 pub(crate) const ACQUIRE_RETRIES: u32 = 3;
 
-/// Where one shard stands on this node.
+/// The stage of one shard on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// The `acquire` hook runs.
     Acquiring,
     /// The `acquire` hook failed; it runs again at this time.
     RetryAt(Time),
-    /// Answers requests.
+    /// The shard is served.
     Open,
-    /// Answers no new requests; guards may be in flight, hooks may run.
+    /// No new requests are accepted. Guards may be in flight and hooks may be running.
     Draining,
 }
 
@@ -35,7 +35,7 @@ struct Slot {
     failures: u32,
 }
 
-/// What the shell must do after a change.
+/// What the driver must do after a change.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub(crate) struct Steps {
     pub(crate) acquire: Vec<(ShardId, Epoch)>,
@@ -43,11 +43,11 @@ pub(crate) struct Steps {
     pub(crate) close: Vec<(ShardId, Epoch)>,
 }
 
-/// The serving set with its edges.
+/// The shards that this node should serve, and the stage of each shard that it holds.
 ///
-/// Invariant: every slot that is not draining is desired at its epoch. A (shard, epoch) on which a guard may be in
-/// flight or a hook may run has a slot. `draining` and `failing` name the slots that drain, and those whose `acquire`
-/// hook has failed: what is asked after every input looks at these few only.
+/// Invariant: every slot that is not draining is desired at its epoch. Every (shard, epoch) with a possible guard in flight
+/// or a running hook has a slot. `draining` and `failing` index the slots that drain and those whose `acquire` hook has
+/// failed, so that the queries after each input need not scan all slots.
 #[derive(Debug, Default)]
 pub(crate) struct Serving {
     slots: BTreeMap<ShardId, Slot>,
@@ -56,9 +56,9 @@ pub(crate) struct Serving {
     failing: BTreeSet<ShardId>,
     /// How many slots are open; all of them are desired.
     opened: usize,
-    /// Nothing is served any more, whatever the maps say (rule S7).
+    /// Nothing is served any more, regardless of the maps (rule S7).
     released: bool,
-    /// What the latest change of the maps closed.
+    /// The shards that the latest change of the maps closed.
     #[cfg(funk_mutants)]
     closed_latest: Vec<ShardId>,
 }
@@ -83,7 +83,7 @@ impl Serving {
         self.step()
     }
 
-    /// Rule S7: closes everything, for good.
+    /// Rule S7: closes all shards, permanently.
     pub(crate) fn release_all(&mut self) -> Steps {
         self.released = true;
         self.desired.clear();
@@ -94,7 +94,7 @@ impl Serving {
         self.released
     }
 
-    /// From what stands to what is desired.
+    /// Closes the shards that are no longer desired, and starts acquiring the new ones.
     fn step(&mut self) -> Steps {
         let mut steps = Steps::default();
         for (&shard, slot) in &mut self.slots {
@@ -111,7 +111,7 @@ impl Serving {
             self.closed_latest = steps.close.iter().map(|&(shard, _)| shard).collect();
         }
         for (&shard, &epoch) in &self.desired {
-            // A slot that is draining is acquired again when the drain ends: `acquire` waits for `release` (S3).
+            // A draining slot is acquired again only when its drain completes: `acquire` waits for `release` (rule S3).
             self.slots.entry(shard).or_insert_with(|| {
                 steps.acquire.push((shard, epoch));
                 Slot {
@@ -124,7 +124,7 @@ impl Serving {
         steps
     }
 
-    /// `acquire` hooks have ended. The re-check of rule S3 is that the slot still stands as acquiring.
+    /// `acquire` hooks have returned. Rule S3: a shard opens only if its slot is still acquiring at the same epoch.
     pub(crate) fn acquired(
         &mut self,
         now: Time,
@@ -160,7 +160,7 @@ impl Serving {
         })
     }
 
-    /// The last guards are gone and the hooks have ended.
+    /// The last guards of these shards are dropped and their hooks have returned.
     pub(crate) fn drained(&mut self, shards: &[(ShardId, Epoch)]) -> Steps {
         let mut steps = Steps::default();
         for &(shard, epoch) in shards {
@@ -184,7 +184,7 @@ impl Serving {
         steps
     }
 
-    /// Runs again the `acquire` hooks that are due.
+    /// Retries the `acquire` hooks that are due.
     pub(crate) fn handle_timeout(&mut self, now: Time) -> Steps {
         let mut steps = Steps::default();
         for &shard in &self.failing {
@@ -213,8 +213,10 @@ impl Serving {
         failing.filter_map(retry_at).min()
     }
 
-    /// Rule S2: no guard in flight and no hook running on any (shard, epoch) outside `owned(map)`, for the pending map
-    /// that was given to [`set_maps`](Self::set_maps): what does not drain is desired, and so within it.
+    /// Rule S2: whether no guard is in flight and no hook is running for any (shard, epoch) outside `owned(map)`.
+    ///
+    /// `map` must be the pending map given to [`set_maps`](Self::set_maps). Only draining slots need checking, because all
+    /// others are desired and therefore within it.
     pub(crate) fn is_within(&self, me: &Instance, map: &ShardMap) -> bool {
         let mut draining = self
             .draining
@@ -224,7 +226,7 @@ impl Serving {
             .all(|(&shard, slot)| map.owner(shard) == Some(me) && map.epoch(shard) == slot.epoch)
     }
 
-    /// Whether what was lost in the latest step has drained: a deliberate fault asks for no more.
+    /// For a deliberate fault: whether the shards lost in the latest step, but not necessarily earlier ones, have drained.
     #[cfg(funk_mutants)]
     pub(crate) fn has_drained_latest_step(&self) -> bool {
         let drains = |shard: &ShardId| {
@@ -234,7 +236,7 @@ impl Serving {
         !self.closed_latest.iter().any(drains)
     }
 
-    /// Whether nothing is served, drained or acquired.
+    /// Whether no shard is acquiring, open or draining.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
@@ -243,7 +245,7 @@ impl Serving {
         self.slots.values().any(|slot| slot.stage == Stage::Open)
     }
 
-    /// Whether everything that should be served is: no `acquire` hook has still to end.
+    /// Whether every desired shard is open.
     pub(crate) fn serves_all(&self) -> bool {
         self.opened == self.desired.len()
     }
@@ -258,7 +260,7 @@ impl Serving {
     }
 
     pub(crate) fn check_invariants(&self) {
-        // After every input so many would take a debug build longer than others wait for its answers.
+        // With more slots, checking after every input would make a debug build miss its peers' timeouts.
         const MAX_CHECKED_SLOTS: usize = 20_000;
         if mutated(Mutant::AcquiredUnchecked) || self.slots.len() > MAX_CHECKED_SLOTS {
             return;

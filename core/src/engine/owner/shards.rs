@@ -1,4 +1,4 @@
-//! The shards of this node: from maps to what is served, as long as the lease is valid.
+//! Turns changes of the maps and the lease into outputs for this node's shards.
 
 use crate::engine::*;
 
@@ -45,7 +45,8 @@ impl Engine {
         }
     }
 
-    /// What waits for the application for longer than a hook may take counts as a hook that failed: the leader learns of it.
+    /// A shard that waits for the application longer than `acquire_timeout` counts as a failed hook, so that the leader
+    /// learns of it.
     pub(crate) fn check_catch_up_timeout(&mut self) {
         let failed = self.catch_up.handle_timeout(self.now);
         if !failed.is_empty() {
@@ -55,7 +56,7 @@ impl Engine {
         }
     }
 
-    /// Whether this run is given anything by the map in force.
+    /// Whether the committed map names this incarnation.
     pub(crate) fn is_owner(&self) -> bool {
         let me = &self.config.instance;
         let member = self.committed.member(&me.node);
@@ -75,7 +76,7 @@ impl Engine {
         self.apply_steps(steps);
     }
 
-    /// Rule L3: a leader that hears a quorum needs no grant for itself.
+    /// Rule L3: an active leader extends its own lease without a grant.
     pub(crate) fn serve_own_shards(&mut self) {
         let until = self
             .leader_state
@@ -86,8 +87,8 @@ impl Engine {
         }
     }
 
-    /// The lease ends at `until` at the latest. The shell hears of it before it hears of anything that builds on it, the
-    /// entry that opens a new leader's term above all (rule L1a).
+    /// Caps the lease at `until` and publishes that immediately. The driver must see the cap before any output that relies on
+    /// it, above all the entry that opens a new leader's term (rule L1a).
     pub(crate) fn cap_lease(&mut self, until: Time) {
         self.lease.cap(until);
         self.publish_lease();

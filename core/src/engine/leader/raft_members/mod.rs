@@ -1,4 +1,4 @@
-//! The raft configuration that should be (rules M0 to M5): a pure function of what the leader knows.
+//! The target raft configuration (rules M0 to M5), as a pure function of what the leader knows.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +12,8 @@ use crate::types::tags::ZONE_TAG;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
-/// Nodes that say within so much of each other that they leave may be told to go together: whoever stops a whole cluster
-/// tells them one after the other.
+/// Nodes that announce their leave within this time of each other may be part of one shutdown, because an operator who stops
+/// a whole cluster signals its nodes one after the other.
 const JOINT_LEAVE_WINDOW: Duration = Duration::from_secs(1);
 
 /// What the leader knows.
@@ -23,17 +23,17 @@ pub(crate) struct Situation<'a> {
     pub(crate) raft: &'a RaftMembers,
     pub(crate) members: &'a BTreeMap<NodeId, Member>,
     pub(crate) timing: &'a Timing,
-    /// How many voters to keep.
+    /// The target number of voters.
     pub(crate) voters: usize,
-    /// For how long a node has not answered pings.
+    /// How long a node has not responded to pings.
     pub(crate) silent_for: &'a dyn Fn(&NodeId) -> Duration,
-    /// Whether a run has answered pings lately, in this term.
+    /// Whether an incarnation has responded to a ping recently, in this term.
     pub(crate) answers: &'a dyn Fn(&Instance) -> bool,
-    /// Whether a map in force or pending names the node.
+    /// Whether the committed or the pending map names the node.
     pub(crate) owns: &'a dyn Fn(&NodeId) -> bool,
     /// Whether the node may be in the group (rule M15).
     pub(crate) admits: &'a dyn Fn(&NodeId) -> bool,
-    /// Whether an operator says that the node will not come back (rule M15).
+    /// Whether an operator has removed the node (rule M15).
     pub(crate) is_removed: &'a dyn Fn(&NodeId) -> bool,
 }
 
@@ -44,8 +44,8 @@ impl Situation<'_> {
             .map_or(MemberKind::NonVoter, |member| member.kind)
     }
 
-    /// Whether the run that holds *this store* answers: a name that lost its store cannot vote as what it was
-    /// (rule M0). A run that was not heard in this term yet counts as dead here: to wait costs nothing.
+    /// Whether the incarnation that holds *this store* responds. A node that lost its store cannot vote as its former self
+    /// (rule M0). One that has not responded in this term yet counts as dead, because waiting is harmless here.
     fn is_live(&self, id: &RaftId) -> bool {
         let holds = |member: &Member| member.store == id.store && (self.answers)(&member.instance);
         id.node == *self.me || self.members.get(&id.node).is_some_and(holds)
@@ -71,7 +71,7 @@ impl Situation<'_> {
         if mutated(Mutant::LiveVotersReplaced) {
             return self.is_silent(id, self.timing.replace_after);
         }
-        // The pace stretches `dead_after` alone, and until then a silent node counts as live.
+        // The timeout scale stretches `dead_after` but not `replace_after`, and a silent node is live until `dead_after`.
         self.is_silent(id, self.timing.replace_after.max(self.timing.dead_after))
     }
 
@@ -79,7 +79,7 @@ impl Situation<'_> {
         self.members.get(node).is_some_and(Member::is_present)
     }
 
-    /// What fails together with the node, as it says itself.
+    /// The failure zone in the node's tags.
     fn zone(&self, node: &NodeId) -> Option<&str> {
         self.members.get(node)?.tags.get(ZONE_TAG)
     }
@@ -95,7 +95,7 @@ pub(crate) fn next_change(s: &Situation<'_>) -> Option<MemberChange> {
     let admitted = with_newcomers(s, current);
     let next = wanted(s, admitted.clone());
     let is_new = |next: &MemberChange| next.voters != *current || next.members != s.raft.members;
-    // Who cannot be dismissed safely keeps nobody out: with a newcomer it may become safe.
+    // An unsafe removal must not block admissions, because a newcomer may make it safe.
     [next, admitted]
         .into_iter()
         .filter(is_new)
@@ -114,7 +114,7 @@ pub(crate) fn may_exit_as_voters(s: &Situation<'_>) -> BTreeSet<NodeId> {
     }
     let stays = |id: &&RaftId| s.is_live(id) && !s.is_leaving_or_left(&id.node);
     let has_quorum = current.iter().filter(stays).count() > current.len() / 2;
-    // A change that is due needs a quorum of the current voters, which may need their votes.
+    // A change that is due needs a quorum of the current voters, which may depend on the leaving ones.
     match has_quorum && wanted(s, with_newcomers(s, current)).voters == *current {
         true => departed,
         false => BTreeSet::new(),
@@ -132,15 +132,15 @@ fn wanted(s: &Situation<'_>, mut next: MemberChange) -> MemberChange {
     next
 }
 
-/// The group shrinks by voters that leave only if a voter stays, and only when it is clear who leaves with them (rule M5).
-/// A group of which all leave stays as it is, on all their disks, and decides again when most of them are back.
+/// Rule M5: leaving voters shrink the group only if some voter stays, and only once it is clear which others leave with them.
+/// If all leave, the configuration stays as it is on their disks, and any quorum of them can restart the cluster.
 fn may_shrink(s: &Situation<'_>, current: &BTreeSet<RaftId>, next: &MemberChange) -> bool {
     if mutated(Mutant::ShrinksToTheLast) {
         return true;
     }
     let mut dropped = current.difference(&next.voters);
     if next.voters.len() >= current.len()
-        // The others were only replaced: they came back with a new store.
+        // The dropped voters are not leaving: they returned with a new store, for example.
         || !dropped.any(|id| s.is_leaving_or_left(&id.node))
     {
         return true;
@@ -154,8 +154,8 @@ fn may_shrink(s: &Situation<'_>, current: &BTreeSet<RaftId>, next: &MemberChange
         && !current.iter().any(left_recently)
 }
 
-/// The leader that began this joint change is gone: it is brought to an end before anything else (rule M1),
-/// forwards if the voters that were wanted are there, else back.
+/// Completes a joint change whose leader is gone, before any other change (rule M1). Moves forwards if a quorum of the new
+/// voters is live, otherwise back.
 fn end_joint_change(
     s: &Situation<'_>,
     before: &BTreeSet<RaftId>,
@@ -170,7 +170,7 @@ fn end_joint_change(
         .find(|next| is_safe(s, next))
 }
 
-/// Adds new nodes, and names that came back with a new store, as non-voters (rule M0).
+/// Adds new nodes, and nodes that returned with a new store, as non-voters (rule M0).
 fn with_newcomers(s: &Situation<'_>, voters: &BTreeSet<RaftId>) -> MemberChange {
     let mut next = MemberChange {
         voters: voters.clone(),
@@ -196,8 +196,8 @@ fn with_newcomers(s: &Situation<'_>, voters: &BTreeSet<RaftId>) -> MemberChange 
 
 /// Drops nodes that an operator has removed, and those that are silent for `stale_after` (rules M2, M15).
 ///
-/// Not those that gossip sees: they would have been admitted just now. Only members are pinged, so one that was
-/// not, because it was new or had been away for long, would stay silent, and outside, for ever.
+/// A silent node that gossip sees is kept, because it may just have been admitted. Only members are pinged, so dropping a new
+/// or long absent node for its silence would keep it silent, and out of the group, for ever.
 fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
     let gone = |id: &RaftId| {
         let is_removed = (s.is_removed)(&id.node);
@@ -214,9 +214,9 @@ fn dismiss(s: &Situation<'_>, next: &mut MemberChange) {
     next.voters.retain(|id| !gone(id));
 }
 
-/// Gives the places of absent voters to nodes that can take them (rule M3).
+/// Replaces absent voters with promotable nodes (rule M3).
 fn replace_voters(s: &Situation<'_>, next: &mut MemberChange) {
-    // With a free place a silent voter loses nothing: it gets that place when it returns.
+    // With a vacancy, replacing a silent voter early costs it nothing: it fills the vacancy when it returns.
     let has_vacancy = next.voters.len() < s.voters;
     if has_vacancy && mutated(Mutant::FreePlaceBeforeDeadVoter) {
         return;
@@ -233,9 +233,9 @@ fn replace_voters(s: &Situation<'_>, next: &mut MemberChange) {
     }
 }
 
-/// Fills free places, then spreads the voters over zones (rule M3).
+/// Fills vacancies, then spreads the voters over zones (rule M3).
 fn add_voters(s: &Situation<'_>, next: &mut MemberChange) {
-    // A voter that has not answered a new leader yet may be dead, and need the newcomer as its replacement.
+    // A voter that has not responded to a new leader yet may be dead and need the newcomer as its replacement.
     let all_answer = next.voters.iter().all(|id| s.is_live(id));
     while (all_answer || mutated(Mutant::FreePlaceBeforeDeadVoter))
         && next.voters.len() < s.voters
@@ -251,14 +251,14 @@ fn add_voters(s: &Situation<'_>, next: &mut MemberChange) {
     }
 }
 
-/// Takes the votes of absent voters as far as that lowers the quorum (rule M3a).
+/// Demotes absent voters as far as that lowers the quorum (rule M3a).
 fn shed_absent_voters(s: &Situation<'_>, next: &mut MemberChange) {
     if mutated(Mutant::AbsentVotersKept) {
         return;
     }
     let is_live = |id: &&RaftId| s.is_live(id) && !s.has_departed(id);
     let live = next.voters.iter().filter(is_live).count();
-    // Beside an even number of live voters, one more does not raise the quorum.
+    // With an even number of live voters, one more voter does not raise the quorum.
     let ideal = live | 1;
     let is_absent = |id: &RaftId| s.has_departed(id) || ideal >= 3 && s.is_dead(id);
     let absent = longest_absent_first(s, next, is_absent);
@@ -283,8 +283,8 @@ fn longest_absent_first(
     absent
 }
 
-/// A node that may become a voter, of the zone that has the fewest of them, `without` this one; then by name. If
-/// `zoned`, only one that says its zone.
+/// A node that may become a voter, from the zone with the fewest voters (not counting `without`), then by name. If `zoned`,
+/// only nodes with a zone tag qualify.
 fn promotable(
     s: &Situation<'_>,
     next: &MemberChange,
@@ -310,10 +310,10 @@ fn promotable(
         .cloned()
 }
 
-/// A voter to be replaced by a node of a zone that has at least two voters fewer. Each such exchange makes zones more
-/// alike, so it ends, and the loss of one zone of three takes no more voters than it must.
+/// A voter, and a replacement from a zone with at least two voters fewer. Each exchange evens out the zones, so the process
+/// terminates, and the loss of one of three zones costs as few voters as possible.
 ///
-/// Only if each voter says its zone: one whose tags are still on their way would seem to be in none.
+/// Requires every voter to have a zone, because one whose tags have not been pulled yet would seem to have none.
 fn spread(s: &Situation<'_>, next: &MemberChange) -> Option<(RaftId, RaftId)> {
     let zones = |id: &RaftId| s.zone(&id.node);
     if !next.voters.iter().all(|id| zones(id).is_some()) {
@@ -323,13 +323,13 @@ fn spread(s: &Situation<'_>, next: &MemberChange) -> Option<(RaftId, RaftId)> {
     let id = promotable(s, next, None, true)?;
     let least = voters(zones(&id));
     let crowded = |id: &&RaftId| id.node != *s.me && voters(zones(id)) >= least + 2;
-    // Of the fullest zone one that does not answer, if there is one; else the last by name.
+    // From the fullest zone, prefer an unresponsive voter; otherwise take the last by name.
     let crowded = next.voters.iter().filter(crowded);
     let last = crowded.max_by_key(|id| (voters(zones(id)), !s.is_live(id)))?;
     Some((last.clone(), id))
 }
 
-/// Never fewer live voters than a quorum (rule M2), and never none.
+/// Rule M2: whether the configuration has a quorum of live voters. An empty one never has.
 fn is_safe(s: &Situation<'_>, next: &MemberChange) -> bool {
     if mutated(Mutant::RemovalBelowQuorum) {
         return true;

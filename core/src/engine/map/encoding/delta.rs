@@ -1,4 +1,4 @@
-//! An assignment as what differs from the map in force.
+//! An assignment encoded as its difference from the committed map.
 
 use super::parts::{put_members, symbols_of, worker_of};
 use super::symbols::{Reader, put_number};
@@ -7,7 +7,8 @@ use crate::types::ids::{LogIndex, ShardId};
 use crate::types::limits::MAX_WORKERS;
 use crate::types::shard_map::{Assignment, AssignmentError, MapMember, ShardMap};
 
-/// The positions of the members that go or change, each counted from behind the last one, then the members that come or change.
+/// Writes the positions of removed or changed members, each as the gap after the previous one, then the added or changed
+/// members.
 fn put_member_changes(out: &mut Vec<u8>, before: &[MapMember], after: &[MapMember]) {
     let is_among = |members: &[MapMember], member: &MapMember| {
         let at = members.binary_search_by(|other| other.instance.node.cmp(&member.instance.node));
@@ -26,9 +27,9 @@ fn put_member_changes(out: &mut Vec<u8>, before: &[MapMember], after: &[MapMembe
     put_members(out, &new.cloned().collect::<Vec<_>>());
 }
 
-/// `is_short`: of the members, too, only what differs is written.
+/// Encodes the delta. If `is_short`, the member list is a delta too.
 pub(super) fn encode(assignment: &Assignment, base: &ShardMap, is_short: bool) -> Vec<u8> {
-    // A reader sorts them, and owners are written as their positions.
+    // The short form needs sorted members: the decoder sorts them, and owners are written as positions in that list.
     let is_short = is_short
         && assignment
             .members
@@ -122,7 +123,7 @@ impl Reader<'_> {
             owners[shard..shard + run].fill(worker);
             shard += run;
         }
-        // What the delta leaves as it was may belong to somebody who is a member no more.
+        // A shard that the delta leaves unchanged may belong to a worker that is no longer a member.
         let mut known = vec![false; MAX_WORKERS + 1];
         known[0] = true;
         for member in &members {

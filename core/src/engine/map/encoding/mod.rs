@@ -1,9 +1,9 @@
-//! Maps and assignments as bytes: in the log, in snapshots and on the wire.
+//! The encoding of maps and assignments in the log, in snapshots and on the wire.
 //!
-//! Owners are written as positions in the member list, in chunks of 1,024 shards, each chunk the smaller of
-//! run-length and bit-packed. An assignment may be written as a delta: only the runs in which it differs from
-//! the committed map. All numbers are LEB128 varints. Hostile bytes give an error; what they make us allocate is
-//! bounded by [`MAX_SHARDS`](crate::limits::MAX_SHARDS) and [`MAX_WORKERS`](crate::limits::MAX_WORKERS).
+//! Owners are written as positions in the member list, in chunks of 1,024 shards. Each chunk is run-length encoded or
+//! bit-packed, whichever is smaller. An assignment may be written as a delta, which holds only the runs that differ from the
+//! committed map. All numbers are LEB128 varints. Malformed input is an error, and allocations are bounded by
+//! [`MAX_SHARDS`](crate::limits::MAX_SHARDS) and [`MAX_WORKERS`](crate::limits::MAX_WORKERS).
 
 mod delta;
 mod parts;
@@ -20,25 +20,25 @@ use crate::types::versions::FIRST;
 use parts::{put_members, put_owners, put_weights};
 use symbols::{Reader, put_dictionary, put_number};
 
-/// The first byte of an assignment: it is whole.
+/// Tag of a complete assignment.
 const FULL: u8 = 0;
-/// The first byte of an assignment: it tells what differs.
+/// Tag of an assignment whose owners are a delta.
 const DELTA: u8 = 1;
-/// The first byte of an assignment: it tells what differs, among the members too.
+/// Tag of an assignment whose owners and members are deltas.
 const SHORT_DELTA: u8 = 2;
-/// The first protocol version that knows [`SHORT_DELTA`].
+/// The first protocol version that supports [`SHORT_DELTA`].
 const SHORT_DELTA_SINCE: u8 = 3;
 
-/// Why bytes are no map.
+/// Why a map or assignment cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MapDecodeError {
-    /// The bytes end in the middle of something.
+    /// The input is truncated.
     #[error("the encoded map is cut off")]
     CutOff,
-    /// Bytes are left over.
+    /// Bytes follow the map.
     #[error("{0} bytes follow the encoded map")]
     Trailing(usize),
-    /// A number is larger than it may be there.
+    /// A number exceeds its bound.
     #[error("the encoded map has {found} as its {what}; at most {max} is possible")]
     TooLarge {
         /// What the number is.
@@ -51,12 +51,12 @@ pub enum MapDecodeError {
     /// A tag byte that this version does not know.
     #[error("the encoded map has tag {found} for its {what}")]
     UnknownTag {
-        /// What the tag tells.
+        /// What the tag describes.
         what: &'static str,
         /// The tag.
         found: u8,
     },
-    /// A name that cannot be a node's.
+    /// A node name is invalid.
     #[error("the encoded map names a node that cannot be: {0}")]
     Name(String),
     /// A delta against another map.
@@ -64,7 +64,7 @@ pub enum MapDecodeError {
     OtherBase {
         /// Base of the delta.
         found: LogIndex,
-        /// The map at hand.
+        /// The committed map.
         expected: LogIndex,
     },
     /// The parts do not fit together.
@@ -72,12 +72,12 @@ pub enum MapDecodeError {
     Inconsistent(#[from] AssignmentError),
 }
 
-/// Encodes what a proposal says, for nodes of any version: in full, or as a delta against `base` if that is shorter.
+/// Encodes an assignment for nodes of any version: in full, or as a delta against `base` if that is shorter.
 pub fn encode_assignment(assignment: &Assignment, base: Option<&ShardMap>) -> Bytes {
     encode_assignment_in(FIRST, assignment, base)
 }
 
-/// The same for a cluster that has reached this protocol version (rule V1).
+/// Like [`encode_assignment`], with the forms that this protocol version allows (rule V1).
 pub fn encode_assignment_in(
     version: u8,
     assignment: &Assignment,
@@ -93,7 +93,7 @@ pub fn encode_assignment_in(
         .map(|base| delta::encode(assignment, base, is_short));
     let mut full = vec![FULL];
     put_members(&mut full, &assignment.members);
-    // Usually the members alone are longer than the delta, and the owners of all shards need not be written to find that out.
+    // Usually the members alone are longer than the delta, which saves encoding all owners just to compare the sizes.
     if delta.as_ref().is_none_or(|delta| delta.len() >= full.len()) {
         put_owners(&mut full, assignment);
         put_weights(&mut full, assignment.weights.as_deref());

@@ -20,7 +20,7 @@ pub(super) fn put_members(out: &mut Vec<u8>, members: &[MapMember]) {
     }
 }
 
-/// Worker id -> position in the member list plus 1; 0 is nobody.
+/// Maps a worker id to its position in the member list plus 1; 0 means no owner.
 pub(super) fn symbols_of(members: &[MapMember]) -> Vec<u32> {
     let highest = members
         .iter()

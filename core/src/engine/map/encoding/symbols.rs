@@ -1,12 +1,12 @@
-//! Numbers, and long rows of small ones: how they are written and read.
+//! Encoding primitives: varints, and long sequences of small numbers (symbols).
 
 use super::MapDecodeError;
 
-/// Symbols that are encoded together.
+/// Number of symbols in a chunk.
 const CHUNK: usize = 1_024;
-/// The first byte of a chunk: lengths of runs and what they are of.
+/// Tag of a run-length encoded chunk: pairs of length and symbol.
 const RUNS: u8 = 0;
-/// The first byte of a chunk: as few bits for each as the largest needs.
+/// Tag of a bit-packed chunk: each symbol has as many bits as the largest needs.
 const PACKED: u8 = 1;
 
 pub(super) fn put_number(out: &mut Vec<u8>, mut number: u64) {
@@ -58,9 +58,9 @@ fn put_packed(out: &mut Vec<u8>, symbols: &[u32], largest: u32) {
     }
 }
 
-/// Distinct values, ascending, then for each place which one it is.
+/// Writes the distinct values in ascending order, then each value's index among them.
 pub(super) fn put_dictionary(out: &mut Vec<u8>, values: &[u64]) {
-    // Neighbours are mostly equal: they are looked up once for each run.
+    // Neighbours are mostly equal, so look each run up only once.
     let runs = || values.chunk_by(|a, b| a == b);
     let mut distinct: Vec<u64> = runs().map(|run| run[0]).collect();
     distinct.sort_unstable();
@@ -79,7 +79,7 @@ pub(super) fn put_dictionary(out: &mut Vec<u8>, values: &[u64]) {
     put_symbols(out, &symbols, (distinct.len() as u32).saturating_sub(1));
 }
 
-/// What is still to be read.
+/// The input that has not been decoded yet.
 pub(super) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {

@@ -7,9 +7,8 @@ use super::shares::loads_by;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::Assignment;
 
-/// Swaps each shard that stands on the node to avoid with one of the node that holds the fewest, so that the
-/// balance stays as placement made it. Only `nodes` take part, and what is pinned stays (rule P4). Does nothing
-/// where there is no other node.
+/// Swaps each shard that is on its avoided node with a shard of the least loaded other node, which preserves the balance.
+/// Only `nodes` take part, and pinned shards stay (rule P4). Does nothing if there is no other node.
 pub(in crate::engine) fn avoid_nodes<'a>(
     assignment: &mut Assignment,
     nodes: &[Candidate],
@@ -33,7 +32,7 @@ pub(in crate::engine) fn avoid_nodes<'a>(
         .filter_map(|candidate| assignment.worker_of(&candidate.instance.node))
         .map(|worker| (worker, Vec::new()))
         .collect();
-    // From the last shard to the first, so that the first is at hand.
+    // In reverse, so that each node's first shard is at the end of its vector.
     for (shard, owner) in assignment.owners.iter().enumerate().rev() {
         if let Some(held) = loads.get_mut(owner) {
             held.push(ShardId(shard as u32));
@@ -74,9 +73,9 @@ fn is_uniform(assignment: &Assignment, nodes: &[Candidate]) -> bool {
         && nodes.iter().all(|node| node.capacity == nodes[0].capacity)
 }
 
-/// The same where weights or capacities differ: to the node that lacks most, alone or for the shard whose weight is
-/// nearest, if that takes neither node farther from what it is allowed. A shard for which there is no such node stays:
-/// the next map would only move it back.
+/// [`avoid_nodes`] for unequal weights or capacities. Moves the shard to the node that is furthest below its share, alone or
+/// in exchange for the shard of the nearest weight, provided that the two nodes together get no further from their allowed
+/// loads. If there is no such node the shard stays, because the next map would only move it back.
 fn avoid_by_weight(
     assignment: &mut Assignment,
     nodes: &[Candidate],

@@ -1,4 +1,4 @@
-//! Shards and nodes that are all alike: shares in closed form, and exactly as many moves as they require.
+//! Placement for equal weights and capacities: shares in closed form, with the minimum number of moves.
 
 use std::collections::BTreeSet;
 
@@ -6,30 +6,30 @@ use super::Candidate;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{MapMember, ShardMap};
 
-/// The part of one worker id.
+/// The load of one worker id.
 #[derive(Clone, Copy, Default)]
 struct Load {
-    /// Whether the node that has the id in the last map has it in the next one too. The id of a node that goes may
-    /// pass to one that comes, who has nothing of what its predecessor held.
+    /// Whether the id belongs to the same node in both maps. A departing node's id may pass to a new node, which inherits
+    /// none of its shards.
     stays: bool,
-    /// Whether it gets a share; a worker that does not keeps its pinned shards only.
+    /// Whether it gets a share. Otherwise it keeps only its pinned shards.
     takes_part: bool,
     /// Shards in the last map.
     held: u32,
-    /// Of them, those that must not move.
+    /// How many of those must not move.
     pinned: u32,
-    /// How many places are free for shards that are not pinned to it.
+    /// Remaining capacity for shards that are not pinned to it.
     free: u32,
 }
 
 impl Load {
-    /// What it can keep without a move.
+    /// How many shards it can keep without a move.
     fn keepable(&self) -> u32 {
         if self.stays { self.held } else { 0 }
     }
 }
 
-/// An empty load for each worker id of either map; 0 stands for nobody.
+/// An empty load for each worker id of either map; id 0 means no owner.
 fn loads(last: &ShardMap, members: &[MapMember], nodes: &[Candidate]) -> Vec<Load> {
     let present: BTreeSet<&NodeId> = nodes.iter().map(|c| &c.instance.node).collect();
     let all = members.iter().chain(last.members());
@@ -44,7 +44,7 @@ fn loads(last: &ShardMap, members: &[MapMember], nodes: &[Candidate]) -> Vec<Loa
     loads
 }
 
-/// The owners of all shards.
+/// Computes the owner of each shard.
 pub(super) fn place(
     last: &ShardMap,
     shards: u32,
@@ -62,15 +62,15 @@ pub(super) fn place(
     assign(last, shards, &mut loads, members, pinned)
 }
 
-/// Even shares, but never less than what is pinned; the larger ones to those that hold most.
+/// Gives each node an even share, but at least its pinned shards. The remainder goes to the nodes that hold the most.
 fn compute_shares(loads: &mut [Load], members: &[MapMember], shards: u32) {
     let workers = members.iter().map(|member| usize::from(member.worker.0));
     let (mut taking, going): (Vec<usize>, Vec<usize>) =
         workers.partition(|&worker| loads[worker].takes_part);
     let kept: u32 = going.iter().map(|&worker| loads[worker].pinned).sum();
     let mut left = shards - kept;
-    // Whoever has more pinned than an even share keeps that, and the others share the rest. Stable sorts: among
-    // equals the order of names decides, `members` being sorted.
+    // A node with more pinned shards than an even share keeps them, and the others share the rest. The sorts are stable and
+    // `members` is sorted, so names break ties.
     taking.sort_by_key(|&worker| loads[worker].pinned);
     while let Some(&worker) = taking.last()
         && loads[worker].pinned > left / taking.len() as u32
@@ -91,7 +91,7 @@ fn compute_shares(loads: &mut [Load], members: &[MapMember], shards: u32) {
     }
 }
 
-/// Each shard stays while its owner has room for it; the others fill what is free, in runs.
+/// Leaves each shard with its owner while that has capacity, and assigns the rest in contiguous runs.
 fn assign(
     last: &ShardMap,
     shards: u32,

@@ -1,23 +1,23 @@
-//! The least that can move, found by trying all ways to place the shards: for few shards on few nodes.
+//! Exhaustive search for the placement that moves the least weight. Used for few shards on few nodes.
 
 use super::shares::Share;
 use crate::types::ids::WorkerId;
 
-/// What a shard weighs, with its number: the order in which shards are chosen.
+/// A shard's weight and number. Shards are chosen in this order.
 pub(super) type WeightedShard = (u64, u32);
-/// Most ways to place shards that are tried: eight shards on four nodes.
+/// Maximum number of assignments to try: eight shards on four nodes.
 pub(super) const MAX_ASSIGNMENTS: usize = 1 << 16;
 
-/// The shards that may move, and where they are.
+/// The movable shards and their current nodes.
 #[derive(Debug)]
 pub(super) struct Problem {
     /// Worker id, load that must not move, share.
     nodes: Vec<(WorkerId, u64, Share)>,
-    /// With the node that holds it, if one does. The heaviest first: that cuts most ways short.
+    /// Each shard with its current node, if any. The heaviest comes first, which prunes the search earliest.
     shards: Vec<(WeightedShard, Option<usize>)>,
 }
 
-/// What moves without need: its weight, then the number of shards.
+/// The voluntary moves: their weight, then their number.
 type Cost = (u64, u32);
 
 impl Problem {
@@ -29,8 +29,8 @@ impl Problem {
         Self { nodes, shards }
     }
 
-    /// Replaces what `owners` says of these shards if less can move than `voluntary`, with the owners that are left
-    /// alone not counted. Among equals the first in a fixed order of the ways is taken, so that all come to the same.
+    /// Overwrites these shards' `owners` if a balanced placement moves less weight than `voluntary`. Shards that must move
+    /// anyway cost nothing. Ties go to the first placement in a fixed order, so the result is deterministic.
     pub(super) fn improve(&self, voluntary: u64, owners: &mut [WorkerId]) {
         let mut search = Search {
             before: self,
@@ -49,10 +49,10 @@ impl Problem {
 struct Search<'a> {
     before: &'a Problem,
     loads: Vec<u64>,
-    /// Nodes of the shards that are placed.
+    /// The nodes of the shards placed so far.
     partial: Vec<usize>,
     best: Option<Vec<usize>>,
-    /// Only what costs less is better.
+    /// The cost to beat.
     bound: Cost,
 }
 

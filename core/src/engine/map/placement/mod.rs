@@ -1,18 +1,16 @@
-//! The next map from the last one and the nodes there are: a pure function, the same everywhere.
+//! Shard placement: a deterministic, pure function from the last map and the eligible nodes to the next assignment.
 //!
-//! Each node's *share* is the part of all load that its capacity is of all capacity; load is weight of shards. The
-//! result is balanced: every node's load differs from its share by less than the heaviest shard weighs. Nothing
-//! moves but for that, or because its owner goes; so a map that is balanced over the same nodes is returned unchanged.
+//! A node's *load* is the total weight of its shards. Its *share* is the part of all load that corresponds to its part of all
+//! capacity. The result is balanced: each load differs from its share by less than the weight of the heaviest shard. A shard
+//! moves only for balance or because its owner is gone, so a map that is balanced over the same nodes is returned unchanged.
 //!
-//! - Shards of equal weight on nodes of equal capacity (`even`): the counts differ by one at most, with exactly as
-//!   many moves as that requires. Every node keeps as many of its shards as its share allows, and the larger shares go
-//!   to the nodes that hold most already.
-//! - Otherwise (`weighted`): the weight that moves is at most the least possible plus the heaviest shard's for each
-//!   node; it is the least possible where all ways to place the shards can be tried (`exact`) and where all shards
-//!   weigh the same.
+//! - With equal weights and capacities (`even`), the counts differ by at most one, with the minimum number of moves. Each
+//!   node keeps as many shards as its share allows, and the larger shares go to the nodes that already hold the most.
+//! - Otherwise (`weighted`), the moved weight exceeds the minimum by at most one heaviest shard for each node. It is the
+//!   minimum if the search can be exhaustive (`exact`) or all shards weigh the same.
 //!
-//! What a zone is plays no part here. A shard has one owner, so a zone that is lost takes its nodes' shards with it
-//! however they are arranged; they are spread over all nodes that are left.
+//! Zones play no part. A shard has one owner, so a lost zone takes its nodes' shards with it however they are arranged. They
+//! are then spread over all remaining nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +37,7 @@ pub use steps::limit_moves;
 /// A node that may own shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
-    /// The run that would own them.
+    /// The incarnation that would own them.
     pub instance: Instance,
     /// Relative capacity, at least 1: a node of capacity 2 gets twice the load of one of capacity 1.
     pub capacity: u32,
@@ -57,10 +55,12 @@ pub fn place(
 
 /// Computes the next assignment.
 ///
-/// `weights` has one for each shard; `None`, and any other number of them: all weigh the same. `shards` is the number
-/// of shards when `last` is the empty map. `pinned` shards stay with their present owner,
-/// whether it is among `nodes` or not (rule P4); the rest is balanced around them. A node that restarted is the
-/// same node here: its shards do not move, though they get new epochs. Without nodes nobody owns anything but pins.
+/// - `weights` has one entry for each shard. With `None`, or any other length, all shards weigh the same.
+/// - `shards` is the number of shards, used only if `last` is the empty map.
+/// - `pinned` shards stay with their owner, even if it is not among `nodes` (rule P4). The rest is balanced around them.
+///
+/// A restarted node counts as the same node: its shards do not move, though they get new epochs. Without `nodes`, only pinned
+/// shards have an owner.
 pub fn place_by(
     weights: Option<&Arc<[u32]>>,
     last: &ShardMap,
@@ -90,8 +90,8 @@ pub fn place_by(
     }
 }
 
-/// How many shards must change their node so that `nodes` share them evenly (closed form), if all shards and nodes are
-/// alike; for others see [`Balance::least_moved`].
+/// The minimum number of moves that spreads the shards evenly over `nodes`, for equal weights and capacities. For other cases
+/// see [`Balance::least_moved`].
 pub fn minimum_moves(last: &ShardMap, nodes: &[NodeId]) -> usize {
     let shards = last.shards() as usize;
     let nodes: BTreeSet<&NodeId> = nodes.iter().collect();
@@ -106,7 +106,7 @@ pub fn minimum_moves(last: &ShardMap, nodes: &[NodeId]) -> usize {
         .collect();
     held.sort_unstable_by(|a, b| b.cmp(a));
     let (base, extra) = (shards / nodes.len(), shards % nodes.len());
-    // Nodes that are new hold nothing and keep nothing: they need no place in `held`.
+    // New nodes hold and keep nothing, so they need no entry in `held`.
     let kept: usize = held
         .iter()
         .enumerate()
@@ -115,7 +115,7 @@ pub fn minimum_moves(last: &ShardMap, nodes: &[NodeId]) -> usize {
     shards - kept
 }
 
-/// Members of the next map: all nodes, and owners of pinned shards. Worker ids go by name and stay.
+/// The members of the next map: all `nodes`, and the owners of pinned shards. A node keeps its worker id.
 fn next_members(
     last: &ShardMap,
     nodes: &[Candidate],

@@ -1,4 +1,4 @@
-//! Whether shards should move because of the work that they make. That is never the same twice, so most differences are left alone.
+//! Whether measured loads justify moving shards. Measurements fluctuate, so small differences are ignored.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +6,14 @@ use super::Candidate;
 use crate::types::ids::{ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
-/// The busiest node has to be relieved of a fifth of its work.
+/// Rebalancing is worthwhile if the busiest node's load falls to this fraction,
 const MAX_PEAK_RATIO: (u64, u64) = (4, 5);
-/// Or the idlest gets twice as much as it has.
+/// or if the idlest node's load grows by more than this factor.
 const MIN_IDLE_GAIN: u64 = 2;
-/// Loads are compared in parts of a capacity.
+/// Fixed-point scale of load divided by capacity.
 const PRECISION: u64 = 1_000;
 
-/// Whether another placement spreads the work over these nodes so much better that shards should move for it.
+/// Whether `next` spreads the load over these nodes so much better than `map` that shards should move.
 pub(in crate::engine) fn is_worth_rebalancing(
     loads: &[u32],
     map: &ShardMap,
@@ -25,7 +25,7 @@ pub(in crate::engine) fn is_worth_rebalancing(
         for (shard, load) in loads.iter().enumerate() {
             *sums.entry(owner(ShardId(shard as u32))).or_default() += u64::from(*load);
         }
-        // Worker ids go by name: that of a node that stays is the same in both maps.
+        // A node that stays has the same worker id in both maps.
         let of = |node: &Candidate| {
             let worker = next.worker_of(&node.instance.node)?;
             let sum = sums.get(&worker).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Shares: how much load each node should have, and how far from that it may be.
+//! Each node's share of the load, and how far its load may deviate from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,21 +6,21 @@ use super::Candidate;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
-/// What one node may have of the load, in units of weight.
+/// The load that one node may have, in units of weight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Share {
-    /// The least.
+    /// The minimum.
     pub low: u64,
     /// Its part of all load, rounded down.
     pub ideal: u64,
     /// Whether it was rounded.
     pub rounded: bool,
-    /// The most.
+    /// The maximum.
     pub high: u64,
 }
 
 impl Share {
-    /// Of `capacity` in `capacities`, of the load `total` in shards of at most `heaviest`: less than one of them off.
+    /// The share of `capacity / capacities` in `total`, with a tolerance of less than the `heaviest` shard.
     fn of(total: u64, heaviest: u64, capacity: u64, capacities: u64) -> Self {
         let part = u128::from(total) * u128::from(capacity);
         let all = u128::from(capacities.max(1));
@@ -37,7 +37,7 @@ impl Share {
         }
     }
 
-    /// Exactly this much, because it cannot have less.
+    /// A share of exactly this load, for a node whose load cannot be reduced.
     fn exactly(load: u64) -> Self {
         Self {
             low: load,
@@ -52,28 +52,28 @@ impl Share {
         (self.low..=self.high).contains(&load)
     }
 
-    /// By how much the load is more or less than is allowed.
+    /// How far the load is outside the allowed range.
     pub(in crate::engine) fn off(&self, load: u64) -> u64 {
         load.saturating_sub(self.high) + self.low.saturating_sub(load)
     }
 
-    /// How far the load is below the share, in half units, so that a share that was rounded down counts: larger than
-    /// 0 below the share, smaller above it. All loads below `low` lack more than any that is not.
+    /// How far the load is below the share; negative if above. Counted in half units, so that rounding the share down is not
+    /// lost. Every load below `low` lacks more than any load that is not.
     pub(in crate::engine) fn lacks(&self, load: u64) -> i64 {
-        // All weights together are far below 2^62: 2^20 shards of 2^32.
+        // Cannot overflow: the total weight is at most 2^20 shards times 2^32, far below 2^62.
         2 * (self.ideal as i64 - load as i64) + i64::from(self.rounded)
     }
 }
 
-/// The shares of nodes with these capacities and with what is pinned to them already, of the load `total`.
+/// Divides the load `total` among nodes, each given as its capacity and pinned load.
 ///
-/// Whoever has more pinned than its share keeps that, and the others share the rest.
+/// A node whose pinned load exceeds its share keeps that load, and the others share the rest.
 pub(super) fn shares(total: u64, heaviest: u64, nodes: &[(u32, u64)]) -> Vec<Share> {
     let mut shares: Vec<Share> = nodes
         .iter()
         .map(|&(_, pinned)| Share::exactly(pinned))
         .collect();
-    // The fullest last, by what is pinned in proportion to the capacity.
+    // Sort by pinned load relative to capacity, the fullest last.
     let mut order: Vec<usize> = (0..nodes.len()).collect();
     let fuller = |&a: &usize, &b: &usize| {
         let ((capacity_a, pinned_a), (capacity_b, pinned_b)) = (nodes[a], nodes[b]);
@@ -98,7 +98,7 @@ pub(super) fn shares(total: u64, heaviest: u64, nodes: &[(u32, u64)]) -> Vec<Sha
     shares
 }
 
-/// Share and load of the nodes by an assignment that names them all, around what is pinned.
+/// The share and load of each of `nodes` under `assignment`, which must name them all, allowing for pinned shards.
 pub(in crate::engine) fn loads_by(
     assignment: &Assignment,
     nodes: &[Candidate],
@@ -137,26 +137,26 @@ fn common_divisor(mut a: u64, mut b: u64) -> u64 {
     a
 }
 
-/// How the load of a map is spread over nodes that are to share it, when nothing is pinned.
+/// How a map's load is spread over the nodes that should share it, if nothing is pinned.
 #[derive(Clone, Debug)]
 pub struct Balance {
-    /// For each of the nodes, in the order in which they were given: its share, and what it has.
+    /// The share and load of each node, in the order in which the nodes were given.
     pub nodes: Vec<(Share, u64)>,
     /// The load that none of the nodes has.
     pub homeless: u64,
     /// Weight of the heaviest shard.
     pub heaviest: u64,
-    /// What all weights are multiples of.
+    /// The greatest common divisor of all weights.
     pub unit: u64,
 }
 
 impl Balance {
-    /// Of this map over these nodes, with the weights that the map has.
+    /// The balance of `map` over `nodes`, with the map's weights.
     pub fn of(map: &ShardMap, nodes: &[Candidate]) -> Self {
         Self::by(map.weights().map(|weights| &weights[..]), map, nodes)
     }
 
-    /// Of this map over these nodes, with other weights: one for each shard, or `None`: all weigh 1.
+    /// The balance of `map` over `nodes`, with one weight for each shard, or with `None` all weights 1.
     pub fn by(weights: Option<&[u32]>, map: &ShardMap, nodes: &[Candidate]) -> Self {
         let weight = |shard: ShardId| {
             let weight = weights.and_then(|weights| weights.get(shard.0 as usize));
@@ -196,8 +196,7 @@ impl Balance {
         self.homeless == 0 && self.nodes.iter().all(|(share, load)| share.allows(*load))
     }
 
-    /// A bound from below on the weight of the shards that must change their node for the balance to hold. If all
-    /// shards weigh the same it is reached.
+    /// A lower bound on the weight that must move to restore the balance. It is tight if all shards weigh the same.
     pub fn least_moved(&self) -> u64 {
         let whole = |load: u64| load.next_multiple_of(self.unit);
         let above = |(share, load): &(Share, u64)| whole(load.saturating_sub(share.high));
@@ -207,8 +206,8 @@ impl Balance {
         leave.max(arrive)
     }
 
-    /// A bound from above on what [`place`](super::place) moves: [`least_moved`](Self::least_moved), and the heaviest
-    /// shard once for each node, if shards differ in weight.
+    /// An upper bound on the weight that [`place`](super::place) moves: [`least_moved`](Self::least_moved) plus, if weights
+    /// differ, one heaviest shard for each node.
     pub fn most_moved(&self) -> u64 {
         let slack = if self.heaviest == self.unit {
             0

@@ -1,15 +1,15 @@
-//! A change in steps: so many shards at a time.
+//! Splitting a rebalancing into steps with a limited number of moves.
 
 use super::Candidate;
 use crate::types::ids::{ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
-/// Leaves only the first `most` of the voluntary moves in the assignment, which was computed from `last` for `nodes`;
-/// the other shards stay where they are for now. Answers whether that took any away.
+/// Keeps only the first `most` voluntary moves of an assignment that was computed from `last` for `nodes`, and leaves the
+/// other shards where they are. Returns whether it removed any move.
 ///
-/// A move is voluntary if the shard's owner is one of `nodes`, as this run or a newer one: it could keep it. Made
-/// again and again, each time from the map that came of the last step, this ends, and in all no more moves than at
-/// once: what is left to move after a step is what was left out.
+/// A move is voluntary if the shard's owner is among `nodes`, in this or a newer incarnation, and so could keep it. Repeating
+/// placement and this limit terminates, with no more moves in total than a single step would make: what remains to be moved
+/// after a step is exactly what was left out.
 pub fn limit_moves(
     assignment: &mut Assignment,
     last: &ShardMap,

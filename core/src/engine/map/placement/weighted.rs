@@ -1,18 +1,18 @@
-//! Shards of different weights, or nodes of different capacities.
+//! Placement for shards of different weights or nodes of different capacities.
 //!
-//! Three steps, each of which can always go on until it is done (why: see there):
+//! There are three steps. The comment on each explains why it can always complete.
 //!
-//! 1. nodes with more than their share allows give shards away, the fewest that suffice;
-//! 2. those, and the shards whose owner goes, are handed out, the heaviest first, always to the node that lacks most;
-//! 3. nodes with less than their share allows take from those that have more than their share.
+//! 1. Nodes above their allowed load shed the fewest shards that suffice.
+//! 2. Those shards, and the shards of departing owners, are assigned heaviest first, each to the node that lacks the most.
+//! 3. Nodes below their allowed load take shards from nodes above their share.
 //!
-//! A shard moves once at most: what gives in steps 1 and 3 is above its share, and takes nothing. So each single move
-//! brings the loads nearer to what is allowed and none takes one away from it: any part of the moves can be made first
-//! and the rest be computed again (`steps`), and that ends.
+//! A shard moves at most once, because a node that gives in step 1 or 3 is above its share and takes nothing. Every move
+//! therefore brings the loads closer to their allowed ranges, and none takes a load further away. So any subset of the moves
+//! can be made first and the rest recomputed (`steps`), and that terminates.
 //!
-//! How much weight moves. If step 3 has nothing to do: what goes, and what nodes have in excess (which must move), and
-//! less than one heaviest shard for each of these nodes, because shards are no finer. If it has: all that moved went
-//! to nodes that had too little, and gave each of them less than one heaviest shard more than it needed.
+//! The moved weight is bounded. If step 3 does nothing, it is the departing owners' load plus the nodes' excess, both of
+//! which must move, plus less than one heaviest shard for each shedding node, because shards are indivisible. Otherwise all
+//! moved weight went to underloaded nodes, and each received less than one heaviest shard more than it needed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -32,7 +32,7 @@ struct Node {
     pinned: u64,
     load: u64,
     share: Share,
-    /// What it has and may give away.
+    /// The shards that it holds and may give away.
     movable: Vec<WeightedShard>,
     sorted: bool,
 }
@@ -42,7 +42,7 @@ impl Node {
         self.share.lacks(self.load)
     }
 
-    /// Gives a shard away: the lightest that is not lighter than `amount`, or else the heaviest.
+    /// Gives up the lightest shard that weighs at least `amount`, or else the heaviest.
     fn give(&mut self, amount: u64) -> Option<WeightedShard> {
         if !std::mem::replace(&mut self.sorted, true) {
             self.movable.sort_unstable();
@@ -61,7 +61,7 @@ impl Node {
     }
 }
 
-/// The owners of all shards. `weights` has one for each of them; `None`: all weigh 1.
+/// Computes the owner of each shard. `weights` has one entry for each shard; with `None` all weigh 1.
 pub(super) fn place(
     weights: Option<&[u32]>,
     last: &ShardMap,
@@ -73,7 +73,7 @@ pub(super) fn place(
     let weight = |shard: u32| u64::from(weights.map_or(1, |w| w[shard as usize]).max(1));
     let present: BTreeSet<&NodeId> = candidates.iter().map(|c| &c.instance.node).collect();
     let mut nodes = Vec::with_capacity(members.len());
-    // By worker id: whether it is the same node's in both maps, and its place in `nodes`.
+    // For each worker id: whether it belongs to the same node in both maps, and its index in `nodes`.
     let all = members.iter().chain(last.members());
     let highest = all.map(|member| member.worker.0).max().unwrap_or(0);
     let mut positions = vec![(false, None); usize::from(highest) + 1];
@@ -113,7 +113,7 @@ pub(super) fn place(
                     node.movable.push((weight, shard));
                 }
             }
-            // It goes, but holds on to this one: that is nobody's to share.
+            // Pinned to a departing node, so it is not part of the load to share.
             (true, None) if stays => {
                 owners[shard as usize] = worker;
                 total -= weight;
@@ -139,8 +139,8 @@ pub(super) fn place(
     owners
 }
 
-/// Step 1. A node above its share by more than is allowed can give any shard without falling below its share, and it
-/// has one to give: what is pinned to it is no more than its share. Answers the weight that was given away.
+/// Step 1. A node above its allowed load can give any shard without falling below its share, and it has one to give, because
+/// its pinned load does not exceed its share. Returns the weight that was shed.
 fn shed(nodes: &mut [Node], unassigned: &mut Vec<WeightedShard>) -> u64 {
     let mut moved = 0;
     for node in nodes {
@@ -154,8 +154,8 @@ fn shed(nodes: &mut [Node], unassigned: &mut Vec<WeightedShard>) -> u64 {
     moved
 }
 
-/// Step 2. While a shard has no owner, the loads are less than the shares together, so that some node is below its
-/// share: it can take any shard without coming to have more than is allowed.
+/// Step 2. While a shard is unassigned, the loads sum to less than the shares, so some node is below its share. That node can
+/// take any shard without exceeding its allowed load.
 fn assign(nodes: &mut [Node], unassigned: &mut [WeightedShard], owners: &mut [WorkerId]) {
     unassigned.sort_unstable_by_key(|&(weight, shard)| (Reverse(weight), shard));
     let mut neediest: BinaryHeap<(i64, Reverse<usize>)> = nodes
@@ -174,7 +174,7 @@ fn assign(nodes: &mut [Node], unassigned: &mut [WeightedShard], owners: &mut [Wo
                 takers.push(at);
             }
         }
-        // Which of them gets which of those that weigh the same makes no difference: in runs the map is shorter.
+        // Shards of equal weight are interchangeable, and contiguous runs make the encoded map shorter.
         takers.sort_unstable();
         for (&at, &(_, shard)) in takers.iter().zip(alike) {
             owners[shard as usize] = nodes[at].worker;
@@ -182,9 +182,8 @@ fn assign(nodes: &mut [Node], unassigned: &mut [WeightedShard], owners: &mut [Wo
     }
 }
 
-/// Step 3. While a node is below its share, another is above it and can give any shard; and it has one to give, for
-/// it took none in step 2: all went to nodes that had less than is allowed, or there were none. Answers the weight
-/// that was taken.
+/// Step 3. While a node is below its share, another is above its own and can give any shard. It has one to give, because it
+/// took none in step 2, whose shards, if any, all went to nodes below their allowed load. Returns the weight that was moved.
 fn fill_up(nodes: &mut [Node], owners: &mut [WorkerId]) -> u64 {
     let poor = |node: &Node| node.load < node.share.low;
     if !nodes.iter().any(poor) {
@@ -218,7 +217,7 @@ fn fill_up(nodes: &mut [Node], owners: &mut [WorkerId]) -> u64 {
 }
 
 impl exact::Problem {
-    /// What there is to try, if it can all be tried.
+    /// The search problem, if it is small enough to search exhaustively.
     fn of(nodes: &[Node], unassigned: &[WeightedShard]) -> Option<Self> {
         if nodes.len() < 2 {
             return None;
