@@ -1,4 +1,4 @@
-//! What fuzz targets reach into: decoders of what peers send that nothing outside this crate has a use for.
+//! Gives fuzz targets access to the private decoders of peers' messages.
 //!
 //! Not covered by semantic versioning.
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 pub use crate::node::routing::fuzzing::reencode_call_message;
 pub use crate::raft::fuzzing::{reencode_reply, reencode_request};
 
-/// Reads gossip of the cluster called `cluster` and writes it again; `None` if it is none.
+/// Decodes and re-encodes a gossip packet of `cluster`; `None` if it is invalid.
 pub fn reencode_gossip(cluster: &crate::types::ids::ClusterName, bytes: &[u8]) -> Option<Bytes> {
     crate::engine::membership::reencode(cluster, bytes)
 }

@@ -1,4 +1,15 @@
-//! Deliberate faults, to prove that the checks see. Compiled in under `--cfg funk_mutants` only.
+//! Deliberate faults, which show that the tests and simulators detect real errors.
+//!
+//! Each fault breaks one rule of `docs/protocol.md` or one guarantee of the storage. The code asks `mutated(Mutant::..)` where
+//! the fault applies. That is the constant `false` unless the crate is built with `--cfg funk_mutants`. In such a build at most
+//! one fault is active on a thread, chosen by `set_mutant` or by its name in the environment variable `FUNK_MUTANT`.
+//!
+//! `.ci/mutants.txt` names the seed, scenario or test that catches each fault. `.ci/mutants` verifies that this check passes
+//! without the fault and fails with it. To add a fault:
+//!
+//! 1. Describe it below, with the rule that it breaks.
+//! 2. Write it as an override beside the real code, so that the rule still reads straight through.
+//! 3. Add its line to `.ci/mutants.txt`. `sim mutants --only FAULT` searches for a check that catches it.
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
@@ -11,98 +22,98 @@ macro_rules! mutants {
 
         #[cfg(funk_mutants)]
         impl Mutant {
-            /// All of them, with the name used on command lines.
+            /// Every fault, with its name on command lines.
             pub const ALL: &'static [(Mutant, &'static str)] = &[$((Mutant::$name, $text),)*];
         }
     };
 }
 
 mutants! {
-    /// The acknowledgement is sent while guards are still in flight (rule S2).
+    /// A node acknowledges a proposal while guards are still in flight (rule S2).
     AckBeforeDrain = "ack-before-drain",
-    /// A silent node is excused without waiting for its lease (rules L2, L4).
+    /// The leader excuses a silent node without waiting for its lease to expire (rules L2, L4).
     CommitWithoutLeaseWait = "commit-without-lease-wait",
-    /// Grants go on although no quorum answers (rule L3).
+    /// The leader keeps granting leases although no quorum responds (rule L3).
     GrantWithoutQuorum = "grant-without-quorum",
-    /// Epochs are computed from the proposal and not from the committed map (rule P2).
+    /// Epochs are computed from the pending proposal instead of the committed map (rule P2).
     EpochsFromPending = "epochs-in-entry",
-    /// Snapshots forget the pending proposal (rule P3).
+    /// Snapshots omit the pending proposal (rule P3).
     SnapshotWithoutPending = "snapshot-without-pending",
-    /// A renewal revives guards issued before a lapse (rule S6).
+    /// Renewing an expired lease revives the guards issued before the expiry (rule S6).
     RenewalRevivesLapsed = "renewal-revives-lapsed",
-    /// A drain counts only for the shards lost in the latest step (rule S2).
+    /// A node acknowledges once the shards lost in the latest step have drained, ignoring earlier ones (rule S2).
     EarlierDrainsForgotten = "earlier-drains-forgotten",
-    /// What `acquire` returns is served although it was taken away meanwhile (rule S3).
+    /// A node serves a shard that it lost while the `acquire` hook was running (rule S3).
     AcquiredUnchecked = "acquired-unchecked",
     /// A leader serves its shards before it has applied an entry of its term (rule P1).
     ServesBeforeReady = "serves-before-ready",
-    /// A commit counts although its proposal is not the latest (rule P2).
+    /// A commit takes effect although its proposal is not the latest (rule P2).
     CommitsAnyProposal = "commits-any-proposal",
-    /// What a node gains is acquired before its application has what was proposed under the earlier owners (rule S8).
+    /// A node acquires a shard before its application has applied what earlier owners proposed (rule S8).
     AcquiresBehind = "acquires-behind",
-    /// A grant counts before its map is applied (rule L1).
+    /// A grant takes effect before its map is applied (rule L1).
     GrantCountsAtOnce = "grant-counts-at-once",
-    /// A grant of an older term is accepted (rule L1).
+    /// A node accepts a grant from an older term (rule L1).
     GrantOfOldTerm = "grant-of-old-term",
-    /// A new leader keeps what it was granted, in full length (rule L1).
+    /// A new leader does not cap the lease that it holds (rule L1).
     LeaderKeepsGrants = "leader-keeps-grants",
-    /// The leader trusts every clock (rule L2 without its star).
+    /// The leader makes no allowance for clock drift when it waits for a lease to expire (rule L2).
     LapseWithoutStar = "lapse-without-star",
-    /// A new leader does not wait for what its predecessor granted (rule L4).
+    /// A new leader does not wait for the leases that its predecessor granted (rule L4).
     InheritedLeasesForgotten = "inherited-leases-forgotten",
-    /// The holder of a lease goes by the length that it is configured with itself (rule L1).
+    /// A node uses its own configured lease duration instead of the one in the grant (rule L1).
     OwnLeaseLength = "own-lease-length",
-    /// A new leader waits for what it would have promised, not for what its predecessors have (rule L4).
+    /// A new leader waits for its own lease durations instead of its predecessors' (rule L4).
     EarlierSpansForgotten = "earlier-spans-forgotten",
-    /// Earlier leaders' promises are taken for run out as soon as there is a new leader (rule L4).
+    /// A new leader declares its predecessors' leases expired without waiting (rule L4).
     LapsedAtOnce = "lapsed-at-once",
-    /// A new leader waits for `L` only (rule L4).
+    /// A new leader waits only for `L` (rule L4).
     InheritedLeasesTooShort = "inherited-leases-too-short",
-    /// Grants go on to a node that was excused, before the map without it is in force (rule L5).
+    /// The leader grants to an excused node before the map without that node is committed (rule L5).
     GrantsToTheExcused = "grants-to-the-excused",
-    /// A candidate promises itself to a second bootstrap set while it is held by a first.
+    /// A candidate promises itself to a second bootstrap set while it is bound to the first.
     BootstrapPromiseIgnored = "bootstrap-promise-ignored",
-    /// A node that may form a cluster alone does so at once, whoever knew it before (rule B5).
+    /// A node that may bootstrap alone does not wait for peers that knew its earlier incarnation (rule B5).
     FounderLooksForNobody = "founder-looks-for-nobody",
     /// An initiator starts although one promise is missing.
     BootstrapWithoutAllPromises = "bootstrap-without-all-promises",
-    /// A vote is answered before it would survive a loss of power.
+    /// A member responds to a vote request before the vote is durable.
     VoteNotPersisted = "vote-not-persisted",
-    /// An append is acknowledged before it would survive a loss of power.
+    /// A member acknowledges an append before it is durable.
     FlushAcknowledgedEarly = "flush-acknowledged-early",
-    /// What a proposal takes away is served until it is in force (rule S1).
+    /// A node serves the shards that it loses in a proposal until that is committed (rule S1).
     ServesLostUntilCommit = "serves-lost-until-commit",
-    /// What a proposal gives is served before it is in force (rule S3).
+    /// A node serves the shards that it gains in a proposal before that is committed (rule S3).
     ServesBeforeCommit = "serves-before-commit",
-    /// A grant for another run of the node is accepted (rule L1).
+    /// A node accepts a grant for another of its incarnations (rule L1).
     BootIgnoredInGrant = "boot-ignored-in-grant",
-    /// A restarted node takes what its former run owned for its own (rule S5).
+    /// A restarted node treats the shards of its previous incarnation as its own (rule S5).
     OwnerWithoutBoot = "owner-without-boot",
     /// A leader grants before it has applied an entry of its term (rule P1).
     GrantsBeforeReady = "grants-before-ready",
-    /// A lease is counted from the arrival of its grant, not from the stamp that it echoes (rule L1).
+    /// A lease runs from the arrival of its grant instead of the stamp that the grant echoes (rule L1).
     LeaseFromReceipt = "lease-from-receipt",
-    /// `q` is the time at which a quorum's answers came, not that at which they were asked for (rule L3).
+    /// `q` is the time at which a quorum's responses arrived instead of when the heartbeats were sent (rule L3).
     QuorumWhenAnswered = "quorum-when-answered",
     /// Nodes that gain shards need not acknowledge (rule P2, invariant I4).
     AckSetWithoutGainers = "ack-set-without-gainers",
-    /// An acknowledgement counts for whatever is pending (rule P4).
+    /// An acknowledgement of any proposal counts for the pending one (rule P4).
     AnyAckCounts = "any-ack-counts",
-    /// A new owner gets the old token.
+    /// A new owner gets the previous owner's epoch.
     EpochNotRaised = "epoch-not-raised",
-    /// The tokens of a new cluster begin with its log, whatever earlier ones gave (rule P7).
+    /// A new cluster's epochs start with its log, regardless of those that earlier clusters issued (rule P7).
     EpochsBeginAnew = "epochs-begin-anew",
     /// Tags are never pulled.
     TagPullOff = "tag-pull-off",
-    /// A node that others hold for dead does not take a new identity.
+    /// A node that was declared dead does not renew its identity.
     IdentityNotRenewed = "identity-not-renewed",
-    /// A member that starts on an older copy of its store does not ask what it has forgotten (rule P6).
+    /// A member that starts on a rolled-back store does not ask its peers which entries it has lost (rule P6).
     ForgottenEntriesIgnored = "forgotten-entries-ignored",
-    /// The only voter of an old copy of a store leads at once, whoever has joined its cluster since (rule P6a).
+    /// The sole voter of a rolled-back store leads without looking for nodes that have joined since (rule P6a).
     OnlyVoterLooksForNobody = "only-voter-looks-for-nobody",
-    /// A leader does not send again what a follower has acknowledged and lost (rule P6).
+    /// A leader does not resend entries that a follower has acknowledged and lost (rule P6).
     LostEntriesNotResent = "lost-entries-not-resent",
-    /// The reply to a heartbeat waits for the flush of earlier entries (rule R1).
+    /// The response to a heartbeat waits for the flush of earlier entries (rule R1).
     HeartbeatWaitsForDisk = "heartbeat-waits-for-disk",
     /// A heartbeat is acknowledged before the entry that it follows is durable (rule R1).
     HeartbeatAcknowledgesUnflushed = "heartbeat-acknowledges-unflushed",
@@ -116,87 +127,87 @@ mutants! {
     VotersChangedBeforeFirstCommit = "voters-changed-before-first-commit",
     /// A follower accepts a commit index from a later term than that of its leader (rule R5).
     CommitOfLaterTermAccepted = "commit-of-later-term-accepted",
-    /// A leader without a quorum retries entries while its heartbeats pause (rule L6).
+    /// A leader without a quorum retries entries although it has stopped its heartbeats (rule L6).
     RetriesWithoutQuorum = "retries-without-quorum",
     /// A denial that names the known leader ends a round of pre-votes.
     DenialEndsPreVote = "denial-ends-pre-vote",
-    /// Raft's ticks go on while its core waits for a vote to be saved.
+    /// Raft's ticks continue while its core waits for a vote to be saved.
     TicksWhileSavingVote = "ticks-while-saving-vote",
     /// A new owner of a `FencedDir` file leaves the pending operations of earlier owners in place.
     PendingWritesNotRevoked = "pending-writes-not-revoked",
-    /// Every store has the same id: a node that lost its log votes as the one that had it (rule M0).
+    /// All stores have the same id, so a node that lost its log votes as its former self (rule M0).
     StoreIdIgnored = "store-id-ignored",
-    /// Members are removed and replaced whoever is left (rule M2).
+    /// Members are removed and replaced even if no quorum of live voters remains (rule M2).
     RemovalBelowQuorum = "removal-below-quorum",
-    /// Nodes that all leave are let go before they have put their shards down (rule M13).
+    /// In a whole-cluster shutdown, nodes are dismissed before they have released their shards (rule M13).
     GoesWithItsShards = "goes-with-its-shards",
-    /// The raft group shrinks to the last of those that all leave (rule M5).
+    /// In a whole-cluster shutdown, the raft group shrinks to the last node (rule M5).
     ShrinksToTheLast = "shrinks-to-the-last",
-    /// What a file layer reads is taken as it is.
+    /// The store does not verify the checksums of what it reads.
     ChecksumIgnored = "checksum-ignored",
     /// The directory is not synchronised after a file was created, renamed or removed.
     DirectoryNotSynced = "directory-not-synced",
-    /// A snapshot forgets the raft configuration.
+    /// Snapshots omit the raft configuration.
     SnapshotWithoutMembership = "snapshot-without-membership",
-    /// A leader raises the version of the cluster before all members speak it.
+    /// A leader raises the cluster's version before all members support it.
     VersionRaisedEarly = "version-raised-early",
-    /// Leases go by a clock that stands still while the machine sleeps (rule L0).
+    /// Leases use a clock that stops while the machine is suspended (rule L0).
     ClockStopsInSleep = "clock-stops-in-sleep",
-    /// An entry of a guard is applied whoever owns the shard by then.
+    /// An entry proposed through a guard is applied even if its epoch is stale.
     StaleProposalsApplied = "stale-proposals-applied",
-    /// Guards are handed out without a look at the lease (rule S4).
+    /// Guards are issued without checking the lease (rule S4).
     LeaseUnchecked = "lease-unchecked",
-    /// An owner executes a copy of a call that has ended (rule C2).
+    /// An owner executes a late duplicate of a call that has ended (rule C2).
     EndedCallsExecuted = "ended-calls-executed",
-    /// An owner forgets a call when the end has passed that its first copy named (rule C2).
+    /// An owner forgets a call at the deadline of its first attempt (rule C2).
     RecordsEndWithTheCopy = "records-end-with-the-copy",
-    /// A copy of a call is executed under whatever epoch its shard has by then (rule C3).
+    /// An attempt is executed under the shard's current epoch, even if it was sent for another (rule C3).
     CallsForAnyEpoch = "calls-for-any-epoch",
-    /// A call is begun although its caller has given up (rule C4).
+    /// An owner starts or continues a call after its deadline (rule C4).
     CallsWithoutEnd = "calls-without-end",
-    /// A request is served although an earlier one left a write whose fate is open (rule C5).
+    /// A request is served while an earlier request's write has an unknown outcome (rule C5).
     OpenWritesForgotten = "open-writes-forgotten",
-    /// Grants that wait for their map outlast what ends the lease under them (rules L0, L1).
+    /// Grants that wait for their map survive when the lease is capped or dropped (rules L0, L1).
     WaitingGrantsKept = "waiting-grants-kept",
-    /// A run counts as alive although a newer one of the same node has answered (rule L5).
+    /// An incarnation counts as alive although a newer one of the same node has responded (rule L5).
     OlderRunAlive = "older-run-alive",
-    /// A leader grants longer leases before the log says so (rule L7).
+    /// A leader grants longer leases before it has recorded their duration in the log (rule L7).
     LongerLeasesUnsaid = "longer-leases-unsaid",
-    /// Earlier leaders' promises are over when any leader says so, whatever was promised since (rule L4).
+    /// `EarlierLeasesLapsed` takes effect even if it was decided in another term, ignoring later grants (rule L4).
     LapsedByAnyTerm = "lapsed-by-any-term",
-    /// A service's future goes on when the lease under it has lapsed (rule S6).
+    /// A service's future keeps running after its lease has expired (rule S6).
     FutureOutlivesLease = "future-outlives-lease",
-    /// Shards are moved for the sake of the balance although an operator has frozen them (rule M14).
+    /// Shards are rebalanced although an operator has frozen them (rule M14).
     FrozenShardsMove = "frozen-shards-move",
-    /// Shards move for every difference that is measured (rule M16).
+    /// Shards move for every measured difference in load (rule M16).
     EveryLoadMovesShards = "every-load-moves-shards",
-    /// A non-voter that gets a vote has its next heartbeat only when its pause is over (rule L8).
+    /// A promoted non-voter gets its next heartbeat only after a non-voter's longer interval (rule L8).
     NewVoterWaitsForHeartbeat = "new-voter-waits-for-heartbeat",
-    /// A slow answer counts until gossip happens to probe that node again (rule L7).
+    /// A slow round trip counts until gossip happens to probe that node again (rule L7).
     SlowAnswersKept = "slow-answers-kept",
-    /// A proposal names only the members that change although some node cannot read that (rule V1).
+    /// A proposal encodes its members as a delta although some node cannot decode that (rule V1).
     ShortDeltaTooEarly = "short-delta-too-early",
-    /// A call is given up as soon as its owner has said goodbye, although the answer is on its way (rule C7).
+    /// A call is aborted as soon as its owner announces that it has left, although the response is in flight (rule C7).
     GoodbyeEndsCalls = "goodbye-ends-calls",
-    /// A client leaves no time for the way to a distant node and back (rule C7).
+    /// A client allows no time for the round trip to a distant node (rule C7).
     RoundTripIgnored = "round-trip-ignored",
-    /// A fence that fails at once doubles the wait for the next one, as if the leader were slow (rule C5).
+    /// A fence that fails immediately doubles the next one's timeout, as if the leader were slow (rule C5).
     RefusalsLengthenFenceWait = "refusals-lengthen-fence-wait",
-    /// The answer to a fence is waited for although its term has ended (rule C5).
+    /// A node waits for the response to a fence although its term has ended (rule C5).
     FenceWaitsForFormerLeader = "fence-waits-for-former-leader",
-    /// A call is sent although its owner has gone while the connection was made (rule C7).
+    /// A call is sent although its owner went away while the connection was being established (rule C7).
     SentToFormerOwner = "sent-to-former-owner",
     /// A voter is replaced after `replace_after` although it still counts as live (rule M2).
     LiveVotersReplaced = "live-voters-replaced",
     /// A voter loses its vote whenever it leaves (rule M5).
     RestartCostsVote = "restart-costs-vote",
-    /// A voter is dismissed with its vote although those that stay are no quorum (rule M5).
+    /// A voter is dismissed with its vote although the remaining voters are no quorum (rule M5).
     DismissedWithoutQuorum = "dismissed-without-quorum",
-    /// A newcomer takes a free place beside a dead voter (rule M3).
+    /// A newcomer fills a vacancy instead of replacing a dead voter (rule M3).
     FreePlaceBeforeDeadVoter = "free-place-before-dead-voter",
     /// Absent voters keep their votes although that raises the quorum (rule M3a).
     AbsentVotersKept = "absent-voters-kept",
-    /// A cluster is settled whatever its fault tolerance (rule M17).
+    /// A cluster counts as settled regardless of its fault tolerance (rule M17).
     SettledWithoutTolerance = "settled-without-tolerance",
     /// Transports compare node names without comparing clusters first (rule B4).
     NamesBeforeClusters = "names-before-clusters",
@@ -204,7 +215,7 @@ mutants! {
     SuccessorIgnored = "successor-ignored",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).
     NeverRelays = "never-relays",
-    /// A request that was sent and not answered is taken for one that was not sent.
+    /// A request that was sent and got no response is treated as never sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
 }
 
@@ -223,7 +234,7 @@ mod switch {
         static ACTIVE: Cell<Option<Mutant>> = Cell::new(named());
     }
 
-    /// The one that `FUNK_MUTANT` names: so any test can be run with a fault.
+    /// The fault that `FUNK_MUTANT` names, so that any test can run with one.
     fn named() -> Option<Mutant> {
         let name = std::env::var("FUNK_MUTANT").ok()?;
         let named = Mutant::ALL.iter().find(|(_, known)| *known == name);

@@ -1,13 +1,13 @@
-//! [`Observer`] sees every step of a node's engine: for simulators, which check each one, and for debugging.
+//! [`Observer`] lets simulators and debugging tools check every step of a node's engine.
 //!
 //! Like [`engine`](crate::engine) this is not covered by semantic versioning.
 
 use crate::engine::{Engine, Input, Output};
 use crate::types::time::Time;
 
-/// Sees everything that goes into a node's engine and comes out of it, in order.
+/// Receives every input and output of a node's engine, in order.
 ///
-/// It is called in the node's own task, so it must not block, and nothing that it does may influence the node.
+/// It is called in the node's own task, so it must neither block nor influence the node.
 pub trait Observer: Send + Sync + 'static {
     /// Called before the engine handles `input`, at `now` on the node's lease clock.
     fn input(&self, engine: &Engine, now: Time, input: &Input) {

@@ -93,7 +93,7 @@ pub enum LogMessageError {
     /// Written by a newer release, after all members of the cluster had been upgraded to it.
     #[error(
         "it has protocol version {found}, and this program knows versions up to {newest}; upgrade this node to the release \
-         that the others run (its data directory stays usable, and it goes on where it stopped)"
+         that the others run (its data directory stays usable, and it resumes where it stopped)"
     )]
     UnknownVersion {
         /// The version byte.
@@ -219,7 +219,7 @@ impl LogMessage {
             Body::ProposedShardMap(_, assignment, _)
                 if encoding::version_of(&assignment) > version =>
             {
-                let reason = format!("version {version} has no such form of proposals");
+                let reason = format!("version {version} does not support this proposal encoding");
                 return Err(LogMessageError::Malformed(reason));
             }
             Body::ProposedShardMap(base, assignment, reason) => Self::ProposedShardMap {

@@ -377,11 +377,11 @@ impl Replicated {
                 let map = decode_map(&map).map_err(|e| unreadable(&e))?;
                 if map.index() <= committed.index() {
                     return Err(unreadable(
-                        &"the proposal is not newer than the map in force",
+                        &"the proposal is not newer than the committed map",
                     ));
                 }
                 if committed.shards() != 0 && map.shards() != committed.shards() {
-                    return Err(unreadable(&"the proposal has another number of shards"));
+                    return Err(unreadable(&"the proposal has a different number of shards"));
                 }
                 Some(Pending {
                     map: Arc::new(map),
@@ -391,10 +391,10 @@ impl Replicated {
             }
         };
         if encoded.cordons.len() > MAX_CORDONS {
-            return Err(unreadable(&"it has more cordons than there can be"));
+            return Err(unreadable(&"it exceeds the limit on cordons"));
         }
         if !orders.are_possible() {
-            return Err(unreadable(&"it has more orders than there can be"));
+            return Err(unreadable(&"it exceeds the limit on orders"));
         }
         Ok(Self {
             committed,

@@ -26,11 +26,11 @@ const KIND_REPLACED: u8 = 3;
 /// Why a packet was dropped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum PacketError {
-    #[error("{0} bytes are no gossip packet; the largest has {MAX_GOSSIP_BYTES}")]
+    #[error("invalid gossip packet size of {0} bytes; the maximum is {MAX_GOSSIP_BYTES}")]
     Size(usize),
     #[error("version {0} of the gossip format is not known")]
     Version(u8),
-    #[error("the packet belongs to a cluster of another name")]
+    #[error("the packet belongs to a cluster with another name")]
     ClusterName,
     #[error("malformed gossip: {0}")]
     Malformed(&'static str),
@@ -122,7 +122,7 @@ impl NameDigest {
         if bytes.is_empty() {
             Ok(packet)
         } else {
-            Err(PacketError::Malformed("bytes after the end"))
+            Err(PacketError::Malformed("trailing bytes"))
         }
     }
 }
@@ -156,7 +156,7 @@ impl SwimMessage {
         let mut members = Vec::new();
         if carries_members(&header.message) {
             if bytes.len() < 2 {
-                return Err(PacketError::Malformed("cut off"));
+                return Err(PacketError::Malformed("truncated"));
             }
             for _ in 0..bytes.get_u16() {
                 members.push(read::<WireMember>(bytes)?.into());
@@ -220,8 +220,8 @@ fn write<T: Serialize>(value: &T, mut buf: impl BufMut) -> Result<(), PacketErro
 }
 
 fn read<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, PacketError> {
-    let (value, rest) = postcard::take_from_bytes(bytes)
-        .map_err(|_| PacketError::Malformed("not what was expected here"))?;
+    let (value, rest) =
+        postcard::take_from_bytes(bytes).map_err(|_| PacketError::Malformed("invalid encoding"))?;
     *bytes = rest;
     Ok(value)
 }

@@ -273,7 +273,7 @@ impl Serving {
             );
             assert!(
                 slot.stage == Stage::Draining || self.desired.get(shard) == Some(&slot.epoch),
-                "shard {shard} stands as {:?} but is not desired at epoch {}",
+                "shard {shard} is {:?} but is not desired at epoch {}",
                 slot.stage,
                 slot.epoch
             );

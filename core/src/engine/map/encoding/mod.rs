@@ -33,13 +33,13 @@ const SHORT_DELTA_SINCE: u8 = 3;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MapDecodeError {
     /// The input is truncated.
-    #[error("the encoded map is cut off")]
+    #[error("the encoded map is truncated")]
     CutOff,
     /// Bytes follow the map.
     #[error("{0} bytes follow the encoded map")]
     Trailing(usize),
     /// A number exceeds its bound.
-    #[error("the encoded map has {found} as its {what}; at most {max} is possible")]
+    #[error("the encoded map has {found} as its {what}; the maximum is {max}")]
     TooLarge {
         /// What the number is.
         what: &'static str,
@@ -57,10 +57,10 @@ pub enum MapDecodeError {
         found: u8,
     },
     /// A node name is invalid.
-    #[error("the encoded map names a node that cannot be: {0}")]
+    #[error("the encoded map has an invalid node name: {0}")]
     Name(String),
     /// A delta against another map.
-    #[error("the delta is based on map {found}, the map in force is {expected}")]
+    #[error("the delta is based on map {found}, but the committed map is {expected}")]
     OtherBase {
         /// Base of the delta.
         found: LogIndex,
