@@ -85,11 +85,11 @@ pub enum Input {
         tags: Option<Tags>,
     },
     /// The current latency of making entries durable on this node's disk.
-    DiskTakes(Duration),
+    DiskLatency(Duration),
     /// This node's address has changed.
     Moved(SocketAddr),
     /// The seed hostnames now resolve to these addresses.
-    LookedUp(Vec<SocketAddr>),
+    SeedsResolved(Vec<SocketAddr>),
     /// The raft log of this node is initialised, by itself or by a leader.
     Initialised {
         /// The cluster it belongs to.
@@ -147,7 +147,7 @@ pub enum Input {
     /// Starts a graceful leave: the node hands its shards over, then waits to be dismissed (rule M5).
     Leave,
     /// The shutdown timeout has passed: the node releases its shards without a hand-over and exits (rule S7).
-    PutDown,
+    ShutdownTimeout,
     /// Transfers leadership to another voter.
     StepDown,
     /// Stops the node immediately.
@@ -322,9 +322,9 @@ pub enum Output {
     /// The lease changed.
     Lease(LeaseView),
     /// Scale raft's timeouts.
-    Pace {
+    TimeoutScale {
         /// The timeout scale.
-        pace: TimeoutScale,
+        scale: TimeoutScale,
         /// The round-trip time to the slowest voter.
         round_trip: Duration,
     },

@@ -366,9 +366,9 @@ impl Engine {
                 version,
                 tags,
             } => self.membership.tags_pulled(self.now, from, version, tags),
-            Input::DiskTakes(span) => self.handle_disk(span),
+            Input::DiskLatency(latency) => self.handle_disk(latency),
             Input::Moved(addr) => self.handle_moved(addr),
-            Input::LookedUp(addresses) => {
+            Input::SeedsResolved(addresses) => {
                 self.resolved_seeds = addresses;
                 if self.state != NodeState::Starting && !self.is_leaving() {
                     self.membership.join(self.now, &self.seeds());
@@ -400,7 +400,7 @@ impl Engine {
             Input::Order(order) => self.handle_order(order),
             Input::Ready(ready) => self.handle_ready(ready),
             Input::Leave => self.handle_leave(),
-            Input::PutDown => self.handle_shutdown_timeout(),
+            Input::ShutdownTimeout => self.handle_shutdown_timeout(),
             Input::StepDown => self.transfer_leadership(None),
             Input::Stop => self.handle_stop(),
         }

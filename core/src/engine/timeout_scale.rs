@@ -36,7 +36,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 pub(super) struct TimeoutScaler {
     configured: Timing,
-    pace: TimeoutScale,
+    scale: TimeoutScale,
     /// The leader's scale, derived from its pings.
     leader_scale: Option<TimeoutScale>,
     /// Since when a majority has been present at this scale without electing a leader.
@@ -64,7 +64,7 @@ impl TimeoutScaler {
     pub(super) fn new(configured: &Timing, now: Time) -> Self {
         Self {
             configured: configured.clone(),
-            pace: TimeoutScale::GIVEN,
+            scale: TimeoutScale::GIVEN,
             leader_scale: None,
             leaderless_since: None,
             disk: Duration::ZERO,
@@ -86,13 +86,13 @@ impl TimeoutScaler {
             .unscaled_since
             .or(Some(now))
             .filter(|_| wanted <= TimeoutScale::GIVEN);
-        if wanted >= self.pace {
+        if wanted >= self.scale {
             self.faster_since = None;
             return wanted;
         }
         let faster_since = self
             .faster_since
-            .filter(|(_, slowest)| *slowest < self.pace);
+            .filter(|(_, slowest)| *slowest < self.scale);
         let (since, slowest) = faster_since.unwrap_or((now, wanted));
         let slowest = slowest.max(wanted);
         self.faster_since = Some((since, slowest));
@@ -106,31 +106,31 @@ impl TimeoutScaler {
         } else if now >= since + SPEED_UP_DELAY {
             slowest.max(TimeoutScale::GIVEN)
         } else {
-            return self.pace;
+            return self.scale;
         };
         // Halve at most once in each election timeout. The last response may be as old as the larger scale allows, and would
         // count as silence after a bigger step.
-        let step = self.pace.stretch(self.configured.election_max);
+        let step = self.scale.stretch(self.configured.election_max);
         match self.sped_up_at.is_some_and(|at| now < at + step) {
-            true => self.pace,
-            false => target.max(self.pace.twice_as_fast()).min(self.pace),
+            true => self.scale,
+            false => target.max(self.scale.twice_as_fast()).min(self.scale),
         }
     }
 
-    fn set(&mut self, now: Time, pace: TimeoutScale) {
-        if pace < self.pace {
+    fn set(&mut self, now: Time, scale: TimeoutScale) {
+        if scale < self.scale {
             self.sped_up_at = Some(now);
         } else if self.sped_up_at.is_some_and(|at| now < at + RELAPSE_WINDOW) {
             self.no_fast_recovery_until = now + RELAPSE_WINDOW;
         }
-        self.pace = pace;
+        self.scale = scale;
     }
 }
 
 impl Engine {
     /// The current timeout scale.
-    pub fn pace(&self) -> TimeoutScale {
-        self.scaler.pace
+    pub fn timeout_scale(&self) -> TimeoutScale {
+        self.scaler.scale
     }
 
     /// The round-trip time to the slowest other voter, and the latency of this node's disk.
@@ -144,8 +144,8 @@ impl Engine {
         self.scaler.round_trip + self.scaler.disk
     }
 
-    pub(super) fn handle_disk(&mut self, takes: Duration) {
-        self.scaler.disk = takes;
+    pub(super) fn handle_disk(&mut self, latency: Duration) {
+        self.scaler.disk = latency;
     }
 
     /// Derives the leader's scale from the heartbeat interval in its ping, if there is one.
@@ -187,7 +187,7 @@ impl Engine {
                 let dead_after = self.config.settings.timing.dead_after;
                 TimeoutScale::holding(leader.slowest(self.now, dead_after), heartbeat)
             }
-            None if self.leader.is_some() => self.scaler.leader_scale.unwrap_or(self.scaler.pace),
+            None if self.leader.is_some() => self.scaler.leader_scale.unwrap_or(self.scaler.scale),
             None => self.scale_without_leader(),
         };
         if self.leader.is_some() {
@@ -204,29 +204,29 @@ impl Engine {
         let votes_alone = self.raft.voters.iter().all(|voters| voters.len() == 1);
         if votes_alone || !self.sees_majority() {
             self.scaler.leaderless_since = None;
-            return self.scaler.pace;
+            return self.scaler.scale;
         }
         let since = *self.scaler.leaderless_since.get_or_insert(self.now);
         if self.now < since + self.config.settings.timing.election_max * MAX_LEADERLESS_TIMEOUTS {
-            return self.scaler.pace;
+            return self.scaler.scale;
         }
         self.scaler.leaderless_since = None;
-        self.scaler.pace.slower()
+        self.scaler.scale.slower()
     }
 
     /// Applies a scale. A leader first has to record longer lease durations in the log.
-    fn apply_scale(&mut self, pace: TimeoutScale) {
-        if pace == self.scaler.pace {
+    fn apply_scale(&mut self, scale: TimeoutScale) {
+        if scale == self.scaler.scale {
             return;
         }
-        let timing = self.scaler.configured.at(pace);
+        let timing = self.scaler.configured.at(scale);
         if let Some(leader) = &mut self.leader_state
             && !leader.promise(timing.lease_spans())
         {
             return;
         }
-        self.scaler.set(self.now, pace);
-        self.membership.set_pace(pace);
+        self.scaler.set(self.now, scale);
+        self.membership.set_timeout_scale(scale);
         self.bootstrap.set_timing(timing.clone());
         self.config.settings.timing = timing;
         self.counters.add("changes of pace");
@@ -237,11 +237,12 @@ impl Engine {
     }
 
     fn publish_scale(&mut self) {
-        let (pace, round_trip) = (self.scaler.pace, self.scaler.round_trip);
+        let (scale, round_trip) = (self.scaler.scale, self.scaler.round_trip);
         let (published_scale, published) = self.scaler.published;
-        if pace != published_scale || round_trip.abs_diff(published) > published / 4 {
-            self.scaler.published = (pace, round_trip);
-            self.outputs.push_back(Output::Pace { pace, round_trip });
+        if scale != published_scale || round_trip.abs_diff(published) > published / 4 {
+            self.scaler.published = (scale, round_trip);
+            self.outputs
+                .push_back(Output::TimeoutScale { scale, round_trip });
         }
     }
 

@@ -248,7 +248,7 @@ impl Reported {
         let disk = local.stores.sync_latency();
         if disk.abs_diff(self.disk) > self.disk / 8 {
             self.disk = disk;
-            local.send_input(Input::DiskTakes(disk));
+            local.send_input(Input::DiskLatency(disk));
         }
         let matched: BTreeMap<RaftId, LogIndex> = seen
             .replication

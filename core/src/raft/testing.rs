@@ -348,7 +348,7 @@ impl Node {
                 Input::StoreIsOlder { .. }
                 | Input::Behind(_)
                 | Input::CaughtUp(_)
-                | Input::DiskTakes(_) => {}
+                | Input::DiskLatency(_) => {}
                 other => panic!("raft does not say {other:?}"),
             }
             self.told.push(input);

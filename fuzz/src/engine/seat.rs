@@ -296,7 +296,7 @@ impl Seat {
             Output::PullTags { .. }
             | Output::Accept(_)
             | Output::Lease(_)
-            | Output::Pace { .. }
+            | Output::TimeoutScale { .. }
             | Output::Routes(_)
             | Output::Event(_) => {}
         }

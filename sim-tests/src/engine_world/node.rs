@@ -509,7 +509,7 @@ impl World {
             Output::Open(shards) => self.open(at, &shards),
             Output::Close(shards) => self.close(at, &shards),
             Output::Lease(lease) => self.set_lease(at, lease),
-            Output::Routes(_) | Output::Pace { .. } => {}
+            Output::Routes(_) | Output::TimeoutScale { .. } => {}
             Output::Event(event) => self.observe_event(at, &event),
             Output::Left => self.left(at),
         }

@@ -390,7 +390,7 @@ fn longest_grant(harness: &Harness, since: Time) -> Duration {
 pub(super) fn l7_longer_leases_stand_in_the_log_before_they_are_granted() {
     let mut harness = Harness::settled_with(3, 3, adaptive());
     harness.commits = false;
-    harness.input(1, Input::DiskTakes(ms(100)));
+    harness.input(1, Input::DiskLatency(ms(100)));
     let since = harness.now;
     harness.run(ms(800));
     assert_eq!(
@@ -410,12 +410,13 @@ pub(super) fn l7_longer_leases_stand_in_the_log_before_they_are_granted() {
 
 pub(super) fn l7_once_long_leases_have_lapsed_the_log_says_less() {
     let mut harness = Harness::settled_with(3, 3, adaptive());
-    harness.input(1, Input::DiskTakes(ms(100)));
+    harness.input(1, Input::DiskLatency(ms(100)));
     harness.run(ms(2_000));
     let long = harness.seats[2].replica.spans;
     assert!(long.lease > timing().lease * 4);
-    harness.input(1, Input::DiskTakes(ms(5)));
-    let is_faster = |harness: &Harness| harness.seats[0].engine.pace() == TimeoutScale::GIVEN;
+    harness.input(1, Input::DiskLatency(ms(5)));
+    let is_faster =
+        |harness: &Harness| harness.seats[0].engine.timeout_scale() == TimeoutScale::GIVEN;
     assert!(harness.run_until(ms(200_000), is_faster));
     let since = harness.now;
     let says_less = |harness: &Harness| harness.seats[2].replica.spans.lease == timing().lease;
@@ -427,7 +428,7 @@ pub(super) fn l7_once_long_leases_have_lapsed_the_log_says_less() {
     );
     assert_eq!(longest_grant(&harness, since), timing().lease);
     // Longer ones can be promised again.
-    harness.input(1, Input::DiskTakes(ms(100)));
+    harness.input(1, Input::DiskLatency(ms(100)));
     harness.run(ms(2_000));
     assert!(harness.seats[2].replica.spans.lease >= longest_grant(&harness, since));
     assert!(longest_grant(&harness, since) > timing().lease * 4);
@@ -449,22 +450,23 @@ pub(super) fn l7_a_leader_with_very_short_leases_can_slow_down() {
         ..Options::default()
     };
     let mut harness = Harness::settled_with(3, 3, options);
-    harness.input(0, Input::DiskTakes(ms(5)));
-    let is_slower = |harness: &Harness| harness.seats[0].engine.pace() > TimeoutScale::GIVEN;
+    harness.input(0, Input::DiskLatency(ms(5)));
+    let is_slower =
+        |harness: &Harness| harness.seats[0].engine.timeout_scale() > TimeoutScale::GIVEN;
     assert!(harness.run_until(ms(2_000), is_slower));
 }
 
 pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
     let mut harness = Harness::settled_with(3, 3, adaptive());
-    harness.input(2, Input::DiskTakes(ms(60)));
+    harness.input(2, Input::DiskLatency(ms(60)));
     harness.run(ms(2_000));
-    let paces = |harness: &Harness| [0, 1, 2].map(|at| harness.seats[at].engine.pace());
+    let paces = |harness: &Harness| [0, 1, 2].map(|at| harness.seats[at].engine.timeout_scale());
     let slower = paces(&harness);
     assert!(
         slower[0] > TimeoutScale::GIVEN && slower == [slower[0]; 3],
         "{slower:?}"
     );
-    harness.input(2, Input::DiskTakes(ms(5)));
+    harness.input(2, Input::DiskLatency(ms(5)));
     harness.run(ms(4_500));
     assert_eq!(paces(&harness), slower, "five quiet seconds are waited for");
     assert!(harness.run_until(ms(2_000), |harness| paces(harness) != slower));
@@ -475,9 +477,9 @@ pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
     harness.run(ms(2_000));
     assert_eq!(paces(&harness), [TimeoutScale::GIVEN; 3]);
 
-    harness.input(2, Input::DiskTakes(ms(60)));
+    harness.input(2, Input::DiskLatency(ms(60)));
     harness.run(ms(3_000));
-    harness.input(2, Input::DiskTakes(ms(5)));
+    harness.input(2, Input::DiskLatency(ms(5)));
     harness.run(ms(50_000));
     assert_eq!(paces(&harness), slower, "the second time it is a minute");
     harness.run(ms(15_000));

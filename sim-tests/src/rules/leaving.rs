@@ -153,7 +153,7 @@ pub(super) fn s7_a_node_whose_time_is_up_puts_its_shards_down_and_goes() {
     harness.input(2, Input::Leave);
     harness.run(ms(500));
     assert_eq!(harness.seats[2].open.len(), 4);
-    harness.input(2, Input::PutDown);
+    harness.input(2, Input::ShutdownTimeout);
     assert!(harness.seats[2].open.is_empty());
     harness.run(ms(100));
     assert!(!harness.seats[2].left, "guards are in flight");

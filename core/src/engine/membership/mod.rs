@@ -382,8 +382,8 @@ impl Membership {
     }
 
     /// Scales the probe interval and the suspicion timeout.
-    pub fn set_pace(&mut self, pace: TimeoutScale) {
-        self.swim.set_pace(pace);
+    pub fn set_timeout_scale(&mut self, scale: TimeoutScale) {
+        self.swim.set_timeout_scale(scale);
     }
 
     /// Changes this node's address.

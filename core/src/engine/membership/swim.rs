@@ -51,7 +51,7 @@ struct Timers {
     due: BTreeMap<(Time, u64), Timer<Identity>>,
     count: u64,
     /// Applied to every delay that foca requests, because its intervals cannot be reconfigured.
-    pace: TimeoutScale,
+    scale: TimeoutScale,
 }
 
 struct Effects<'a> {
@@ -71,7 +71,7 @@ impl Runtime<Identity> for Effects<'_> {
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
         self.timers.count += 1;
         let key = (
-            self.now + self.timers.pace.stretch(after),
+            self.now + self.timers.scale.stretch(after),
             self.timers.count,
         );
         self.timers.due.insert(key, event);
@@ -120,7 +120,7 @@ impl Swim {
             timers: Timers {
                 due: BTreeMap::new(),
                 count: 0,
-                pace: TimeoutScale::GIVEN,
+                scale: TimeoutScale::GIVEN,
             },
             parked: Vec::new(),
             sends: Vec::new(),
@@ -230,8 +230,8 @@ impl Swim {
     }
 
     /// Scales all timers that are set from now on.
-    pub(super) fn set_pace(&mut self, pace: TimeoutScale) {
-        self.timers.pace = pace;
+    pub(super) fn set_timeout_scale(&mut self, scale: TimeoutScale) {
+        self.timers.scale = scale;
     }
 
     pub(super) fn handle_message(&mut self, now: Time, message: &SwimMessage) {

@@ -18,7 +18,7 @@ pub(super) async fn follow(
     let peer_missing = || (!node.is_stopped()).then(|| is_peer_missing(&node));
     let followed = dns::watch_hostnames(&node.environment, names, peer_missing, |addresses| {
         // Nobody hears it any more: then the node is stopping.
-        let _ = inputs.send(Input::LookedUp(addresses.iter().copied().collect()));
+        let _ = inputs.send(Input::SeedsResolved(addresses.iter().copied().collect()));
     });
     followed.await;
 }

@@ -314,7 +314,7 @@ impl Driver {
                 let _ = done.send(());
             }
             Command::SetLoads(loads) => self.handle(Input::SetLoads(loads)),
-            Command::SetSeedAddresses(addresses) => self.handle(Input::LookedUp(addresses)),
+            Command::SetSeedAddresses(addresses) => self.handle(Input::SeedsResolved(addresses)),
             Command::Order {
                 order,
                 query_only,
@@ -336,7 +336,7 @@ impl Driver {
                 let now = self.now();
                 let left = until.since(now).mul_f64(CANCEL_AT);
                 self.hooks.shorten_drains(now + left);
-                self.handle(Input::PutDown);
+                self.handle(Input::ShutdownTimeout);
             }
             // It is looked at after every command.
             Command::LastCallEnded => {}
@@ -462,8 +462,8 @@ impl Driver {
                     self.node.notify_change();
                 }
             }
-            Output::Pace { pace, round_trip } => {
-                self.node.environment.set_raft_time(pace, round_trip);
+            Output::TimeoutScale { scale, round_trip } => {
+                self.node.environment.set_raft_time(scale, round_trip);
             }
             Output::Routes(routes) => {
                 self.members_changed = true;

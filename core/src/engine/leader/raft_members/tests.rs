@@ -246,7 +246,7 @@ fn m2_a_voter_is_not_replaced_before_it_counts_as_dead() {
     let mut world = World::new(&["n0", "n1", "n2", "n3"]);
     world.voters = 3;
     world.demote(3);
-    // As at a slow pace, which stretches `dead_after` but not `replace_after`.
+    // As with a large timeout scale, which stretches `dead_after` but not `replace_after`.
     world.timing.dead_after = world.timing.replace_after * 2;
     for node in ["n1", "n3"] {
         world.silence(node, world.timing.replace_after);
