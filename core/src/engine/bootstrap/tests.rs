@@ -329,7 +329,7 @@ fn a_promise_holds_until_its_initiator_gives_it_back() {
     assert_eq!(two.promised_to(), None);
 }
 
-/// The initiator came back as another run before it had asked everybody: who was asked is not bound for ever.
+/// The initiator restarts before it has invited all members: those invited are not bound for ever.
 #[test]
 fn a_promise_ends_when_a_member_was_never_asked() {
     let invite = invites(&mut machine(1)).remove(0);

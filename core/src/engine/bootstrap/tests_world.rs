@@ -52,7 +52,7 @@ struct Node {
     accepts: Option<ClusterId>,
     gossip: BTreeMap<usize, Rumour>,
     wakes_at: u64,
-    /// Sets that this run has promised itself to.
+    /// Sets that this incarnation has promised itself to.
     promises: BTreeSet<ClusterId>,
 }
 
@@ -419,7 +419,7 @@ impl World {
         if voters.len() != expect.min(self.voters) {
             self.violation = Some(format!("{} voters", voters.len()));
         }
-        // Whoever still runs with the store that is in the set must have promised.
+        // Every node that still runs with its store of the set must have promised.
         for (id, &at) in &voters {
             let node = &self.nodes[at];
             let same = node.store.id == id.store && node.machine.is_some();

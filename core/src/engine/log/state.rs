@@ -442,7 +442,7 @@ mod tests {
         assert!(matches!(change, Change::Proposed { .. }), "{change:?}");
     }
 
-    /// A map of 9 shards in force since entry 3, a node drained by entry 5, and a map that is proposed in entry 6.
+    /// A map of 9 shards committed by entry 3, a node drained by entry 5, and a map that is proposed in entry 6.
     fn in_a_change() -> Replicated {
         let mut replicated = Replicated::default();
         let leader = member("a", 1, 1).instance;
@@ -508,7 +508,7 @@ mod tests {
         assert_ne!(Replicated::decode(&replicated.encode()), Ok(decoded));
     }
 
-    /// A proposal that is not newer than the map in force cannot have been applied after it.
+    /// A proposal that is not newer than the committed map cannot have been applied after it.
     #[test]
     fn a_snapshot_whose_proposal_is_not_newer_is_refused() {
         let mut replicated = in_a_change();

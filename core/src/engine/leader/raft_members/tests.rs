@@ -22,7 +22,7 @@ fn addr() -> SocketAddr {
     "10.0.0.1:7000".parse().unwrap()
 }
 
-/// What a leader might know. All that gossip names answers, but for the silent.
+/// What a leader might know. Every node in gossip responds, except the silent ones.
 struct World {
     raft: RaftMembers,
     members: BTreeMap<NodeId, Member>,
@@ -260,7 +260,7 @@ fn m2_a_voter_is_not_replaced_before_it_counts_as_dead() {
 #[test]
 fn m2_one_that_was_forgotten_or_never_heard_is_admitted_when_gossip_sees_it() {
     let mut world = World::new(&["n0", "n1", "n2"]);
-    // Nobody has pinged it yet: by the leader's clock it has been silent for as long as there is a leader.
+    // It has not been pinged yet, so by the leader's clock it has been silent since the election.
     world.gossip("n3", 1);
     world.silence("n3", Timing::lan().stale_after * 2);
     let next = world.next().unwrap();
@@ -349,7 +349,7 @@ fn m5_a_group_of_which_all_leave_stays_as_it_is() {
     assert_eq!(next.voters, ["n0", "n4", "n5"].map(|n| id(n, 1)).into());
 }
 
-/// Its old store does not vote any more, whoever leaves: it is let in again, and the others may go.
+/// Its old store no longer votes, whichever nodes leave: it is readmitted, and the others may exit.
 #[test]
 fn m5_one_that_comes_back_without_its_store_keeps_a_cluster_going_that_all_others_leave() {
     let mut world = World::new(&["n0", "n1", "n2", "n3", "n4"]);
@@ -536,7 +536,7 @@ fn m3_while_a_voter_does_not_say_its_zone_no_healthy_one_is_replaced() {
 
 #[test]
 fn m3_with_three_zones_no_loss_of_one_takes_a_quorum() {
-    // All ways to put seven nodes into three zones of which none is empty, whoever votes at first.
+    // All ways to put seven nodes into three non-empty zones, regardless of the initial voters.
     for code in 0..3_usize.pow(7) {
         let zones: String = (0..7)
             .map(|at| ['a', 'b', 'c'][code / 3_usize.pow(at) % 3])

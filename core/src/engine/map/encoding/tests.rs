@@ -149,7 +149,7 @@ proptest! {
         prop_assert_eq!(decode_assignment(&delta, &map).unwrap(), next);
     }
 
-    /// Each node goes or never comes (0), stays or comes (1), or is another run (2).
+    /// Each node goes or never comes (0), stays or comes (1), or restarts (2).
     #[test]
     fn any_change_of_members_comes_back(fates in prop::collection::vec(0u64..3, 12), at in 0usize..24, byte in 0u8..12) {
         let map = scattered(100, 8);
@@ -167,7 +167,7 @@ proptest! {
         let _ = decode_assignment(&bytes, &map);
     }
 
-    /// Whatever moves, and from whom to whom: nobody is an owner too.
+    /// Any shards may move between any owners, including no owner.
     #[test]
     fn any_delta_comes_back(
         moves in prop::collection::btree_map(0usize..1_500, 0u16..5, 0..120),

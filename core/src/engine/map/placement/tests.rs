@@ -180,7 +180,7 @@ proptest! {
             prop_assert_eq!(next.epoch(shard), map.epoch(shard));
         }
         prop_assert!((0..shards).all(|shard| next.owner(ShardId(shard)).is_some()));
-        // Whoever has more than the fewest plus one has only what is pinned to it; who goes, too.
+        // A node with more than the fewest plus one has only its pinned shards, and so has a departing node.
         let counts = next.counts();
         let staying = |at: &usize| *at < next.members().len() && names(&candidates(0..after)).contains(&next.members()[*at].instance.node);
         let fewest = (0..counts.len()).filter(staying).map(|at| counts[at]).min().unwrap();

@@ -266,7 +266,7 @@ proptest! {
             prop_assert_eq!(result.epoch(shard), map.epoch(shard));
         }
         prop_assert!((0..map.shards()).all(|shard| result.owner(ShardId(shard)).is_some()));
-        // Whoever has more than its share allows has only what is pinned to it.
+        // A node above its allowed load has only its pinned shards.
         let balance = Balance::of(&result, &nodes);
         for (node, (share, load)) in nodes.iter().zip(&balance.nodes) {
             if *load > share.high {

@@ -1,4 +1,4 @@
-//! Bytes from somebody who means ill, or is confused.
+//! Malformed, forged and contradictory gossip.
 
 use super::*;
 use foca::Member as SwimMember;
@@ -93,7 +93,7 @@ fn a_node_that_is_declared_dead_says_at_once_that_it_lives() {
     let undead = gossip(&me, &src, Message::TurnUndead);
     deliver(&mut me, &src, &undead);
     assert_eq!(me.swim.identity().generation, before.generation + 1);
-    // The same sentence about the former self changes nothing, but the sender is told.
+    // The same claim about an earlier identity changes nothing, but the sender is notified.
     while me.poll_output().is_some() {}
     deliver(&mut me, &src, &undead);
     assert_eq!(me.swim.identity().generation, before.generation + 1);
@@ -130,7 +130,7 @@ fn the_table_of_members_is_bounded() {
     assert!(me.counters().count("gossip about one member too many") > 0);
 }
 
-/// Sizes of all packets that a machine sends among 200 members whose answers it never hears.
+/// Sizes of all packets that a node sends among 200 members that never respond.
 fn sizes_among_200(name: impl Fn(usize) -> String, boot: impl Fn(usize) -> u64) -> Vec<usize> {
     let mut me = machine(&"m".repeat(63), 1);
     let id = |n: usize| identity::identity(&name(n), boot(n), 70);
@@ -144,7 +144,7 @@ fn sizes_among_200(name: impl Fn(usize) -> String, boot: impl Fn(usize) -> u64) 
     }
     let mut sizes = Vec::new();
     let mut now = Time(1);
-    // News spread, members are probed, others asked to probe them, suspects asked and given up.
+    // This covers gossip, direct and indirect probes, and suspects that are pinged and declared down.
     while now < Time(20_000_000_000) {
         while let Some(output) = me.poll_output() {
             if let MembershipOutput::Send { payload, .. } = output {
@@ -195,13 +195,13 @@ fn members_of_another_cluster_are_not_learnt_from_others_and_not_kept() {
         unreachable!()
     };
     message.members = vec![SwimMember::alive(foreigner.clone())];
-    // Without a cluster of its own a node believes it, and hears of that cluster.
+    // A node without a cluster accepts the packet, and learns of that cluster.
     deliver(&mut me, &src, &Packet::Swim(message.clone()));
     assert_eq!(me.heard_cluster(), Some(ClusterId(2)));
     me.set_cluster(ClusterId(1));
     assert_eq!(me.members()[&node_id("b")].state, MemberState::Failed);
     assert_eq!(me.heard_cluster(), None);
-    // Now it does not, though the other says that it came back.
+    // Now it rejects it, although the sender claims to have returned.
     message.header.dst = me.swim.identity().clone();
     message.members = vec![SwimMember::alive(
         foreigner.successor(foreigner.profile.clone()).unwrap(),
@@ -256,10 +256,10 @@ fn what_is_meant_for_a_later_run_of_this_node_is_not_answered_by_this_one() {
     message.header.dst.boot = BootId(2);
     deliver(&mut me, &src, &Packet::Swim(message.clone()));
     assert_eq!(me.counters().count("gossip for another run"), 1);
-    // It says only to its own node that a later run is about.
+    // It reports the later incarnation only to its own engine.
     let told: Vec<_> = std::iter::from_fn(|| me.poll_output()).collect();
     assert_eq!(told, [MembershipOutput::Superseded(BootId(2))]);
-    // An earlier run's mail is: its sender learns of this run by the answer.
+    // A packet for an earlier incarnation is handled, and the response tells its sender of the current one.
     message.header.dst.boot = BootId(0);
     deliver(&mut me, &src, &Packet::Swim(message));
     let answered = std::iter::from_fn(|| me.poll_output())
@@ -279,7 +279,7 @@ fn a_stall_is_not_held_against_a_suspect() {
         now = me.poll_timeout().unwrap();
         me.handle_timeout(now);
     }
-    // The denial may be in the mail that was not read meanwhile.
+    // The refutation may be among the packets that were not read meanwhile.
     now = now + timing().suspect * 5;
     me.handle_timeout(now);
     assert_eq!(state(&me), MemberState::Suspect);
@@ -307,7 +307,7 @@ fn nothing_is_said_after_the_last_word() {
     assert_eq!(*me.swim.identity(), last);
     assert_eq!(me.members()[&node_id("me")].state, MemberState::Left);
     assert_eq!(me.poll_output(), None);
-    // Whoever buries this node is not contradicted.
+    // A peer that declares this node down is not refuted.
     let undead = gossip(&me, &src, Message::TurnUndead);
     deliver(&mut me, &src, &undead);
     assert_eq!((me.poll_output(), me.swim.identity()), (None, &last));
@@ -422,7 +422,7 @@ fn any_packet() -> impl Strategy<Value = Packet> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Well-formed nonsense from authenticated senders, between the ticks of a machine that goes on.
+    /// Well-formed nonsense from authenticated senders, between the ticks of a running node.
     #[test]
     fn nonsense_never_panics_and_packets_stay_small(
         steps in proptest::collection::vec((any_packet(), 0..400_u64), 1..40),

@@ -4,7 +4,7 @@ use super::*;
 use foca::Member as SwimMember;
 use foca::State;
 
-/// A piece of news, told by a node of its own so that it can be authentic.
+/// An update, sent by a node of its own so that it passes the check of the sender.
 fn tell(machine: &mut Membership, news: &[SwimMember<Identity>]) {
     let teller = identity::identity("teller", 1, 0);
     let message = SwimMessage {

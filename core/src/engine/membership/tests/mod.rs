@@ -136,7 +136,7 @@ impl Net {
         )))
     }
 
-    /// Starts a node, or another run of it, with the first node's address as its seed.
+    /// Starts or restarts a node, with the first node's address as its seed.
     fn start(&mut self, name: &str, adapt: impl FnOnce(&mut MembershipConfig)) {
         self.boots += 1;
         let addr = self.addr_of(name);
@@ -348,7 +348,7 @@ impl Net {
         self.nodes.iter().filter(|(_, node)| node.up)
     }
 
-    /// All that are up and on one side see each other's present run as alive, with its tags, and nobody else there.
+    /// Running nodes on the same side see each other's current incarnation as alive, with its tags, and no other node.
     fn agree(&self) -> bool {
         self.up().all(|(_, node)| {
             let members = node.machine.members();

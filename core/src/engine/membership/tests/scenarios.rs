@@ -37,7 +37,7 @@ fn nodes_that_know_one_address_find_each_other() {
 #[test]
 fn the_order_of_starting_and_a_late_seed_do_not_matter() {
     let mut net = Net::new(3);
-    // Whoever asks for the first address finds nobody there for a while.
+    // For a while, no node listens at the first address.
     net.start("n0", |_| {});
     net.crash("n0");
     for n in 1..4 {
@@ -220,7 +220,7 @@ fn a_restarted_node_joins_at_once_as_another_run() {
 fn a_restarted_node_is_taken_back_without_seeds_when_others_speak_to_its_former_run() {
     let mut net = formed(2, 3);
     net.crash("n0");
-    // n0 is its own seed: it has nobody to ask.
+    // n0 is its own seed, so it has no node to contact.
     net.start("n0", |_| {});
     net.until(SECOND * 3, "all see the new run", Net::agree);
 }
@@ -321,7 +321,7 @@ fn dead_members_are_shown_for_stale_after_and_then_neither_shown_nor_resurrected
 fn a_node_that_its_group_gave_up_is_not_shown_once_it_is_lost() {
     let mut net = formed(11, 4);
     net.crash("n3");
-    // The leader has noticed first, and whoever hears from it sees the node alive yet.
+    // The leader has noticed first, and its followers still see the node as alive.
     net.with("n0", |machine, _| machine.dismiss(&node_id("n3")));
     assert_eq!(net.state("n0", "n3"), Some(MemberState::Alive));
     net.until(
