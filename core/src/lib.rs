@@ -1,11 +1,127 @@
 //! Turns any service into a cluster.
 //!
-//! A program embeds this crate, gives it a [transport] and a way to find peers, and gets: who is in the
-//! cluster, who leads, which node owns which shard, a proof that no two nodes own the same shard at once (with a
-//! fencing token for stores that others write too), and requests delivered to the owner, through crashes, partitions
-//! and rolling restarts.
+//! You write a [`Service`] that handles requests for keys, and run the same program on several machines. This crate
+//! assigns each key to exactly one node, delivers requests to that node from anywhere in the cluster, and moves keys when
+//! nodes join, leave or crash. It needs no external coordinator: the nodes find each other by gossip and agree through raft.
 //!
-//! Begin with [`Cluster::builder`]; write a [`Service`]; send it [`Request`]s with [`Cluster::call`].
+//! # The model
+//!
+//! ```text
+//!  key "ann" --hash--> shard 17 --shard map--> owner n2 --valid lease--> guard, with fencing token 42
+//! ```
+//!
+//! - A **key** is any byte string that names what a request is about: a user, a cart, a device.
+//! - A **shard** is a group of keys, chosen by [a fixed hash](key::shard_of). Shards are the unit that moves between nodes.
+//!   Their number is fixed when the cluster is formed, 1,024 by default.
+//! - The **owner** of a shard is the one node that serves it. The leader spreads the shards over the nodes and replicates
+//!   the result, the [`ShardMap`]. In a *hand-over*, the old owner finishes its requests and runs
+//!   [`release`](Service::release), then the new owner runs [`acquire`](Service::acquire). Calls wait meanwhile.
+//! - A **lease** is a node's time-limited permission to serve its shards, which the leader keeps renewing. A node that is cut
+//!   off stops serving when its lease expires, and the leader waits that long before it reassigns the shards. So two nodes
+//!   never serve a shard at once, provided that clock rates stay within [`Timing::clock_error`].
+//! - A **guard** ([`ShardGuard`]) proves that this node owns a shard and holds a lease. Every request carries one, and a
+//!   hand-over waits until the shard's guards are dropped. A guard is not a mutex: requests for one key
+//!   [run concurrently](Service#concurrency) on the owner.
+//! - The **fencing token**, or [`Epoch`], of a shard increases with every change of owner. A suspended process can finish a
+//!   write after its lease has expired, so storage that owners share must reject tokens below the highest that it has seen.
+//!   [`FencedDir`] and [`ShardGuard::propose`] fence writes for you.
+//! - **Voters** are the nodes, [five by default](Builder::voters), that elect the leader and commit the shard map. Further
+//!   nodes own shards without voting. The cluster serves requests while a majority of the voters can reach each other.
+//!
+//! The crate moves ownership, not data. Load and save a shard's data in `acquire` and `release`, or replicate it to all
+//! nodes with a [`ReplicatedState`].
+//!
+//! # Example
+//!
+//! Three nodes in one process. When the owner of a key shuts down, another node takes over with a higher fencing token.
+//! The example also needs the crates `bytes` and `tokio`.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use bytes::Bytes;
+//! use funk::transport::{Transport, memory::MemoryNetwork};
+//! use funk::{Cluster, Request, Service, ServiceError, ServiceRequest};
+//!
+//! struct Greeter;
+//!
+//! impl Service for Greeter {
+//!     // Runs on the node that owns the key's shard.
+//!     async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
+//!         let key = String::from_utf8_lossy(&request.key);
+//!         Ok(format!("hello {key}, from {}", request.cluster.node_id()).into())
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let network = MemoryNetwork::new();
+//!     let transports = [network.transport(), network.transport(), network.transport()];
+//!     let seeds: Vec<_> = transports.iter().map(|transport| transport.local_addr()).collect();
+//!
+//!     let mut nodes = Vec::new();
+//!     for (name, transport) in ["n1", "n2", "n3"].into_iter().zip(transports) {
+//!         let builder = Cluster::builder("greetings", name)
+//!             .transport(transport)
+//!             .seeds(seeds.clone())
+//!             .bootstrap_expect(3)
+//!             .service(Greeter);
+//!         nodes.push(builder.start().await?);
+//!     }
+//!     for node in &nodes {
+//!         assert!(node.operational(Duration::from_secs(30)).await);
+//!     }
+//!
+//!     // Any node delivers a request to the owner.
+//!     let greet = || Request::key("ann", "").idempotent();
+//!     let first = nodes[0].call(greet()).await?;
+//!     assert_eq!(first.body, format!("hello ann, from {}", first.owner));
+//!
+//!     // The owner hands its shards over and leaves.
+//!     let owner = nodes.iter().position(|node| *node.node_id() == first.owner).unwrap();
+//!     nodes.remove(owner).shutdown(Duration::from_secs(8)).await;
+//!
+//!     let second = nodes[0].call(greet()).await?;
+//!     assert_ne!(second.owner, first.owner);
+//!     assert!(second.epoch > first.epoch);
+//!
+//!     for node in nodes {
+//!         node.shutdown(Duration::from_secs(8)).await;
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! In production each process runs one node. Replace the in-memory [transport] with `QuicTransport` from the crate
+//! `funk-quic`, and set [`Builder::storage`] so that the cluster survives a restart of all nodes.
+//!
+//! # When a call fails
+//!
+//! A request runs at most once unless you mark it [idempotent](Request::idempotent), and never after its call has returned.
+//! If the owner dies while it handles a request, the caller cannot know the outcome and gets [`CallError::Ambiguous`]; an
+//! idempotent request is retried on the next owner instead. [`CallError::is_retryable`] tells which errors are safe to retry.
+//!
+//! # Where to go next
+//!
+//! | To | See |
+//! | --- | --- |
+//! | configure and start a node | [`Builder`], [`Timing`], [`Storage`] |
+//! | send requests, watch the cluster, shut down | [`Cluster`] |
+//! | handle requests and hand-overs | [`Service`], or [`typed`] for typed messages and per-shard state |
+//! | work on a shard outside a request | [`Cluster::guard`], [`ShardGuard`] |
+//! | call the cluster from another program | [`Client`] |
+//! | keep data | [`ReplicatedState`], [`FencedDir`] |
+//! | route HTTP or gRPC requests to the owner | the crate `funk-http` |
+//! | test with partitions and packet loss | [`transport::memory`] |
+//!
+//! # Feature flags
+//!
+//! Both are off by default.
+//!
+//! - `signal`: `Signals`, `Cluster::shutdown_signal` and `Cluster::run_server`, to shut down on SIGTERM and Ctrl-C.
+//! - `metrics`: reports each node's metrics to the recorder that the program has installed for the `metrics` crate.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod api;
 #[doc(hidden)]

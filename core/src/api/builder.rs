@@ -27,6 +27,32 @@ pub use crate::types::settings::{DEFAULT_SHARDS, DEFAULT_VOTERS};
 pub const MAX_SEEDS: usize = 64;
 
 /// Configures a node and starts it. Created by [`Cluster::builder`].
+///
+/// Only a [`transport`](Self::transport) is required: with the defaults the node forms a cluster alone and keeps its log in
+/// memory. The setters never fail; [`start`](Self::start) reports all invalid settings together.
+///
+/// # Example
+///
+/// One of three nodes that form a cluster together. All three run the same code, each with its own name and transport.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use funk::transport::Transport;
+/// use funk::{Cluster, Service, StartError, Storage, Timing};
+///
+/// async fn start(name: &str, transport: Arc<dyn Transport>, carts: impl Service) -> Result<Cluster, StartError> {
+///     Cluster::builder("shop", name)
+///         .transport(transport)
+///         .seed_names(["n1.example.com:7400", "n2.example.com:7400", "n3.example.com:7400"])
+///         .bootstrap_expect(3)
+///         .storage(Storage::dir("/var/lib/shop"))
+///         .timing(Timing::auto())
+///         .service(carts)
+///         .start()
+///         .await
+/// }
+/// ```
 pub struct Builder {
     cluster: String,
     node: String,
@@ -71,16 +97,17 @@ impl Builder {
     ///
     /// The node's own address may be among them, so all nodes can be given the same list. They can be started in any
     /// order.
+    #[doc(alias = "join")]
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.settings.seeds = seeds.into_iter().collect();
         self
     }
 
-    /// Sets names of hosts through which the node finds the cluster, each with a port: `funk.example.com:7400`. They count
-    /// besides [`seeds`](Self::seeds).
+    /// Sets hostnames through which the node finds the cluster, each with a port: `funk.example.com:7400`. They are used in
+    /// addition to [`seeds`](Self::seeds).
     ///
-    /// All addresses behind a name are used, and it is looked up again while the node misses anybody. So it may be the name of
-    /// one machine, which comes back at another address, or one name for all nodes, such as that of a headless service.
+    /// The node uses all addresses of a name, and resolves it again while a peer is missing. So a name may stand for one machine
+    /// whose address changes, or for all nodes, as that of a headless service does.
     pub fn seed_names(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.settings.seed_names = names.into_iter().map(Into::into).collect();
         self
@@ -88,9 +115,9 @@ impl Builder {
 
     /// Sets how many nodes form a new cluster together if there is none yet. Use the same number on all of them.
     ///
-    /// - 1 (the default): this node forms a cluster alone. It first looks for an existing cluster that knows it, for three seconds
-    ///   by default. If it listens on a port that the system chose, nobody can know it: it looks for one second if it has seeds, and
-    ///   not at all without any.
+    /// - 1 (the default): this node forms a cluster alone. It first looks for an existing cluster that knows it, for three
+    ///   seconds by default. If it listens on a port that the system chose, no cluster can know its address: it looks for one
+    ///   second if it has seeds, and not at all without any.
     /// - 0: the node never forms a cluster, it only joins one. Use this for nodes that are added later.
     ///
     /// Choose more than half of the nodes that are first started together, so that they cannot form two clusters.
@@ -117,7 +144,7 @@ impl Builder {
     /// Sets this node's share of the load relative to the other nodes: 1 (the default) to [`MAX_CAPACITY`].
     ///
     /// A node of capacity 2 is given twice the load of one of capacity 1: twice the shards, if they all weigh the same
-    /// (see [`Cluster::set_weights`]). If the number is another one at the next start, shards move accordingly.
+    /// (see [`Cluster::set_weights`]). If the node restarts with another capacity, shards move accordingly.
     pub fn capacity(mut self, capacity: u32) -> Self {
         self.settings.capacity = capacity;
         self
@@ -127,28 +154,30 @@ impl Builder {
     ///
     /// Shards are rebalanced when a node joins, or when capacities or weights change. The next ones follow once these
     /// are served by their new owners, or after [`acquire_timeout`](Timing::acquire_timeout). Shards whose owner is
-    /// gone or leaves are never held back.
+    /// gone or leaving are never delayed.
     ///
-    /// Without a limit rebalancing takes the least time: a shard pauses equally long however many move with it. Set one
-    /// if the [`acquire`](Service::acquire) hook loads something that others use as well: a database, a disk, a
-    /// network. The leader's own setting counts, so give all nodes the same.
+    /// Without a limit rebalancing is fastest: a shard's pause does not depend on how many move with it. Set a limit if the
+    /// [`acquire`](Service::acquire) hook puts load on a shared resource: a database, a disk, a network. The leader's setting
+    /// applies, so give all nodes the same.
     pub fn max_moves(mut self, shards: u32) -> Self {
         self.settings.max_moves = Some(shards);
         self
     }
 
-    /// Sets what the leader balances by: the number of shards and their [weights](Cluster::set_weights), or the work that they make,
-    /// as all nodes measure it. The leader's own setting counts, so give all nodes the same.
+    /// Sets what the leader balances: the number of shards and their [weights](Cluster::set_weights), or the load that the nodes
+    /// measure. The leader's setting applies, so give all nodes the same.
     ///
-    /// With [`Balance::Measured`] shards move only if that relieves the busiest node of a fifth of its work, or gives a node
-    /// twice as much as it has. So they do not wander with every difference.
+    /// With [`Balance::Measured`] shards move only if that relieves the busiest node of a fifth of its load, or doubles the load
+    /// of some node. So small fluctuations move nothing.
     pub fn balance(mut self, by: Balance) -> Self {
         self.settings.balance = by;
         self
     }
 
-    /// Lets a node join only when an operator says so with [`Order::Admit`](crate::Order::Admit). By default whoever has a certificate
-    /// joins at once. The nodes that form the cluster need no word. The leader's own setting counts, so give all nodes the same.
+    /// Lets a node join only after an operator has admitted it with [`Order::Admit`](crate::Order::Admit). By default any
+    /// node with a certificate joins at once. The founding nodes need no admission. The leader's setting applies, so give all
+    /// nodes the same.
+    #[doc(alias = "manual_admission")]
     pub fn admit_by_hand(mut self) -> Self {
         self.settings.admits_all = false;
         self
@@ -157,8 +186,8 @@ impl Builder {
     /// Sets the protocol's timing: a preset, [`Timing::lan`] by default, or values of your own, which
     /// [`start`](Self::start) checks against each other.
     ///
-    /// A rolling restart can change the timing, because the nodes of a cluster may differ in it: the leader's own
-    /// counts, and a new leader waits for leases that an earlier one made longer. Only
+    /// A rolling restart can change the timing, because nodes may differ in it: the leader's setting applies, and a new
+    /// leader waits out longer leases that an earlier one granted. Only
     /// [`clock_error`](Timing::clock_error) must hold for the clocks of *all* machines, on whichever node it is set.
     pub fn timing(mut self, timing: Timing) -> Self {
         self.settings.timing = timing;
@@ -166,6 +195,7 @@ impl Builder {
     }
 
     /// Makes this node a non-voter: it replicates the log and owns shards, but never votes or leads.
+    #[doc(alias("non_voting", "learner"))]
     pub fn non_voter(mut self) -> Self {
         self.settings.kind = MemberKind::NonVoter;
         self
@@ -186,7 +216,7 @@ impl Builder {
         self
     }
 
-    /// Registers the service that answers requests, under the name [`DEFAULT_SERVICE`].
+    /// Registers the service that handles requests, under the name [`DEFAULT_SERVICE`].
     pub fn service(self, service: impl Service) -> Self {
         self.named_service(DEFAULT_SERVICE, service)
     }
@@ -207,7 +237,7 @@ impl Builder {
 
     /// Sets where the node keeps its log: in memory by default, so that it is lost when the node stops.
     ///
-    /// Use [`Storage::dir`] for a cluster that must survive the end of all its processes. A non-member has no log.
+    /// Use [`Storage::dir`] for a cluster that must survive a restart of all its processes. A non-member has no log.
     pub fn storage(mut self, storage: Storage) -> Self {
         self.parts.storage = storage;
         self
@@ -220,10 +250,11 @@ impl Builder {
         self
     }
 
-    /// Sets the number that identifies this run of the node. Only simulations need this.
+    /// Sets the incarnation number of the node. Only simulations need this.
     ///
-    /// It must be larger than that of any earlier run under the same name. The default is the time of day, which
+    /// It must be larger than that of any earlier incarnation under the same name. The default is the wall-clock time, which
     /// usually is.
+    #[doc(alias = "incarnation")]
     pub fn boot_id(mut self, boot: BootId) -> Self {
         self.parts.boot = Some(boot);
         self
@@ -248,6 +279,15 @@ impl Builder {
     ///
     /// Returns as soon as the node runs. It joins the cluster in the background: [`Cluster::operational`] waits for
     /// that.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Config`] lists all invalid settings. The other variants report a transport that does not start, an unusable
+    /// data directory or state, or a missing tokio runtime.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: if the future is dropped, the transport may have been started and the data directory locked.
     pub async fn start(self) -> Result<Cluster, StartError> {
         driver::start(self.check().map_err(StartError::Config)?).await
     }

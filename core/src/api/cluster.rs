@@ -31,14 +31,54 @@ use crate::types::tags::{ENDPOINT_PREFIX, TagError, Tags};
 
 /// The application's handle to its node, and through it to the cluster. Cheap to clone; all clones are the same node.
 ///
-/// End with [`shutdown`](Self::shutdown). Dropping the last clone is the same as [`stop`](Self::stop), which looks like
-/// a crash to the other nodes.
+/// [`Cluster::builder`] creates one. The [crate page](crate) explains shards, owners and leases.
+///
+/// # Example
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use funk::{CallError, Cluster, Request};
+///
+/// async fn run(cluster: Cluster) -> Result<(), CallError> {
+///     if cluster.operational(Duration::from_secs(10)).await {
+///         println!("{} is up, with {:?}", cluster.node_id(), cluster.nodes());
+///     }
+///     let result = cluster.call(Request::key("cart-17", "get").idempotent()).await;
+///     println!("{}", cluster.shutdown(Duration::from_secs(8)).await);
+///
+///     let answer = result?;
+///     println!("{} responded at epoch {}", answer.owner, answer.epoch);
+///     Ok(())
+/// }
+/// ```
+///
+/// # Stopping a node
+///
+/// | Method | Hands shards over | Time limit | Use it |
+/// | --- | --- | --- | --- |
+/// | [`shutdown`](Self::shutdown) | yes | yes | to end a program: the usual choice |
+/// | [`leave`](Self::leave) | yes | no | if a complete hand-over matters more than exiting |
+/// | [`stop`](Self::stop) | no | immediate | to simulate a crash |
+///
+/// Dropping the last clone is the same as `stop`. To move a node's shards away and keep it running, use [`drain`](Self::drain).
+///
+/// # Inspecting the cluster
+///
+/// | Method | Returns | Use it |
+/// | --- | --- | --- |
+/// | [`nodes`](Self::nodes) | the names of the nodes that are up | to count or list live nodes |
+/// | [`members`](Self::members) | all known nodes, failed ones too, with addresses and tags | to choose or contact a node |
+/// | [`status`](Self::status) | a full report on this node and its view of the cluster | for monitoring and troubleshooting |
+/// | [`statuses`](Self::statuses) | that report from every node, over the network | to compare the nodes' views |
+///
+/// All but `statuses` read this node's local view, which may lag. Only a [`guard`](Self::guard) proves ownership of a shard.
 #[derive(Clone)]
 pub struct Cluster {
     node: Arc<Node>,
     /// Handles that services are given do not keep the node running.
     _keep_running: Option<Arc<KeepRunning>>,
-    /// Of the call that the handle was given for.
+    /// The context of the call that this handle was created for.
     context: Option<Arc<Context>>,
 }
 
@@ -57,7 +97,7 @@ impl fmt::Debug for Cluster {
 pub struct MemberInfo {
     /// The node's name, which stays the same when it restarts.
     pub node: NodeId,
-    /// Its latest run: every start has a new, larger number.
+    /// Its latest incarnation: every start has a new, larger number.
     pub boot: BootId,
     /// The address where its peers reach it.
     pub addr: SocketAddr,
@@ -65,7 +105,7 @@ pub struct MemberInfo {
     pub kind: MemberKind,
     /// Whether it is alive, according to gossip.
     pub state: MemberState,
-    /// Its tags: endpoints, its zone, and whatever else it says about itself.
+    /// Its tags: endpoints, its zone, and anything else that it publishes.
     pub tags: Arc<Tags>,
     /// Its share of the load relative to the other nodes; see [`Builder::capacity`](crate::Builder::capacity).
     pub capacity: u32,
@@ -77,7 +117,7 @@ pub struct MemberInfo {
     pub worker: Option<WorkerId>,
 }
 
-/// Who owns a shard and where, as far as this node knows. See [`Cluster::route`].
+/// A shard's owner and that owner's address, as far as this node knows. See [`Cluster::route`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Route {
     /// The owner in the committed shard map, or `None` if the shard has none.
@@ -105,6 +145,10 @@ pub struct Events(Option<broadcast::Receiver<Event>>);
 
 impl Events {
     /// Waits for the next event. Returns `None` once the node has stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: no event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Notice> {
         match self.0.as_mut()?.recv().await {
             Ok(event) => Some(Notice::Event(event)),
@@ -133,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// The same for one call: what the service calls in turn belongs to the same trace.
+    /// A service's handle for one call: calls made through it join that call's trace.
     pub(crate) fn for_call(node: &Arc<Node>, context: Context) -> Self {
         Self {
             context: Some(Arc::new(context)),
@@ -154,7 +198,7 @@ impl Cluster {
         &self.node.instance.node
     }
 
-    /// This node's name together with the number of this run.
+    /// This node's name and incarnation.
     pub fn instance(&self) -> &Instance {
         &self.node.instance
     }
@@ -195,6 +239,8 @@ impl Cluster {
     }
 
     /// Names of the nodes that are up (alive or suspect), this one included, sorted.
+    ///
+    /// Use [`members`](Self::members) for addresses, tags and nodes that are down, and [`status`](Self::status) for monitoring.
     pub fn nodes(&self) -> Vec<NodeId> {
         let status = self.node.status.load();
         let present = status.members.values().filter(|member| member.is_present());
@@ -203,6 +249,8 @@ impl Cluster {
 
     /// All nodes that gossip knows, sorted by name. Nodes that failed or left stay listed for
     /// [`stale_after`](crate::Timing::stale_after).
+    ///
+    /// Use [`nodes`](Self::nodes) if the names of the live nodes are enough, and [`status`](Self::status) for monitoring.
     pub fn members(&self) -> Vec<MemberInfo> {
         let map = self.shard_map();
         let cordons = self.node.routes.load().cordons.clone();
@@ -224,15 +272,22 @@ impl Cluster {
         status.members.values().map(info).collect()
     }
 
-    /// An endpoint that a node has published with [`set_endpoint`](Self::set_endpoint). Whether anything answers there
-    /// is not checked.
+    /// An endpoint that a node has published with [`set_endpoint`](Self::set_endpoint). Its reachability is not checked.
     pub fn endpoint(&self, node: &NodeId, name: &str) -> Option<String> {
         let status = self.node.status.load();
         let tags = &status.members.get(node)?.tags;
         tags.endpoint(name).map(str::to_owned)
     }
 
-    /// Publishes where something on this node is reached, such as an HTTP address, as its tag `ep.NAME`.
+    /// Publishes the address of something on this node, such as an HTTP server, as the tag `ep.NAME`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`set_tag`](Self::set_tag).
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`set_tag`](Self::set_tag).
     pub async fn set_endpoint(&self, name: &str, endpoint: &str) -> Result<(), TagError> {
         self.set_tag(&format!("{ENDPOINT_PREFIX}{name}"), Some(endpoint))
             .await
@@ -242,6 +297,14 @@ impl Cluster {
     /// two.
     ///
     /// Does nothing on a node that has stopped.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and changes nothing, if the name is empty or the tag exceeds the [limits](crate::limits) on size and number.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it does not cancel the change.
     pub async fn set_tag(&self, name: &str, value: Option<&str>) -> Result<(), TagError> {
         let (done, answer) = oneshot::channel();
         let command = Command::SetTag {
@@ -264,7 +327,7 @@ impl Cluster {
         Events(events.as_ref().map(broadcast::Sender::subscribe))
     }
 
-    /// The shard map in force, as far as this node knows. It does not change: call this again for a newer one.
+    /// The committed shard map, as far as this node knows. The value is a snapshot: call this again for a newer one.
     pub fn shard_map(&self) -> Arc<ShardMap> {
         self.node.routes.load().map.clone()
     }
@@ -296,19 +359,27 @@ impl Cluster {
 
     /// Returns a guard, the proof that this node owns the shard right now, or `None` if it does not.
     ///
-    /// While the guard exists, the shard is not given to another node, unless this node falls silent and its lease has
-    /// lapsed. Do not hold it for long: if the shard is due elsewhere, the hand-over waits for the guard, and is put
-    /// off after [`drain_timeout`](crate::Timing::drain_timeout).
+    /// While the guard exists, the shard is not given to another node, unless this node becomes unreachable and its lease
+    /// expires. Do not hold it for long: a hand-over waits for the guard, and is postponed after
+    /// [`drain_timeout`](crate::Timing::drain_timeout).
     pub fn guard(&self, shard: ShardId) -> Option<ShardGuard> {
         ShardGuard::take(&self.node, shard)
     }
 
-    /// Sends a request to the owner of its shard, whichever node that is, and returns the answer.
+    /// Sends `request` to the node that owns its shard and returns the response.
     ///
-    /// Until the deadline it waits while there is no leader or no owner, or while the shard is being handed over.
-    /// Requests that certainly were not executed are tried again, and lost answers are fetched again. Once this has
-    /// returned, the request is not executed any more, whatever the outcome. Dropping the future abandons the call: the
-    /// request may then still be executed until its deadline.
+    /// Waits through elections and hand-overs until the request's deadline. It retries attempts that certainly did not run,
+    /// and fetches lost responses again. Once this returns, the request can no longer run.
+    ///
+    /// # Errors
+    ///
+    /// After [`CallError::Ambiguous`] the request may have run. After [`CallError::Service`] it ran and failed. After any
+    /// other error it did not run; see [`CallError::is_retryable`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: if the future is dropped, the request may have run in whole or in part, and may still run until its
+    /// deadline. Prefer [`Request::deadline`] to a timeout around the call.
     pub async fn call(&self, request: Request) -> Result<Answer, CallError> {
         let environment = &self.node.environment;
         let call = pin!(environment.scope(routing::call(&self.node, request, self.context())));
@@ -319,7 +390,16 @@ impl Cluster {
     /// Returns once it is applied on this one.
     ///
     /// An entry has at most [`MAX_APP_ENTRY_BYTES`](crate::limits::MAX_APP_ENTRY_BYTES). For writes that belong to a
-    /// shard use [`ShardGuard::propose`], which refuses them if the shard has changed its owner.
+    /// shard use [`ShardGuard::propose`], which rejects them if the shard has changed its owner.
+    ///
+    /// # Errors
+    ///
+    /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied, now or later. After any other
+    /// error it is never applied. Gives up after [`PROPOSE_DEADLINE`](crate::call::PROPOSE_DEADLINE).
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
         let propose = proposals::propose(&self.node, None, bytes.into());
         self.node.environment.scope(propose).await
@@ -333,9 +413,17 @@ impl Cluster {
     /// needs, and no more at a time than [`Builder::max_moves`](crate::Builder::max_moves) allows. A shard that is far
     /// heavier than the others makes the balance that coarse.
     ///
-    /// Returns once a map with these weights is in force on this node. They stay in force through any failure, until
-    /// others are set. Weights that are all equal are the same as none. If weights are set from several places at once,
-    /// the last ones that reach the leader count.
+    /// Returns once this node has seen a map with these weights committed. They survive any failure, until others are set.
+    /// Equal weights are the same as none. Of concurrent calls, the last one to reach the leader wins.
+    ///
+    /// # Errors
+    ///
+    /// [`WeightsError::Count`] and [`WeightsError::Range`] reject invalid weights. After [`WeightsError::NotInForce`] (a timeout)
+    /// and [`WeightsError::Stopped`] the weights may still be committed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the weights may or may not be committed. Repeating the call is safe.
     pub async fn set_weights(&self, weights: &[u32]) -> Result<(), WeightsError> {
         let set = weights::set(&self.node, weights);
         self.node.environment.scope(set).await
@@ -343,14 +431,31 @@ impl Cluster {
 
     /// Cordons a node, this one or another: it keeps the shards it has, but gets no new ones.
     ///
-    /// Returns once the cordon is in force. It survives restarts of the node and changes of leader, and lasts until
+    /// Returns once the cordon is committed. It survives restarts of the node and changes of leader, and lasts until
     /// [`uncordon`](Self::uncordon) or until the node has left the cluster. If the owner of a shard dies while all
     /// other nodes are cordoned, that shard is not served until one of them is uncordoned.
+    ///
+    /// # Errors
+    ///
+    /// [`CordonError::Unknown`] if no node of this name can own shards. After [`CordonError::NotInForce`] (a timeout) and
+    /// [`CordonError::Stopped`] the change may still be committed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the change may or may not be committed. Repeating the call is safe.
     pub async fn cordon(&self, node: &NodeId) -> Result<(), CordonError> {
         self.set_cordon(node, Some(Cordon::Cordoned)).await
     }
 
     /// Lifts a node's cordon or drain: it gets its share of the shards again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`cordon`](Self::cordon).
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`cordon`](Self::cordon).
     pub async fn uncordon(&self, node: &NodeId) -> Result<(), CordonError> {
         self.set_cordon(node, None).await
     }
@@ -364,6 +469,15 @@ impl Cluster {
     /// Returns once the node has no shards. As in any change, a shard whose guards are held for longer than
     /// [`drain_timeout`](crate::Timing::drain_timeout) moves later. If no other node may have the shards, all of them
     /// stay.
+    ///
+    /// # Errors
+    ///
+    /// As for [`cordon`](Self::cordon), and [`CordonError::StillOwns`] if the node still has shards after
+    /// [`DRAIN_DEADLINE`](crate::cordon::DRAIN_DEADLINE). The drain then continues.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the drain may or may not be committed; a committed drain continues. Repeating the call is safe.
     pub async fn drain(&self, node: &NodeId) -> Result<(), CordonError> {
         self.set_cordon(node, Some(Cordon::Drained)).await
     }
@@ -373,20 +487,41 @@ impl Cluster {
         self.node.environment.scope(set).await
     }
 
-    /// Orders something about shards and nodes, as an operator does: pins a shard to a node, keeps shards from moving, has another
-    /// node lead, removes or admits a node. `funk ctl` gives the same orders.
+    /// Runs an admin command: pins a shard to a node, freezes rebalancing, transfers leadership, or removes or admits a node.
+    /// `funk ctl` sends the same commands.
     ///
-    /// Returns once it is done, or after [`ORDER_DEADLINE`](crate::orders::ORDER_DEADLINE).
+    /// Returns once the command has taken effect.
+    ///
+    /// # Errors
+    ///
+    /// [`OrderError::NotDone`] after [`ORDER_DEADLINE`](crate::orders::ORDER_DEADLINE), though the command may still take effect.
+    /// The other variants of [`OrderError`] say why it was rejected or interrupted.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command may or may not take effect. Repeating it is safe, but a second
+    /// [`Order::StepDown`] that names no successor transfers leadership again.
+    #[doc(alias("admin", "command"))]
     pub async fn order(&self, order: Order) -> Result<(), OrderError> {
         let given = orders::give(&self.node, order);
         self.node.environment.scope(given).await
     }
 
-    /// Writes everything that this node's log and state hold into a data directory, which must be new or empty.
+    /// Exports this node's log and state to a data directory.
     ///
-    /// This is for the loss of a majority if this node keeps its log in memory: stop it afterwards, make a new cluster from the
-    /// directory with `funk recover` or [`recover::force_new_cluster`](crate::recover::force_new_cluster), and start the node again
-    /// with [`Storage::dir`](crate::Storage::dir).
+    /// Use it after the loss of a majority if this node keeps its log in memory: stop the node afterwards, form a new cluster
+    /// from the directory with `funk recover` or [`recover::force_new_cluster`](crate::recover::force_new_cluster), and
+    /// restart the node with [`Storage::dir`](crate::Storage::dir).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is not empty or cannot be written, or if the node has no log: it is a non-member, or has not
+    /// joined yet.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it does not cancel the export, which continues on another thread.
+    #[doc(alias = "export")]
     pub async fn save(&self, dir: impl AsRef<Path>) -> Result<(), StorageError> {
         let dir = dir.as_ref();
         let Some(raft) = self.node.raft.load_full() else {
@@ -396,31 +531,41 @@ impl Cluster {
         raft.save(&self.node.cluster, dir).await
     }
 
-    /// Hands leadership to another node, if this one leads. Returns at once: [`Event::LeaderChanged`] tells when it has
-    /// happened. [`Order::StepDown`] does the same from any node, and waits for it.
+    /// Transfers leadership to another node, if this one leads. Returns at once: [`Event::LeaderChanged`] reports the
+    /// result. [`Order::StepDown`] does the same from any node, and waits for it.
+    #[doc(alias = "transfer_leadership")]
     pub fn step_down(&self) {
         let _ = self.node.commands.send(Command::StepDown);
     }
 
-    /// Shuts the node down gracefully: hands its shards to other nodes, leaves the cluster, then stops. Takes `within`
-    /// at most, or little more.
+    /// Shuts the node down gracefully: hands its shards over, leaves the cluster, then stops. Takes at most slightly
+    /// longer than `timeout`. Prefer this to [`leave`](Self::leave), which has no time limit, and [`stop`](Self::stop), which
+    /// looks like a crash.
     ///
-    /// The returned [`Ending`] says how far it got. Calls that this node delivers are answered before it stops. If
-    /// nobody can take the shards, or three quarters of the time are up, the node puts them down by itself, and
-    /// [`release`](crate::Service::release) runs all the same. All nodes may be shut down at once: each ends as soon as
+    /// The returned [`Ending`] reports how far it got. Calls that this node delivers complete before it stops. If no node can
+    /// take the shards, or three quarters of the time have passed, the node releases them without a successor, and
+    /// [`release`](crate::Service::release) still runs. All nodes may be shut down at once: each stops as soon as
     /// `release` has run for all shards of all nodes.
     ///
-    /// Process supervisors kill a program that has not ended after a while, often ten seconds: allow less.
-    pub async fn shutdown(&self, within: Duration) -> Ending {
-        let shutdown = shutdown::shutdown(&self.node, within);
+    /// Process supervisors kill a program after a grace period, often ten seconds: choose a shorter timeout.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, the node keeps leaving even if it is dropped, but `timeout` is no longer enforced.
+    pub async fn shutdown(&self, timeout: Duration) -> Ending {
+        let shutdown = shutdown::shutdown(&self.node, timeout);
         self.node.environment.scope(shutdown).await
     }
 
     /// Leaves the cluster, however long that takes: the node's shards move elsewhere, it is removed from the raft
     /// group, then it stops.
     ///
-    /// [`shutdown`](Self::shutdown) does the same within a time limit. This waits as long as other nodes stay but there
-    /// is no quorum, or none of them may have the shards.
+    /// Prefer [`shutdown`](Self::shutdown), which does the same within a time limit. This method waits indefinitely if other
+    /// nodes stay but have no quorum, or if none of them may take the shards.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, the node keeps leaving even if it is dropped.
     pub async fn leave(&self) {
         let (done, left) = oneshot::channel();
         let _ = self.node.commands.send(Command::Leave(done));
@@ -430,8 +575,13 @@ impl Cluster {
     /// Stops the node at once, which looks like a crash to the others. Programs should end with
     /// [`shutdown`](Self::shutdown) instead.
     ///
-    /// Calls to this node break off, its shards are not served until its lease has lapsed, and
-    /// [`release`](crate::Service::release) does not run. Returns once nothing of the node runs any more.
+    /// Calls to this node are aborted, its shards are not served until its lease has expired, and
+    /// [`release`](crate::Service::release) does not run. Returns once all of the node's tasks have ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, the node stops even if it is dropped.
+    #[doc(alias = "abort")]
     pub async fn stop(&self) {
         let (done, stopped) = oneshot::channel();
         let _ = self.node.commands.send(Command::Stop(Some(done)));
@@ -440,6 +590,11 @@ impl Cluster {
 
     /// Returns a future that completes when the node has stopped, for whatever reason. It does not keep the node
     /// running.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
+    #[doc(alias = "stopped")]
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut events = self.events();
         async move { while events.next().await.is_some() {} }
@@ -449,7 +604,7 @@ impl Cluster {
     /// for an entry of its log, or one of its essential tasks panicked (also in a tracing subscriber). The program should exit
     /// then, so that it is restarted.
     ///
-    /// `None` if it runs, has left, was stopped, or gave way to a newer run.
+    /// `None` if the node is running, has left, was stopped, or was superseded by a newer incarnation.
     pub fn failure(&self) -> Option<&str> {
         self.node.failure.get().map(String::as_str)
     }
@@ -464,11 +619,16 @@ impl Cluster {
         self.node.spawn_supervised(what, task)
     }
 
-    /// Waits until the node is operational: it knows the leader and the shard map in force, holds a valid lease, and serves the
+    /// Waits until the node is operational: it knows the leader and the committed shard map, holds a valid lease, and serves the
     /// shards that the map gives it.
     ///
-    /// Returns `false` if `patience` ran out first, or the node stopped.
-    pub async fn operational(&self, patience: Duration) -> bool {
+    /// Returns `false` if `timeout` passes first, or the node stops.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
+    #[doc(alias = "wait_ready")]
+    pub async fn operational(&self, timeout: Duration) -> bool {
         let mut events = self.events();
         let wait = async {
             while self.state() != NodeState::Operational || !self.serves_its_shards() {
@@ -480,7 +640,7 @@ impl Cluster {
         };
         self.node
             .environment
-            .timeout(patience, wait)
+            .timeout(timeout, wait)
             .await
             .unwrap_or(false)
     }
@@ -496,12 +656,18 @@ impl Cluster {
         self.node.routes.load().pending
     }
 
-    /// The node's status at this moment, as `funk status` shows it.
+    /// A report on this node and its view of the cluster, as `funk status` shows it.
+    ///
+    /// It is meant for monitoring and troubleshooting. To list nodes, use [`nodes`](Self::nodes) or [`members`](Self::members).
     pub fn status(&self) -> crate::telemetry::status::NodeStatus {
         crate::telemetry::status::of(&self.node)
     }
 
-    /// Asks all nodes for their status, each for a second at most. Those that do not answer are missing.
+    /// Requests the [`status`](Self::status) of every node. Nodes that do not respond within a second are omitted.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the requests change nothing.
     pub async fn statuses(
         &self,
     ) -> std::collections::BTreeMap<NodeId, crate::telemetry::status::NodeStatus> {
@@ -509,14 +675,14 @@ impl Cluster {
         self.node.environment.scope(asked).await
     }
 
-    /// The last 1,000 changes of the shard map that this node has seen since it started, the oldest first: why shards moved, which,
-    /// and how long that took. `funk ctl history` shows them.
+    /// The last 1,000 changes of the shard map that this node has seen since it started, the oldest first: why shards moved,
+    /// which, and how long that took. `funk ctl history` shows them.
     pub fn history(&self) -> Vec<crate::telemetry::map_history::MapChange> {
         self.node.history.all()
     }
 
     /// Counters of rare events since this node started, by name, for metrics and for troubleshooting: dropped or
-    /// malformed messages, refused grants, lapsed leases and the like.
+    /// malformed messages, rejected grants, expired leases and the like.
     pub fn counters(&self) -> std::collections::BTreeMap<&'static str, u64> {
         crate::telemetry::status::counters(&self.node)
     }

@@ -1,5 +1,4 @@
-//! Where nodes offer something besides calls, for clients that speak other protocols: lists that follow the cluster, and a
-//! wait for the owner of a shard.
+//! Service discovery for other protocols: watching the endpoints that nodes publish, and finding that of a shard's owner.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -14,8 +13,8 @@ use crate::node::Node;
 use crate::types::call::CallError;
 use crate::types::ids::{Epoch, Instance, NodeId, ShardId};
 
-/// How often a client asks for the list.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+/// How often a client polls the list.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The nodes that offer an endpoint, by name, and where.
 type Offers = BTreeMap<NodeId, String>;
@@ -26,7 +25,7 @@ type Offers = BTreeMap<NodeId, String>;
 pub struct EndpointChange {
     /// The node.
     pub node: NodeId,
-    /// Where it offers the endpoint from now on, or `None` if it does not any more, or has gone.
+    /// Its endpoint from now on, or `None` if it has withdrawn the endpoint or is gone.
     pub endpoint: Option<String>,
 }
 
@@ -38,7 +37,7 @@ pub struct Endpoints {
     name: String,
     source: Source,
     known: Offers,
-    coming: VecDeque<EndpointChange>,
+    pending: VecDeque<EndpointChange>,
 }
 
 enum Source {
@@ -54,9 +53,13 @@ impl fmt::Debug for Endpoints {
 
 impl Endpoints {
     /// Waits for the next change. Returns `None` once the node has stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: no change is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<EndpointChange> {
-        while self.coming.is_empty() {
-            let now = self.source.other_than(&self.name, &self.known).await?;
+        while self.pending.is_empty() {
+            let now = self.source.changed_from(&self.name, &self.known).await?;
             let before = std::mem::replace(&mut self.known, now);
             let gone = before.keys().filter(|node| !self.known.contains_key(*node));
             let gone = gone.map(|node| (node, None));
@@ -69,15 +72,15 @@ impl Endpoints {
                 node: node.clone(),
                 endpoint,
             });
-            self.coming.extend(changes);
+            self.pending.extend(changes);
         }
-        self.coming.pop_front()
+        self.pending.pop_front()
     }
 }
 
 impl Source {
-    /// Who offers the endpoint, as soon as it is not what was known.
-    async fn other_than(&mut self, name: &str, known: &Offers) -> Option<Offers> {
+    /// Waits until the offers differ from `known`, and returns them.
+    async fn changed_from(&mut self, name: &str, known: &Offers) -> Option<Offers> {
         match self {
             Self::Node(changes) => loop {
                 let offers = offers(&changes.node, name);
@@ -91,7 +94,7 @@ impl Source {
                 if let Some(offers) = offers.filter(|offers| offers != known) {
                     return Some(offers);
                 }
-                client.environment().sleep(ASK_EVERY).await;
+                client.environment().sleep(POLL_INTERVAL).await;
             },
         }
     }
@@ -107,7 +110,7 @@ fn offers(node: &Node, name: &str) -> Offers {
     offers.collect()
 }
 
-/// Whatever may change what a node knows of others.
+/// Notifications that may change a node's view of its peers.
 struct Changes {
     node: Arc<Node>,
     events: Events,
@@ -132,7 +135,7 @@ impl Changes {
     }
 }
 
-/// Where the owner of a shard offers an endpoint. See [`Cluster::owner_endpoint`].
+/// The endpoint of a shard's owner. See [`Cluster::owner_endpoint`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct OwnerEndpoint {
@@ -145,25 +148,33 @@ pub struct OwnerEndpoint {
 }
 
 impl Cluster {
-    /// Follows who offers an endpoint, this node included. See [`set_endpoint`](Self::set_endpoint).
+    /// Watches which nodes offer an endpoint, this one included. See [`set_endpoint`](Self::set_endpoint).
     pub fn endpoints(&self, name: &str) -> Endpoints {
         Endpoints {
             name: name.to_owned(),
             source: Source::Node(Changes::of(self)),
             known: Offers::new(),
-            coming: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 
-    /// Waits until the shard has an owner that offers this endpoint, and returns where: for requests that go to the owner by
-    /// another protocol.
+    /// Waits until the shard has an owner that offers this endpoint, and returns it. Use this for requests that reach the owner
+    /// by another protocol.
     ///
-    /// The owner may be another one when the request arrives there. So it must take a [guard](Self::guard) before it answers.
+    /// The shard may move before the request arrives, so the receiver must take a [guard](Self::guard) before it responds.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Deadline`] after `timeout`, [`CallError::NoSuchShard`], or [`CallError::Stopped`] if this node stops.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
     pub async fn owner_endpoint(
         &self,
         shard: ShardId,
         name: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<OwnerEndpoint, CallError> {
         let mut changes = Changes::of(self);
         let mut waited_for = String::new();
@@ -176,7 +187,7 @@ impl Cluster {
                 changes.next().await.ok_or(CallError::Stopped)?;
             }
         };
-        let waited = self.environment().timeout(within, wait).await;
+        let waited = self.environment().timeout(timeout, wait).await;
         waited.unwrap_or(Err(CallError::Deadline { waited_for }))
     }
 }
@@ -213,15 +224,15 @@ fn find_owner(
 }
 
 impl Client {
-    /// Follows who offers an endpoint. Asks the cluster every second; while no node answers, the list stays as it is.
+    /// Watches which nodes offer an endpoint. Polls the cluster every second; while no node responds, the list is unchanged.
     ///
-    /// Nodes of the first release do not tell clients of endpoints.
+    /// Nodes of protocol version 1 do not report endpoints to clients.
     pub fn endpoints(&self, name: &str) -> Endpoints {
         Endpoints {
             name: name.to_owned(),
             source: Source::Client(self.clone()),
             known: Offers::new(),
-            coming: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 }

@@ -21,7 +21,39 @@ use crate::types::time::Time;
 ///
 /// The guard's [`epoch`](Self::epoch) is a fencing token: it grows with every change of owner. Pass it to every store
 /// that other owners write to as well, and have that store refuse lower tokens (the idea is Chubby's sequencer). A
-/// process that is paused in the middle of a write may finish it after its lease has lapsed.
+/// process that is suspended in the middle of a write may finish it after its lease has expired.
+///
+/// A guard excludes other nodes, not other tasks: this node can hold any number of guards for one shard.
+///
+/// # Example
+///
+/// A [`Service`](crate::Service) receives a guard with each request. Background work takes one from
+/// [`Cluster::guard`](crate::Cluster::guard):
+///
+/// ```
+/// use funk::{Cluster, Epoch, ShardId};
+///
+/// # async fn delete_old_rows(_: ShardId, _: Epoch) {}
+/// async fn clean_up(cluster: &Cluster, shard: ShardId) {
+///     let Some(guard) = cluster.guard(shard) else {
+///         return; // This node does not serve the shard.
+///     };
+///     tokio::select! {
+///         // The database rejects the write if it has seen a higher token.
+///         () = delete_old_rows(guard.shard(), guard.epoch()) => {}
+///         // Give way to a hand-over, and stop if the lease expires.
+///         () = guard.draining() => {}
+///     }
+/// }
+/// ```
+///
+/// # Which future to await
+///
+/// | Method | Completes when the guard expires, or | Then |
+/// | --- | --- | --- |
+/// | [`draining`](Self::draining) | a hand-over begins | finish soon, and drop the guard |
+/// | [`ended`](Self::ended) | a hand-over has waited too long | stop at once |
+/// | [`lapsed`](Self::lapsed) | (nothing else) | stop at once: another node may own the shard |
 pub struct ShardGuard {
     lease: LeaseHold,
     entry: Entry,
@@ -31,26 +63,26 @@ pub struct ShardGuard {
 struct LeaseHold {
     node: Arc<Node>,
     generation: u64,
-    /// Rule S6: a lapse is final.
-    lapsed: AtomicBool,
+    /// Rule S6: expiry is final.
+    expired: AtomicBool,
 }
 
 impl LeaseHold {
     fn valid_until(&self) -> Option<Time> {
-        if self.lapsed.load(Ordering::Relaxed) {
+        if self.expired.load(Ordering::Relaxed) {
             return None;
         }
         let until = self.node.lease.until(self.generation);
         let until = until.filter(|&until| self.node.environment.now() < until);
         if until.is_none() {
-            self.lapsed.store(true, Ordering::Relaxed);
+            self.expired.store(true, Ordering::Relaxed);
         }
         until
     }
 
-    /// Waits for a lapse, or until `ended`. Looks again at each change: an election, or a sleep of the machine,
-    /// makes the lease end earlier than it was to.
-    async fn lapsed_or(&self, ended: impl Fn() -> bool) {
+    /// Waits until the lease expires or `ended` returns `true`. Checks again at each change: an election or a suspension of the
+    /// machine can make the lease expire earlier than planned.
+    async fn expired_or(&self, ended: impl Fn() -> bool) {
         let mut changes = self.node.changes.subscribe();
         while !ended() {
             let environment = &self.node.environment;
@@ -68,7 +100,7 @@ impl LeaseHold {
     }
 }
 
-/// What ends a future that the library runs under a guard, seen from outside that future.
+/// Detects, from outside, when a future that the library runs under a guard must be cancelled.
 pub(crate) struct GuardWatch {
     lease: LeaseHold,
     table: Arc<ServingTable>,
@@ -76,22 +108,22 @@ pub(crate) struct GuardWatch {
 }
 
 impl GuardWatch {
-    /// Whether the lease has not lapsed.
+    /// Whether the lease is still valid.
     pub(crate) fn is_valid(&self) -> bool {
         self.lease.valid_until().is_some()
             || mutated(Mutant::LeaseUnchecked)
             || mutated(Mutant::FutureOutlivesLease)
     }
 
-    /// The service has worked for so long on a request of the shard.
+    /// Records the time that the service spent on a request for the shard.
     pub(crate) fn record_work(&self, busy: Duration) {
         self.table.record_work(self.shard, busy);
     }
 
-    /// Waits for a lapse, or for a drain that takes too long.
+    /// Waits until the lease expires or a drain takes too long.
     pub(crate) async fn ended(&self) {
         let cancelled = || self.table.is_cancelled(self.shard);
-        self.lease.lapsed_or(cancelled).await;
+        self.lease.expired_or(cancelled).await;
     }
 
     async fn ended_owned(self) {
@@ -115,7 +147,7 @@ impl ShardGuard {
         let lease = LeaseHold {
             node: node.clone(),
             generation,
-            lapsed: AtomicBool::new(false),
+            expired: AtomicBool::new(false),
         };
         Some(Self { lease, entry })
     }
@@ -126,18 +158,19 @@ impl ShardGuard {
     }
 
     /// The fencing token under which this node owns the shard.
+    #[doc(alias("fencing_token", "token"))]
     pub fn epoch(&self) -> Epoch {
         self.entry.epoch
     }
 
-    /// Number of the lease that this guard depends on. It grows with every lapse, and guards of an earlier number are
-    /// void for good.
+    /// Generation of the lease that this guard depends on. It increases whenever the lease expires, and guards of an earlier
+    /// generation never become valid again.
     pub fn lease_generation(&self) -> u64 {
         self.lease.generation
     }
 
-    /// Until when the guard is valid, on this node's lease clock. Renewals of the lease move it on. `None` if the guard
-    /// has lapsed, which is final.
+    /// When the guard expires, on this node's lease clock. Lease renewals extend it. `None` if the guard has expired, which is
+    /// final.
     pub fn valid_until(&self) -> Option<Time> {
         self.lease.valid_until()
     }
@@ -147,24 +180,38 @@ impl ShardGuard {
         self.valid_until().is_some()
     }
 
-    /// Waits until the guard lapses. While the lease is renewed, that never happens.
+    /// Waits until the guard expires. While the lease is renewed, that never happens.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
+    #[doc(alias = "expired")]
     pub async fn lapsed(&self) {
         let environment = self.lease.node.environment.clone();
-        environment.scope(self.lease.lapsed_or(|| false)).await;
+        environment.scope(self.lease.expired_or(|| false)).await;
     }
 
-    /// Waits until the shard is to go to another node, or the guard lapses. Long work, such as a connection that stays open,
-    /// should then come to an end and drop the guard: the hand-over waits for it.
+    /// Waits until a hand-over of the shard begins, or the guard expires. Long-running work, such as an open connection,
+    /// should then finish and drop the guard: the hand-over waits for it.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
     pub async fn draining(&self) {
         let environment = self.lease.node.environment.clone();
         let is_closed = || !self.entry.table().is_open(self.shard());
-        environment.scope(self.lease.lapsed_or(is_closed)).await;
+        environment.scope(self.lease.expired_or(is_closed)).await;
     }
 
-    /// Returns a future that completes when work under this guard must end at once: the guard has lapsed, or a hand-over has
+    /// Returns a future that completes when work under this guard must stop at once: the guard has expired, or a hand-over has
     /// waited for it for most of [`drain_timeout`](crate::Timing::drain_timeout).
     ///
-    /// The library drops the future of a [`Service`](crate::Service) then. This is for tasks of your own that have the guard.
+    /// The library drops the future of a [`Service`](crate::Service) then. Use this in your own tasks that hold a guard.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the future only waits.
+    #[doc(alias = "cancelled")]
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let (watch, environment) = (self.watch(), self.lease.node.environment.clone());
         async move { environment.scope(watch.ended_owned()).await }
@@ -175,7 +222,7 @@ impl ShardGuard {
             lease: LeaseHold {
                 node: self.lease.node.clone(),
                 generation: self.lease.generation,
-                lapsed: AtomicBool::new(false),
+                expired: AtomicBool::new(false),
             },
             table: self.entry.table().clone(),
             shard: self.shard(),
@@ -187,6 +234,16 @@ impl ShardGuard {
     ///
     /// An entry has at most [`MAX_APP_ENTRY_BYTES`](crate::limits::MAX_APP_ENTRY_BYTES). See
     /// [`ReplicatedState`](crate::ReplicatedState).
+    ///
+    /// # Errors
+    ///
+    /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied. After any other error it is
+    /// never applied. [`ProposeError::Lapsed`] and [`ProposeError::Stale`] mean that the guard is no longer valid: drop it.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: if the future is dropped, the entry may still be applied. The node serves the next request for the shard
+    /// only once that is decided (rule C5).
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
         if !self.is_valid() {
             return Err(ProposeError::Lapsed);

@@ -1,4 +1,4 @@
-//! [`Service`], which answers requests for the shards that a node owns.
+//! [`Service`], which handles requests for the shards that a node owns.
 
 use std::fmt;
 use std::future::Future;
@@ -32,9 +32,9 @@ pub struct ServiceRequest {
     pub key: Bytes,
     /// The body that the caller sent.
     pub body: Bytes,
-    /// The node that sent the request. For the call of a client, the node that the client asked.
+    /// The node that sent the request. For a client's call, the node that the client contacted.
     pub from: NodeId,
-    /// How much longer the caller waits for the answer.
+    /// Time until the request's deadline.
     pub time_left: Duration,
     /// A handle for calls and proposals that the service makes itself. It does not keep the node running. Calls made with it
     /// belong to the trace of this one (`traceparent` and `tracestate` in its [metadata](Self::metadata)), unless they name
@@ -43,9 +43,9 @@ pub struct ServiceRequest {
 }
 
 impl ServiceRequest {
-    /// Who made the call, wherever it came in: decide by this who may do what.
+    /// The authenticated origin of the call, whichever node forwarded it. Use this for authorization.
     ///
-    /// Nodes of the first release do not say it. What they pass on for a client looks like a call of their own.
+    /// Protocol version 1 does not carry it: a client's call that such a node forwards looks like that node's own call.
     pub fn caller(&self) -> Caller {
         let context = self.cluster.context();
         context.map_or_else(
@@ -54,7 +54,7 @@ impl ServiceRequest {
         )
     }
 
-    /// What the caller has sent along, see [`Request::metadata`](crate::Request::metadata).
+    /// The metadata that the caller attached with [`Request::metadata`](crate::Request::metadata).
     pub fn metadata(&self) -> &Metadata {
         let context = self.cluster.context();
         context.map_or(Metadata::NONE, |context| &context.metadata)
@@ -74,11 +74,11 @@ impl<T: Into<String>> From<T> for ServiceError {
 
 /// Why an [`acquire`](Service::acquire) hook could not make its shards ready.
 ///
-/// After an error none of the shards that the hook was given is served. If the error names the shards that are to
-/// blame, the hook runs again at once for the others, and they are served when it returns `Ok`.
+/// After an error none of the shards that the hook was given is served. If the error names the shards that failed, the
+/// hook runs again at once for the others, and they are served when it returns `Ok`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcquireError {
-    /// The shards that are to blame. Empty means all that the hook was given.
+    /// The shards that failed. Empty means all that the hook was given.
     pub shards: Vec<ShardId>,
     /// The reason, for the log and for callers that wait for one of the shards.
     pub reason: String,
@@ -101,20 +101,78 @@ impl<T: Into<String>> From<T> for AcquireError {
     }
 }
 
-/// An application's service: it answers the requests for the shards that its node owns.
+/// An application's service: it handles the requests for the shards that its node owns.
 ///
-/// Only [`call`](Self::call) is required; implement the methods as `async fn`. A cluster can have several services,
-/// told apart by name. All methods may themselves [`call`](Cluster::call) and [`propose`](Cluster::propose).
+/// Only [`call`](Self::call) is required; implement the methods as `async fn`. A cluster can have several services, each
+/// with its own name. All methods may themselves [`call`](Cluster::call) and [`propose`](Cluster::propose).
+///
+/// # Concurrency
+///
+/// **Requests run concurrently on the owner, even those for the same key.** The cluster guarantees one owner for a shard, not
+/// one request at a time, and it does not order calls that are in flight together. So:
+///
+/// - Protect state as in any multi-threaded server. Two requests that each read a value, change it and write it back lose an
+///   update unless they hold a lock from the read to the write. Across an `.await`, that takes an async mutex.
+/// - A local lock is enough, because no other node serves the shard.
+/// - The fencing token does not help here: all requests on one owner have the same token.
+/// - A request can be [cancelled](Self::call) at any `.await`, so keep the state consistent at each of them.
+///
+/// # Example
+///
+/// A counter for each key. The counters are in memory only, so they restart from zero when their shard moves. A real service
+/// would load them in `acquire`, and store each change before it responds: `release` does not run after a crash.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::sync::Mutex;
+///
+/// use bytes::Bytes;
+/// use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest, ShardId};
+///
+/// struct Counters(Mutex<BTreeMap<ShardId, BTreeMap<Bytes, u64>>>);
+///
+/// impl Service for Counters {
+///     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
+///         let empty = shards.iter().map(|owned| (owned.shard, BTreeMap::new()));
+///         self.0.lock().unwrap().extend(empty);
+///         Ok(())
+///     }
+///
+///     async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
+///         // The lock makes the increment atomic among concurrent requests.
+///         let mut shards = self.0.lock().unwrap();
+///         let counters = shards.get_mut(&request.guard.shard()).ok_or("shard not acquired")?;
+///         let count = counters.entry(request.key).or_default();
+///         *count += 1;
+///         Ok(count.to_string().into())
+///     }
+///
+///     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
+///         for owned in shards {
+///             self.0.lock().unwrap().remove(&owned.shard);
+///         }
+///     }
+/// }
+///
+/// let builder = Cluster::builder("counters", "n1").service(Counters(Mutex::default()));
+/// ```
 pub trait Service: Send + Sync + 'static {
-    /// Answers one request. Runs on the owner of the shard, and only while that node is the owner.
+    /// Handles one request. Runs on the owner of the shard, only while that node is the owner, and
+    /// [concurrently](Service#concurrency) with other requests.
     ///
-    /// The future is dropped when the lease lapses, or when it holds up a hand-over for most of
-    /// [`drain_timeout`](crate::Timing::drain_timeout). The caller then gets
-    /// [`Ambiguous`](crate::call::CallError::Ambiguous), unless the request is [idempotent](crate::Request::idempotent)
-    /// and can be sent to the new owner. A panic is caught and is `Ambiguous` as well.
+    /// A process that is suspended in the middle of a write can still finish that write late. Storage that other owners
+    /// write to as well must therefore check the fencing token ([`ShardGuard::epoch`]) and reject lower ones.
     ///
-    /// A process that is paused in the middle of a write can still finish that write late. Storage that other owners
-    /// write to as well must therefore check the fencing token ([`ShardGuard::epoch`]) and refuse lower ones.
+    /// # Errors
+    ///
+    /// The caller receives an error as [`CallError::Service`](crate::CallError::Service). A panic is caught, and the caller
+    /// gets [`Ambiguous`](crate::CallError::Ambiguous).
+    ///
+    /// # Cancel safety
+    ///
+    /// The future must tolerate being dropped. That happens at the request's deadline, when the lease expires, and when the
+    /// request delays a hand-over for most of [`drain_timeout`](crate::Timing::drain_timeout). The caller then gets
+    /// `Ambiguous`, unless the request is [idempotent](crate::Request::idempotent) and can be sent to the new owner in time.
     fn call(
         &self,
         request: ServiceRequest,
@@ -126,9 +184,11 @@ pub trait Service: Send + Sync + 'static {
     /// ([`AcquireError`]) it runs again at once for the others, so it may be called for a shard that it has already
     /// made ready.
     ///
-    /// The shards that an error names stay unserved and are tried again at growing intervals; after a few failures the
-    /// leader places them elsewhere. The same goes for all of them after any other error, a panic, or a run that takes
-    /// longer than [`acquire_timeout`](crate::Timing::acquire_timeout).
+    /// # Errors
+    ///
+    /// The shards that an error names stay unserved and are retried with backoff; after a few failures the leader places them
+    /// elsewhere. The same applies to all of them after any other error, a panic, or a call that takes longer than
+    /// [`acquire_timeout`](crate::Timing::acquire_timeout).
     fn acquire(
         &self,
         cluster: Cluster,
@@ -138,10 +198,10 @@ pub trait Service: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Puts shards down after their last request has ended, for example by saving their state. Does nothing by default.
+    /// Releases shards after their last request has ended, for example by saving their state. Does nothing by default.
     ///
-    /// No guard on the shards is in use any more. No other node serves them before this returns, unless this node falls
-    /// silent: then its lease runs out first.
+    /// No guard on the shards is in use any more. No other node serves them before this returns, unless this node becomes
+    /// unreachable and its lease expires first. It does not run after a crash or [`Cluster::stop`].
     fn release(
         &self,
         cluster: Cluster,
@@ -154,7 +214,7 @@ pub trait Service: Send + Sync + 'static {
     /// Whether this node should have shards. Check here what the service depends on: a database, a disk, a queue that
     /// is not full.
     ///
-    /// Always `true` by default. Asked a few times a second; no answer within a second counts as `false`. A node that
+    /// Always `true` by default. Polled a few times a second; taking more than a second counts as `false`. A node that
     /// has not been ready for [`unready_after`](crate::Timing::unready_after) loses its shards, and gets shards again
     /// once it is ready. If no other node is ready, the shards stay where they are.
     fn ready(&self) -> impl Future<Output = bool> + Send {

@@ -1,4 +1,4 @@
-//! The end of a node: leaving within a time, and how it came out.
+//! Graceful shutdown with a time limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,19 +7,19 @@ use tokio::sync::oneshot;
 
 use crate::node::{Command, Ending, Node};
 
-/// In this part of the time a node that shuts down waits for others to take its shards. In the rest it puts them down by
-/// itself, so that `release` has run when the time is up.
-const HAND_OVER_PART: f64 = 0.75;
-/// A node that stops waits for nobody else. Should it hang, on a disk that does not answer, it is not waited for.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
+/// Share of the timeout in which the node waits for others to take its shards. It then releases them without a successor, so
+/// that `release` has run when the time is up.
+const HAND_OVER_SHARE: f64 = 0.75;
+/// Stopping does not depend on other nodes, but can hang on an unresponsive disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Leaves, within that time, then stops.
-pub(crate) async fn shutdown(node: &Arc<Node>, within: Duration) -> Ending {
+/// Leaves the cluster within `timeout`, then stops.
+pub(crate) async fn shutdown(node: &Arc<Node>, timeout: Duration) -> Ending {
     let environment = &node.environment;
-    let until = environment.now() + within;
+    let until = environment.now() + timeout;
     let (done, mut ended) = oneshot::channel();
     let _ = node.commands.send(Command::Leave(done));
-    let hand_over = environment.timeout(within.mul_f64(HAND_OVER_PART), &mut ended);
+    let hand_over = environment.timeout(timeout.mul_f64(HAND_OVER_SHARE), &mut ended);
     if let Some(ending) = hand_over.await {
         return ending.unwrap_or(Ending::Stopped);
     }
@@ -29,6 +29,6 @@ pub(crate) async fn shutdown(node: &Arc<Node>, within: Duration) -> Ending {
         return ending.unwrap_or(Ending::Stopped);
     }
     let _ = node.commands.send(Command::Stop(None));
-    let stopped = environment.timeout(STOP_WITHIN, &mut ended).await;
+    let stopped = environment.timeout(STOP_TIMEOUT, &mut ended).await;
     stopped.and_then(Result::ok).unwrap_or(Ending::Stopped)
 }

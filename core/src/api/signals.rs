@@ -1,4 +1,4 @@
-//! The signals that ask a program to end, and how a node with a server ends on them.
+//! Termination signals, and the graceful shutdown of a node that runs a server.
 
 use std::error::Error;
 use std::io;
@@ -10,8 +10,8 @@ use futures_util::future::maybe_done;
 use super::cluster::Cluster;
 use crate::node::Ending;
 
-/// A server has this part of the time for its short requests, and as much again for the ends of its streams.
-const SERVER_PART: u32 = 8;
+/// A server gets the timeout divided by this for its short requests, and as much again to close its streams.
+const SERVER_DIVISOR: u32 = 8;
 
 impl Cluster {
     /// Returns a future that completes on SIGTERM or Ctrl-C (see [`Signals`]), or when the node has stopped by itself.
@@ -19,6 +19,10 @@ impl Cluster {
     /// Call [`shutdown`](Self::shutdown) then. If the program has a server, see [`run_server`](Self::run_server).
     ///
     /// Needs the feature `signal`. From this call on these signals do not kill the process any more.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal handlers cannot be installed.
     ///
     /// # Panics
     ///
@@ -34,8 +38,8 @@ impl Cluster {
         })
     }
 
-    /// Runs a server until [`shutdown_signal`](Self::shutdown_signal) or its own end, then shuts the node down. Takes `within`
-    /// for that at most, or little more. Needs the feature `signal`.
+    /// Runs a server until it exits or [`shutdown_signal`](Self::shutdown_signal) completes, then shuts the node down. The
+    /// shutdown takes at most slightly longer than `timeout`. Needs the feature `signal`.
     ///
     /// Give the server a `shutdown_signal` too, so that it stops accepting connections:
     ///
@@ -51,10 +55,15 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns the server's error once the node has shut down, or an error if signal handlers cannot be installed.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the server. The node keeps running, or keeps leaving if its [`shutdown`](Self::shutdown) has
+    /// begun.
     pub async fn run_server<E: Into<Box<dyn Error + Send + Sync>>>(
         &self,
         server: impl IntoFuture<Output = Result<(), E>>,
-        within: Duration,
+        timeout: Duration,
     ) -> io::Result<Ending> {
         let signal = self.shutdown_signal()?;
         let mut server = pin!(maybe_done(server.into_future()));
@@ -62,9 +71,9 @@ impl Cluster {
             () = signal => {}
             () = &mut server => {}
         }
-        let (environment, part) = (&self.node().environment, within / SERVER_PART);
+        let (environment, part) = (&self.node().environment, timeout / SERVER_DIVISOR);
         environment.timeout(part, &mut server).await;
-        let mut shutdown = pin!(self.shutdown(within - 2 * part));
+        let mut shutdown = pin!(self.shutdown(timeout - 2 * part));
         let ending = tokio::select! {
             ending = &mut shutdown => ending,
             () = &mut server => shutdown.await,
@@ -75,7 +84,7 @@ impl Cluster {
     }
 }
 
-/// Waits for the signals that ask a program to end. Needs the feature `signal`.
+/// Waits for termination signals. Needs the feature `signal`.
 ///
 /// These are SIGTERM and SIGINT (Ctrl-C); on Windows Ctrl-C, Ctrl-Break, the closing of the console, and the shutdown
 /// of the system. For a server that shuts down gracefully see [`Cluster::run_server`].
@@ -96,7 +105,11 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Starts to listen for the signals. From now on they do not kill the process any more, so it must end by itself.
+    /// Starts to listen for the signals. From now on they do not kill the process any more, so it must exit by itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal handlers cannot be installed.
     ///
     /// # Panics
     ///
@@ -123,6 +136,10 @@ impl Signals {
     }
 
     /// Waits for the next signal. Several that arrive at the same moment may count as one.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: no signal is lost if the future is dropped.
     pub async fn next(&mut self) {
         #[cfg(unix)]
         tokio::select! {

@@ -60,21 +60,21 @@ use crate::types::call::{CallError, Request};
 use crate::types::ids::{Epoch, ShardId};
 use crate::wire::decode;
 
-/// How many shards are opened or closed at a time. Requests wait for all shards that move together, and each shard usually
+/// How many shards are opened or closed concurrently. Requests wait for all shards that move together, and each shard usually
 /// waits for a disk or a database.
-const SHARDS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_SHARDS: usize = 32;
 
 /// A message to the owner of a key.
 ///
-/// It and its reply are encoded with postcard, which does not describe itself: give a message whose fields have changed a new
-/// [name](Self::name), or nodes of two releases misunderstand each other during an upgrade.
+/// It and its reply are encoded with postcard, which is not self-describing. When you change a message's fields, give it a new
+/// [name](Self::name), or old and new nodes decode it differently during an upgrade.
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
-    /// What the owner answers.
+    /// The type of the owner's response.
     type Reply: Serialize + DeserializeOwned + Send;
 
-    /// Tells messages to one service apart: the name of the type, without its module, if you do not give another.
+    /// Identifies the message type within a service. By default the name of the type, without its module.
     ///
-    /// Give another if two types, such as `cart::Add` and `stock::Add`, would have the same.
+    /// Override it if two types, such as `cart::Add` and `stock::Add`, would have the same name.
     fn name() -> &'static str {
         let name = type_name::<Self>();
         let module_ends = name.split('<').next().and_then(|name| name.rfind("::"));
@@ -82,15 +82,26 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     }
 }
 
-/// A service that has state for each of its shards, or none: then [`State`](Self::State) is `()`.
+/// A service with a state for each of its shards. For a stateless service, [`State`](Self::State) is `()`.
+///
+/// # Concurrency
+///
+/// **Messages are handled concurrently, even those for the same key.** A keeper is not an actor: it has no mailbox, and
+/// [`Handle::handle`] gets a shared reference to the state, which all keys of the shard share. So use atomics or put a lock in
+/// the state, and hold the lock from a read to the write that depends on it. To handle one message at a time in each shard, make
+/// the state a `tokio::sync::Mutex` and lock it for the whole handler. See also [`Service`](Service#concurrency).
 ///
 /// Up to 32 shards that move together are opened or closed concurrently.
+#[doc(alias("actor", "entity"))]
 pub trait Keeper: Send + Sync + 'static {
     /// The state of one shard.
     type State: Send + Sync + 'static;
 
-    /// Loads the state of a shard before this node serves it. After an error the shard is not served, and it is tried again:
-    /// see [`Service::acquire`].
+    /// Loads the state of a shard before this node serves it.
+    ///
+    /// # Errors
+    ///
+    /// After an error the shard is not served, and is retried: see [`Service::acquire`].
     fn open(
         &self,
         shard: OwnedShard,
@@ -108,10 +119,14 @@ pub trait Keeper: Send + Sync + 'static {
     }
 }
 
-/// Answers messages of one type.
+/// Handles messages of one type.
 pub trait Handle<M: Message>: Keeper {
-    /// Answers a message on the owner of its shard, whose state this is. The request has the key, the guard and a handle of
-    /// the cluster; its body is the encoded message.
+    /// Handles a message on the owner of its shard, [concurrently](Keeper#concurrency) with other messages. `state` is the
+    /// shard's state. `request` has the key, the guard and a cluster handle; its body is the encoded message.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future must tolerate being dropped, as that of [`Service::call`] must.
     fn handle(
         &self,
         state: &Self::State,
@@ -120,22 +135,22 @@ pub trait Handle<M: Message>: Keeper {
     ) -> impl Future<Output = M::Reply> + Send;
 }
 
-type Answer<K> = fn(Arc<K>, SharedState<K>, ServiceRequest) -> BoxFuture<'static, Answered>;
-type Answered = Result<Bytes, ServiceError>;
+type HandlerFn<K> = fn(Arc<K>, SharedState<K>, ServiceRequest) -> BoxFuture<'static, HandlerResult>;
+type HandlerResult = Result<Bytes, ServiceError>;
 type SharedState<K> = Arc<<K as Keeper>::State>;
 
-/// The type that a name stands for, and what answers it.
+/// The message type behind a name, and its handler.
 struct Handler<K: Keeper> {
     type_id: TypeId,
     type_name: &'static str,
-    answer: Answer<K>,
+    run: HandlerFn<K>,
 }
 
-/// Makes a [`Service`] of a [`Keeper`] and the messages that it handles.
+/// Turns a [`Keeper`] and the messages that it handles into a [`Service`].
 pub struct Typed<K: Keeper> {
     keeper: Arc<K>,
     handlers: BTreeMap<&'static str, Handler<K>>,
-    /// By the epoch for which each was opened: what is left of an earlier one is not the shard's state any more.
+    /// Each with the epoch for which it was opened: a state left over from an earlier epoch is stale.
     states: RwLock<BTreeMap<ShardId, (Epoch, SharedState<K>)>>,
 }
 
@@ -156,7 +171,7 @@ impl<K: Keeper> Typed<K> {
         }
     }
 
-    /// Adds a type of messages.
+    /// Registers a message type.
     ///
     /// # Panics
     ///
@@ -175,11 +190,11 @@ impl<K: Keeper> Typed<K> {
                 M::name(),
             );
         }
-        let answer: Answer<K> = |keeper, state, request| {
+        let run: HandlerFn<K> = |keeper, state, request| {
             Box::pin(async move {
                 let message: Option<(&str, M)> = decode(&request.body);
                 let (_, message) = message.ok_or_else(|| {
-                    ServiceError::from(format!("this {} cannot be read here", M::name()))
+                    ServiceError::from(format!("the owner cannot decode this {}", M::name()))
                 })?;
                 let reply = keeper.handle(&state, message, &request).await;
                 encoded(&reply).map_err(|error| {
@@ -193,7 +208,7 @@ impl<K: Keeper> Typed<K> {
         let handler = Handler {
             type_id: TypeId::of::<M>(),
             type_name: type_name::<M>(),
-            answer,
+            run,
         };
         self.handlers.insert(M::name(), handler);
         self
@@ -210,7 +225,7 @@ impl<K: Keeper> Typed<K> {
 
     async fn close(&self, owned: OwnedShard) {
         let state = self.states().remove(&owned.shard);
-        // Nobody works on the shard any more.
+        // No request uses the shard any more.
         if let Some((_, state)) = state
             && let Some(state) = Arc::into_inner(state)
         {
@@ -230,21 +245,23 @@ impl<K: Keeper> Typed<K> {
 }
 
 impl<K: Keeper> Service for Typed<K> {
-    async fn call(&self, request: ServiceRequest) -> Answered {
+    async fn call(&self, request: ServiceRequest) -> HandlerResult {
         let name: &str = postcard::take_from_bytes(&request.body).map_or("", |(name, _)| name);
         let handler = self.handlers.get(name);
         let handler = handler.ok_or_else(|| {
-            ServiceError::from(format!("the owner handles no messages called {name:?}"))
+            ServiceError::from(format!(
+                "the owner has no handler for messages called {name:?}"
+            ))
         })?;
         let state = self.state(request.guard.shard(), request.guard.epoch());
         let state = state.ok_or("the shard has no state")?;
-        (handler.answer)(self.keeper.clone(), state, request).await
+        (handler.run)(self.keeper.clone(), state, request).await
     }
 
     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
         let mut opened = stream::iter(shards)
             .map(|owned| async move { (owned.shard, self.open(owned).await) })
-            .buffer_unordered(SHARDS_AT_ONCE);
+            .buffer_unordered(MAX_CONCURRENT_SHARDS);
         let mut failed: Option<AcquireError> = None;
         while let Some((shard, outcome)) = opened.next().await {
             if let Err(error) = outcome {
@@ -257,7 +274,7 @@ impl<K: Keeper> Service for Typed<K> {
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
         stream::iter(shards)
-            .for_each_concurrent(SHARDS_AT_ONCE, |owned| self.close(owned))
+            .for_each_concurrent(MAX_CONCURRENT_SHARDS, |owned| self.close(owned))
             .await;
     }
 
@@ -273,11 +290,11 @@ pub enum AskError {
     /// The call failed.
     #[error(transparent)]
     Call(CallError),
-    /// The message cannot be encoded: one of its types refuses. Nothing was sent.
+    /// The message failed to serialize. Nothing was sent.
     #[error("the message cannot be sent: {0}")]
     Unsendable(String),
-    /// The owner does not know this type of messages, or reads or writes it differently. Do all nodes run the same program?
-    #[error("the owner and this program do not understand each other: {0}")]
+    /// The owner does not know this message type, or encodes it differently. Check that all nodes run the same program.
+    #[error("the owner and this program disagree on the message type: {0}")]
     NotUnderstood(String),
 }
 
@@ -302,20 +319,28 @@ impl AskError {
     }
 }
 
-/// Types of users may refuse to be encoded.
+/// A user's `Serialize` implementation may fail.
 fn encoded(content: &impl Serialize) -> postcard::Result<Bytes> {
     postcard::to_stdvec(content).map(Bytes::from)
 }
 
-enum Asker {
+enum Sender {
     Cluster(Cluster),
     Client(Client),
 }
 
-/// A message on its way: await it. Made by [`Cluster::ask`] and [`Client::ask`].
+/// A message that is sent when this is awaited. Created by [`Cluster::ask`] and [`Client::ask`].
+///
+/// # Errors
+///
+/// Awaiting it fails with an [`AskError`]; [`AskError::may_be_executed`] tells whether the message may have been handled.
+///
+/// # Cancel safety
+///
+/// Not cancel safe, like [`Cluster::call`]: if the future is dropped, the message may still be handled until its deadline.
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Ask<M> {
-    asker: Asker,
+    sender: Sender,
     request: Request,
     /// Why it cannot be sent.
     unsendable: Option<String>,
@@ -329,20 +354,20 @@ impl<M> fmt::Debug for Ask<M> {
 }
 
 impl<M: Message> Ask<M> {
-    fn new(asker: Asker, key: Bytes, message: &M) -> Self {
+    fn new(sender: Sender, key: Bytes, message: &M) -> Self {
         let (body, unsendable) = match encoded(&(M::name(), message)) {
             Ok(body) => (body, None),
             Err(error) => (Bytes::new(), Some(error.to_string())),
         };
         Self {
-            asker,
+            sender,
             request: Request::key(key, body),
             unsendable,
             message: PhantomData,
         }
     }
 
-    /// Sets which service is asked: see [`Request::service`].
+    /// Sets which service is called: see [`Request::service`].
     pub fn service(mut self, name: &str) -> Self {
         self.request = self.request.service(name);
         self
@@ -360,7 +385,7 @@ impl<M: Message> Ask<M> {
         self
     }
 
-    /// Sends a name and a value along: see [`Request::metadata`].
+    /// Attaches a name and a value: see [`Request::metadata`].
     pub fn metadata(mut self, name: &str, value: impl Into<Bytes>) -> Self {
         self.request = self.request.metadata(name, value);
         self
@@ -377,9 +402,9 @@ impl<M: Message> IntoFuture for Ask<M> {
                 return Err(AskError::Unsendable(reason));
             }
             let request = self.request;
-            let answer = match self.asker {
-                Asker::Cluster(cluster) => cluster.call(request).await,
-                Asker::Client(client) => client.call(request).await,
+            let answer = match self.sender {
+                Sender::Cluster(cluster) => cluster.call(request).await,
+                Sender::Client(client) => client.call(request).await,
             };
             let answer = answer.map_err(|error| match error {
                 CallError::Service(reason) => {
@@ -395,16 +420,16 @@ impl<M: Message> IntoFuture for Ask<M> {
 }
 
 impl Cluster {
-    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed).
+    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed), and [`Ask`] for errors and cancel safety.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        Ask::new(Asker::Cluster(self.clone()), key.into(), &message)
+        Ask::new(Sender::Cluster(self.clone()), key.into(), &message)
     }
 }
 
 impl Client {
-    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed).
+    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed), and [`Ask`] for errors and cancel safety.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        Ask::new(Asker::Client(self.clone()), key.into(), &message)
+        Ask::new(Sender::Client(self.clone()), key.into(), &message)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads what a data directory holds, for people and for tools. The node must not be running.
+//! Offline inspection of a data directory. The node must not be running.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,18 +14,22 @@ pub use crate::wal::inspection::{
 };
 
 /// Reads and checks every byte of a data directory, without changing it. Blocks the thread meanwhile.
+///
+/// # Errors
+///
+/// Fails if the directory is in use, unreadable or corrupt.
 pub fn inspect(dir: &Path) -> Result<Inspection, StorageError> {
     let disk = Disk::open(dir).map_err(StorageError::io("open the data directory", dir))?;
     let files: Arc<dyn Files> = Arc::new(disk);
     let _lock = match wal::lock(&*files) {
-        // A copy that can only be read cannot be in use.
+        // A read-only directory cannot be in use.
         Err(StorageError::Io { source, .. }) if is_read_only(&source) => None,
         locked => Some(locked?),
     };
     crate::raft::durable::inspect(&*files, dir)
 }
 
-/// The name of the node that a data directory belongs to; `None`: it belongs to nobody yet. The node may be running.
+/// The name of the node that a data directory belongs to, or `None` if it is unused. The node may be running.
 pub fn node_name(dir: &Path) -> Result<Option<NodeId>, StorageError> {
     if !dir.exists() {
         return Ok(None);

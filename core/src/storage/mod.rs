@@ -22,7 +22,7 @@ use crate::wal::sim_disk::SimDisk;
 /// Where a node keeps its log: in memory or in a directory. Cheap to clone.
 ///
 /// Clones are the same store, so a test can stop a node and start it again with what it had. A store belongs to one
-/// node of one cluster, and to one run of it at a time.
+/// node of one cluster, and to one incarnation of it at a time.
 #[derive(Clone)]
 pub struct Storage {
     medium: Medium,
@@ -35,7 +35,7 @@ enum Medium {
     Files(Location),
 }
 
-/// Where files are.
+/// Where the files are stored.
 #[derive(Clone)]
 enum Location {
     Dir(PathBuf),
@@ -58,7 +58,7 @@ impl Location {
 struct Open {
     id: StoreId,
     stores: Stores,
-    /// Keeps others out of the directory.
+    /// Keeps other processes out of the directory.
     lock: Option<Box<dyn Lock>>,
 }
 
@@ -82,24 +82,24 @@ impl Storage {
 
     /// Keeps the log in memory, so that it is lost with the process, or with the last clone of this.
     ///
-    /// A node that comes back without its log is another raft member, which is admitted anew (rule M0).
+    /// A node that comes back without its log is another raft member, which is admitted again (rule M0).
     pub fn memory() -> Self {
         Self::on(Medium::Memory)
     }
 
     /// Keeps the log in a directory, which is created if it does not exist. Each node needs one of its own.
     ///
-    /// What the node acknowledges is on the disk by then. A node that is started with the same name and directory comes
-    /// back as itself.
+    /// The node acknowledges an entry only once it is durable. A node that restarts with the same name and directory is the
+    /// same raft member.
     ///
-    /// The directory is locked while the node runs, and checked when it starts: if it is damaged, in use or another
+    /// The directory is locked while the node runs, and checked when it starts: if it is corrupt, in use or another
     /// node's, the start fails with [`StartError::Storage`](crate::StartError::Storage). It usually takes about
     /// 100 MiB plus twice the size of the application's snapshot, and more while a member lags; see `docs/store.md`.
     pub fn dir(path: impl AsRef<Path>) -> Self {
         Self::on(Medium::Files(Location::Dir(path.as_ref().to_owned())))
     }
 
-    /// What a node without a log uses.
+    /// The storage for a non-member, which has no log and must not touch a directory.
     pub(crate) fn or_memory(self) -> Self {
         match self.medium {
             Medium::Memory => self,
@@ -114,6 +114,7 @@ impl Storage {
 
     /// The entries that were appended since the last call of this, by index and term. For simulators, which compare the
     /// logs of different nodes (invariant I6).
+    #[doc(alias = "take_appended")]
     pub fn look(&self) -> Vec<(LogIndex, Term)> {
         let slot = self.slot();
         slot.as_ref()
@@ -157,8 +158,8 @@ impl Storage {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The store as it is. As long as no log was begun in it, every look gives it another random id: what an earlier
-    /// run promised under the old one binds nobody (rule B2).
+    /// Opens the store. Until it has a log, it gets a new random id each time, which voids the promises that an earlier
+    /// incarnation made under the old id (rule B2).
     pub(crate) async fn open(
         &self,
         environment: &Environment,
@@ -169,8 +170,8 @@ impl Storage {
             .await
     }
 
-    /// The number for a run that begins: what the clock shows, or more, if the directory knows of a later run (rule M6). Makes
-    /// no directory: the run may still be refused.
+    /// The number of a new incarnation: the wall clock, or more if the directory records a later incarnation (rule M6). Creates
+    /// no directory, because the start may still fail.
     pub(crate) async fn next_incarnation(&self, environment: &Environment) -> BootId {
         let clock = environment.wall_nanos();
         let location = match &self.medium {
@@ -186,20 +187,20 @@ impl Storage {
         BootId(environment.blocking(job).await.unwrap_or(clock))
     }
 
-    /// Notes the number of the run that has opened the store.
-    pub(crate) async fn record_incarnation(&self, environment: &Environment, run: BootId) {
+    /// Records the incarnation that has opened the store.
+    pub(crate) async fn record_incarnation(&self, environment: &Environment, boot: BootId) {
         let Medium::Files(location) = &self.medium else {
             return;
         };
         let location = location.clone();
         let job = move || {
             let files = location.open()?;
-            let noted = wal::incarnation::record(&*files, run.0);
-            noted.map_err(StorageError::io("write", &files.path("")))
+            let recorded = wal::incarnation::record(&*files, boot.0);
+            recorded.map_err(StorageError::io("write", &files.path("")))
         };
         if let Some(Err(error)) = environment.blocking(job).await {
             // It only matters if the clock goes back, and a disk that fails is soon noticed by the log.
-            tracing::warn!(%error, "the number of this run could not be noted in the data directory");
+            tracing::warn!(%error, "the incarnation number could not be recorded in the data directory");
         }
     }
 
@@ -231,7 +232,7 @@ impl Storage {
         }
     }
 
-    /// Throws everything away: an empty store with another id.
+    /// Discards all data, and opens an empty store with a new id.
     pub(crate) async fn begin_anew(
         &self,
         environment: &Environment,
@@ -293,7 +294,7 @@ impl Storage {
     ) -> Opened {
         let mut slot = self.slot();
         let files = location.open()?;
-        // A run that did not close its store must not write to it any more.
+        // An incarnation that did not close its store must not write to it any more.
         let before = slot.take().and_then(|before| {
             before.stores.close();
             before.lock
@@ -322,7 +323,7 @@ impl Storage {
         Ok((id, stores))
     }
 
-    /// Writes what is not written yet and lets go of the directory. A store in memory stays as it is.
+    /// Flushes pending writes and unlocks the directory. A store in memory stays as it is.
     pub(crate) async fn close(&self, environment: &Environment) {
         if let Medium::Memory = self.medium {
             return;
@@ -336,7 +337,7 @@ impl Storage {
             }
         };
         if environment.blocking(job).await.is_none() {
-            tracing::error!("the data directory could not be closed: that panicked");
+            tracing::error!("closing the data directory panicked");
         }
     }
 }

@@ -19,10 +19,10 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 
 /// Makes the directory's node the only member of a new cluster, with everything that its log holds, committed or not.
 ///
-/// What only the lost nodes had is lost. The other nodes of the old cluster must join the new one with empty
-/// directories: it has another id, and with their old ones they stop as soon as they meet it.
+/// Entries that only the lost nodes had are lost. The other nodes of the old cluster must join the new one with empty
+/// directories: it has another id, and with their old directories they stop as soon as they meet it.
 ///
-/// `state` is an empty state of the same kind as the application's: the log is applied to it. Without one at hand call
+/// `state` is an empty instance of the application's state, to which the log is applied. If you have none, call
 /// [`force_new_cluster_of_any`]. The directory is first copied to `DIR.backup-STORE` (or `DIR.backup-STORE-2` and so on, if an
 /// earlier attempt has left that). It is unchanged unless this returns success. Blocks the thread meanwhile.
 pub fn force_new_cluster(
@@ -32,10 +32,10 @@ pub fn force_new_cluster(
     recover(dir, Some(state))
 }
 
-/// The same as [`force_new_cluster`] for a program that does not know the application's state, as `funk recover`.
+/// Like [`force_new_cluster`], for a program that does not know the application's state, such as `funk recover`.
 ///
-/// What the application has written is kept as it is. The entries since then are kept beside it, and the node applies them when
-/// it starts, before it does anything else. Releases before protocol version 2 cannot do that, and refuse to start.
+/// The application's snapshot is kept as it is, together with the entries after it. The node applies these when it starts,
+/// before anything else. A node that speaks only protocol version 1 cannot do that, and fails to start.
 pub fn force_new_cluster_of_any(dir: &Path) -> Result<Recovered, RecoverError> {
     recover(dir, None)
 }
@@ -61,7 +61,7 @@ fn recover(dir: &Path, state: Option<Box<dyn ReplicatedState>>) -> Result<Recove
     crate::raft::recover::rewrite(&files, dir, found, state, backup)
 }
 
-/// A name that is free.
+/// An unused path for the backup.
 fn backup_of(dir: &Path, store: StoreId) -> PathBuf {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let mut backup = dir.with_file_name(format!("{name}.backup-{store}"));
@@ -76,7 +76,7 @@ fn backup_of(dir: &Path, store: StoreId) -> PathBuf {
 fn copy(files: &dyn Files, dir: &Path, backup: &Path) -> io::Result<()> {
     fs::create_dir(backup)?;
     fill(files, dir, backup).inspect_err(|_| {
-        // Half a copy would only be taken for a whole one.
+        // A partial backup could be mistaken for a complete one.
         let _ = fs::remove_dir_all(backup);
     })
 }

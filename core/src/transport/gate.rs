@@ -7,13 +7,13 @@ use tokio::sync::mpsc;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, NodeId};
 
-/// Refused peers that the node has not heard of yet. More are dropped: they dial again.
+/// Capacity of the queue of refused peers for the node. Overflow is dropped: those peers dial again.
 const REFUSED_QUEUE: usize = 64;
 
 /// The id of the cluster that a node belongs to, and the check of its peers' ids. Cheap to clone.
 ///
 /// A transport sends [`cluster`](Self::cluster) in each handshake, and calls [`check`](Self::check) with the id of each
-/// authenticated node *before* it compares runs of that name. Both sides of a refused connection should get to do that: it
+/// authenticated node *before* it compares incarnations of that name. Both sides of a refused connection should do so: that
 /// is how a cluster learns that a recovered one has replaced it. The default gate belongs to no cluster and admits every peer.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterGate {

@@ -1,7 +1,7 @@
 //! [`Transport`], the interface between a node and the network: lossy datagrams and byte streams between named,
 //! authenticated nodes.
 //!
-//! Framing, RPC, deadlines and size limits are not a transport's business: this crate adds them on top of any.
+//! A transport does not handle framing, RPC, deadlines or size limits: this crate adds them on top.
 //! [`memory`] is a transport for unit tests, and [`conformance`] has the tests that every transport must pass.
 
 use std::fmt;
@@ -59,19 +59,19 @@ pub enum Incoming {
         /// The stream.
         stream: Stream,
     },
-    /// A peer refuses this run of the node because it has seen a newer one. A transport may report this more than once.
+    /// A peer rejects this incarnation of the node because it has seen a newer one. A transport may report this more than once.
     Superseded {
-        /// The newer run, if the peer named it.
+        /// The newer incarnation, if the peer named it.
         by: Option<BootId>,
     },
 }
 
-/// How a node introduces itself on every connection.
+/// The identity that a node presents in every handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalNode {
     /// The name of its cluster. Peers of another cluster are refused.
     pub cluster: ClusterName,
-    /// Its name and run. The name must be the one in the node's credentials.
+    /// Its name and incarnation. The name must be the one in the node's credentials.
     pub instance: Instance,
     /// The protocol versions that it speaks. Peers that speak none of them are refused.
     pub versions: VersionRange,
@@ -95,7 +95,7 @@ pub enum TransportError {
     /// The credentials cannot be read, or are not this node's.
     #[error("credentials: {0}")]
     Credentials(String),
-    /// Nothing answers at the address, or the connection broke.
+    /// Nothing responds at the address, or the connection broke.
     #[error("{addr} is unreachable: {reason}")]
     Unreachable {
         /// The peer's address.
@@ -148,8 +148,9 @@ pub trait Transport: Send + Sync + 'static {
     /// The address where peers reach this node. Known before [`start`](Self::start). It may change while the node runs.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Whether nobody can know this node's address from an earlier run, because the system chose it at this start; `false` by
-    /// default. A node that would form a cluster alone first waits for those who may know it otherwise: its former cluster.
+    /// Whether the system chose this node's address at this start, so that no peer can know it from an earlier incarnation;
+    /// `false` by default. If it is `false`, a node that would form a cluster alone first waits for its former cluster to
+    /// find it.
     fn has_new_address(&self) -> bool {
         false
     }
@@ -166,7 +167,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Opens a stream for a call or a proposal. The same as [`open_stream`](Self::open_stream) by default.
     ///
     /// Applications may have any number of these, with bodies of any size. A transport on which all streams share one
-    /// path should keep part of it free of them, for the traffic that keeps the cluster together.
+    /// path should reserve part of it for the cluster's control traffic.
     fn open_stream_for_call<'a>(
         &'a self,
         to: &'a PeerAddr,
@@ -183,8 +184,9 @@ pub trait Transport: Send + Sync + 'static {
     /// How often this transport has dropped or refused something so far.
     fn counters(&self) -> TransportCounters;
 
-    /// Whether a stream opens without a word from the peer, as in QUIC: then one that was used before tells as much about the peer
-    /// as a new one, and calls use it again. `false` by default.
+    /// Whether a stream opens without a round trip, as in QUIC. A new stream then proves no more about the peer's liveness than a
+    /// used one, so calls reuse streams. `false` by default.
+    #[doc(alias = "reuses_streams")]
     fn opens_unheard(&self) -> bool {
         false
     }
@@ -194,12 +196,14 @@ pub trait Transport: Send + Sync + 'static {
         0
     }
 
-    /// Whether a client may give an [operator's orders](crate::Cluster::order): it has proven that it is one. `false` by default.
+    /// Whether a client is authenticated as an operator, and so may send [admin commands](crate::Cluster::order). `false` by
+    /// default.
+    #[doc(alias = "is_operator")]
     fn may_operate(&self, _client: &Peer) -> bool {
         false
     }
 
-    /// What an operator should see to before it stops the node, for example a certificate that ends soon. One sentence
+    /// Problems that an operator should fix before they stop the node, for example a certificate that expires soon. One sentence
     /// each, with what to do. Shown in [`NodeStatus::warnings`](crate::NodeStatus::warnings). None by default.
     fn warnings(&self) -> Vec<String> {
         Vec::new()

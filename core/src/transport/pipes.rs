@@ -1,6 +1,6 @@
-//! A stream within the process: two pipes that can be frozen by a cut, killed by a crash and severed by a close.
+//! An in-process stream: two pipes that a partition can freeze, a crash can kill and a close can sever.
 //!
-//! The in-memory network is made of them. A transport whose carrier knows no resets (the simulated TCP) puts a pair
+//! The in-memory network is built on them. A transport whose carrier has no resets (the simulated TCP) puts a pair
 //! between the node and the carrier.
 
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::Stream;
 
-/// Bytes on their way in one direction; past it the writer waits.
+/// Maximum bytes in flight in one direction; beyond it the writer waits.
 const WINDOW: usize = 64 << 10;
 
 /// Both directions of a stream.
@@ -23,9 +23,9 @@ pub struct Pipes(Mutex<State>);
 #[derive(Default, Debug)]
 struct State {
     pipes: [Pipe; 2],
-    /// A cut lies between the ends: nothing that happens at one is seen at the other.
+    /// The ends are partitioned: neither sees what happens at the other.
     is_frozen: bool,
-    /// One end lost its power: frozen for good.
+    /// One end lost power: frozen permanently.
     is_dead: bool,
     /// The connection is gone, and both ends know it once they are not frozen.
     is_severed: bool,
@@ -69,20 +69,20 @@ pub fn new() -> (Arc<Pipes>, Stream, Stream) {
 }
 
 impl Pipes {
-    /// Stands still while `is_cut`, then goes on.
+    /// Stalls the stream while `is_cut`, and resumes it otherwise.
     pub fn freeze(&self, is_cut: bool) {
         let mut state = self.lock();
         state.is_frozen = is_cut;
         state.wake_all();
     }
 
-    /// Stands still for good: the peer hears nothing more, not even an end. What broke before stays broken.
+    /// Stalls the stream permanently: the peer receives nothing more, not even a reset. A severed stream stays severed.
     pub fn kill(&self) {
         let mut state = self.lock();
         state.is_dead = !state.is_severed;
     }
 
-    /// Breaks as [`sever`](Self::sever) does, also if the stream stood still: it became known that the peer is gone.
+    /// Like [`sever`](Self::sever), but also resets a stalled stream: the peer is now known to be gone.
     pub fn replace(&self) {
         let mut state = self.lock();
         (state.is_frozen, state.is_dead) = (false, false);
@@ -90,7 +90,7 @@ impl Pipes {
         state.wake_all();
     }
 
-    /// Breaks, visibly to both ends once it does not stand still.
+    /// Resets the stream. Both ends see that once it is not stalled.
     pub fn sever(&self) {
         let mut state = self.lock();
         state.is_severed = true;
@@ -103,7 +103,7 @@ impl Pipes {
 }
 
 impl State {
-    fn is_still(&self) -> bool {
+    fn is_stalled(&self) -> bool {
         self.is_frozen || self.is_dead
     }
 
@@ -115,7 +115,7 @@ impl State {
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.is_severed && !self.is_still() {
+        if self.is_severed && !self.is_stalled() {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         Ok(())
@@ -144,9 +144,9 @@ impl AsyncWrite for SendHalf {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.pipes.lock();
         state.check()?;
-        let is_still = state.is_still();
+        let is_stalled = state.is_stalled();
         let pipe = &mut state.pipes[self.pipe];
-        if pipe.is_finished || (pipe.is_unread && !is_still) {
+        if pipe.is_finished || (pipe.is_unread && !is_stalled) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let count = bytes.len().min(WINDOW - pipe.buffer.len());
@@ -193,9 +193,9 @@ impl AsyncRead for RecvHalf {
     ) -> Poll<io::Result<()>> {
         let mut state = self.pipes.lock();
         state.check()?;
-        let is_still = state.is_still();
+        let is_stalled = state.is_stalled();
         let pipe = &mut state.pipes[self.pipe];
-        if is_still || (pipe.buffer.is_empty() && !pipe.is_finished && !pipe.is_reset) {
+        if is_stalled || (pipe.buffer.is_empty() && !pipe.is_finished && !pipe.is_reset) {
             pipe.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }

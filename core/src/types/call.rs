@@ -1,4 +1,4 @@
-//! Requests, answers and proposals, and the errors that their senders get.
+//! Requests, responses and proposals, and their errors.
 
 use std::time::Duration;
 
@@ -64,8 +64,9 @@ impl Request {
         self
     }
 
-    /// Sets how long to wait for the answer; [`DEFAULT_DEADLINE`] if not set. The service sees what remains of it as
+    /// Sets how long to wait for the response; [`DEFAULT_DEADLINE`] if not set. The service sees what remains of it as
     /// [`ServiceRequest::time_left`](crate::ServiceRequest::time_left).
+    #[doc(alias = "timeout")]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
@@ -80,11 +81,12 @@ impl Request {
         self
     }
 
-    /// Sends a name and a value along, which the service finds in
-    /// [`ServiceRequest::metadata`](crate::ServiceRequest::metadata): a tenant, say, or the trace that the call belongs to
+    /// Attaches a name and a value, which the service finds in
+    /// [`ServiceRequest::metadata`](crate::ServiceRequest::metadata): for example a tenant, or the trace that the call belongs to
     /// (`traceparent`). All names and values together have at most [`MAX_METADATA_BYTES`].
     ///
-    /// Nodes and clients of the first release do not pass it on.
+    /// Nodes and clients of protocol version 1 drop it.
+    #[doc(alias = "header")]
     pub fn metadata(mut self, name: &str, value: impl Into<Bytes>) -> Self {
         self.metadata.set(name, value.into());
         self
@@ -102,14 +104,15 @@ impl Request {
     }
 }
 
-/// The answer to a request.
+/// The response to a request.
+#[doc(alias("Response", "Reply"))]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Answer {
     /// What the service returned.
     pub body: Bytes,
-    /// The node that owns the shard and answered.
+    /// The node that owns the shard and responded.
     pub owner: NodeId,
-    /// The fencing token under which it answered: never lower than that of an earlier answer for the same shard.
+    /// The fencing token under which it responded: never lower than that of an earlier response for the same shard.
     pub epoch: Epoch,
     /// The shard that the request was for.
     pub shard: ShardId,
@@ -227,8 +230,11 @@ pub enum ProposeError {
     /// No leader accepted the proposal in time. Certainly not applied.
     #[error("no leader accepted the proposal within {0:?}: is a majority of the voters up?")]
     NoLeader(Duration),
-    /// The guard's lease lapsed before the proposal was sent. Certainly not applied.
-    #[error("the guard's lease lapsed before the proposal was sent; drop the guard and call again")]
+    /// The guard's lease expired before the proposal was sent. Certainly not applied.
+    #[doc(alias = "Expired")]
+    #[error(
+        "the guard's lease expired before the proposal was sent; drop the guard and call again"
+    )]
     Lapsed,
     /// Too many proposals are in flight, or the leader's log is full. Certainly not applied.
     ///

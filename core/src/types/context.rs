@@ -1,4 +1,4 @@
-//! What comes along with a call: who made it, and what its caller says besides the body.
+//! The context of a call: its authenticated caller and its metadata.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub(crate) const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Caller {
-    /// The name. Names of clients have nothing to do with those of nodes.
+    /// The name. Clients and nodes have separate namespaces.
     pub name: NodeId,
     /// Whether it is a node or a client.
     pub kind: PeerKind,
@@ -33,7 +33,7 @@ impl Caller {
     }
 }
 
-/// Names and values that a caller sends along with a request, such as a tenant or the trace that the call belongs to. See
+/// Names and values that a caller attaches to a request, such as a tenant or the trace that the call belongs to. See
 /// [`Request::metadata`](crate::Request::metadata).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Metadata(Vec<(String, Bytes)>);
@@ -63,7 +63,7 @@ impl Metadata {
         lengths.sum()
     }
 
-    /// What says which trace the call belongs to.
+    /// The entries that identify the call's trace.
     pub(crate) fn trace(&self) -> Vec<(String, Bytes)> {
         let named = TRACE_CONTEXT.iter().filter_map(|name| {
             let value = self.get(name)?;
@@ -72,7 +72,7 @@ impl Metadata {
         named.collect()
     }
 
-    /// Makes the call part of a trace, unless it names one itself, or there is no room: no call fails for its trace.
+    /// Adds the call to a trace, unless it names one itself or the entries do not fit: tracing must never fail a call.
     pub(crate) fn join(&mut self, trace: Vec<(String, Bytes)>) {
         let lengths = trace.iter().map(|(name, value)| name.len() + value.len());
         let fits = self.len() + lengths.sum::<usize>() <= MAX_METADATA_BYTES;
@@ -84,8 +84,8 @@ impl Metadata {
     }
 }
 
-/// As peers send it. A list that claims to be longer than all that came is refused before there is room for it: an empty name
-/// with its value takes 2 bytes there, and 56 here.
+/// Rejects a list that claims more entries than the input has bytes before allocating for it: an empty pair takes 2 bytes on
+/// the wire and 56 in memory.
 impl<'de> Deserialize<'de> for Metadata {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Pairs;
@@ -109,7 +109,7 @@ impl<'de> Deserialize<'de> for Metadata {
     }
 }
 
-/// Both, as nodes tell each other. (Since protocol version 2.)
+/// Caller and metadata as nodes send them, since protocol version 2.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Context {
     pub(crate) caller: Caller,

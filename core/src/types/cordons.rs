@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::NodeId;
 
-/// Maximum number of nodes with a cordon; further ones are refused. As many as gossip knows at once.
+/// Maximum number of cordoned nodes; further ones are rejected. As many as gossip tracks.
 pub const MAX_CORDONS: usize = super::limits::MAX_KNOWN;
 
-/// An operator's order that a node gets no new shards. See [`Cluster::cordon`](crate::Cluster::cordon) and
+/// An operator's mark that keeps new shards off a node. See [`Cluster::cordon`](crate::Cluster::cordon) and
 /// [`Cluster::drain`](crate::Cluster::drain).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,10 +31,10 @@ impl fmt::Display for Cordon {
     }
 }
 
-/// The nodes with a cordon, by name. It holds for every run of a node.
+/// The cordoned nodes, by name. A cordon applies to every incarnation of a node.
 pub type Cordons = BTreeMap<NodeId, Cordon>;
 
-/// Puts it up, or takes it away (`None`). Answers whether there was room.
+/// Sets or removes (`None`) a cordon. Returns `false` if [`MAX_CORDONS`] is reached.
 pub(crate) fn set(cordons: &mut Cordons, node: &NodeId, cordon: Option<Cordon>) -> bool {
     match cordon {
         None => {

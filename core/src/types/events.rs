@@ -21,7 +21,8 @@ use super::stall::Standstill;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// The node has stopped, and its handle is of no use any more.
+    /// The node has stopped, and its handle can no longer be used.
+    #[doc(alias = "Stopped")]
     Invalid,
     /// The node has just been started, and does not look for others yet.
     #[default]
@@ -30,9 +31,9 @@ pub enum NodeState {
     Joining,
     /// The node knows no leader.
     Voting,
-    /// Shards are being handed over, or the node's lease has lapsed.
+    /// Shards are being handed over, or the node's lease has expired.
     Resharding,
-    /// The node knows the leader and the shard map in force, and holds a valid lease.
+    /// The node knows the leader and the committed shard map, and holds a valid lease.
     Operational,
     /// The node is leaving or stopping.
     Stopping,
@@ -116,15 +117,15 @@ impl fmt::Display for Role {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// The node answers.
+    /// The node responds.
     Alive,
-    /// The node did not answer a probe, and has not yet shown that it is alive.
+    /// The node did not respond to a probe, and has not yet refuted the suspicion.
     Suspect,
-    /// The node has announced that it leaves, and is still there.
+    /// The node has announced that it is leaving, and still runs.
     Leaving,
-    /// The node has announced that it leaves, and is gone.
+    /// The node has left as announced.
     Left,
-    /// The node stopped answering without an announcement.
+    /// The node stopped responding without an announcement.
     Failed,
 }
 
@@ -143,6 +144,7 @@ impl fmt::Display for MemberState {
 
 impl MemberState {
     /// Whether the node still runs, as far as is known: it is alive, suspect or leaving.
+    #[doc(alias = "is_running")]
     pub fn is_there(self) -> bool {
         !matches!(self, MemberState::Left | MemberState::Failed)
     }
@@ -176,13 +178,13 @@ pub enum Event {
     NodeJoined(Instance),
     /// A node left the cluster, as it had announced.
     NodeLeft(Instance),
-    /// A node stopped answering without an announcement.
+    /// A node stopped responding without an announcement.
     NodeFailed(Instance),
     /// A node's tags, address or readiness changed, or it announced that it is about to leave.
     NodeUpdated(Instance),
     /// A new shard map was proposed, with this log index. Shards that move are about to stop here.
     MapProposed(LogIndex),
-    /// The shard map with this log index is in force.
+    /// The shard map with this log index was committed.
     MapCommitted(LogIndex),
     /// This node serves these shards from now on, under these fencing tokens.
     ShardsGained(Vec<(ShardId, Epoch)>),
@@ -195,7 +197,7 @@ pub enum Event {
         /// Its fencing token.
         epoch: Epoch,
     },
-    /// This node met and refused a node of another cluster with the same name. The configuration is wrong, or the nodes
+    /// This node rejected a node of another cluster with the same name. The configuration is wrong, or the nodes
     /// formed two clusters when they were first started.
     ForeignClusterRefused(NodeId),
     /// A cluster that was [recovered](crate::recover) from this node's cluster is running, so this node stops serving at once
@@ -212,28 +214,31 @@ pub enum Event {
         /// The number of nodes that it expects.
         expect: u16,
     },
-    /// A newer run of this node is in the cluster, so this one stops serving at once and ends. Two processes have the
-    /// same node name, or the machine's clock went back between two runs.
+    /// A newer incarnation of this node is in the cluster, so this one stops serving at once and exits. Two processes have
+    /// the same node name, or the machine's clock went back between two starts.
     Superseded {
-        /// Number of the newer run, if known.
+        /// The newer incarnation, if known.
         by: Option<BootId>,
     },
     /// The node was started on an older copy of its data directory, such as a restored backup: entries that it has
     /// acknowledged are missing. It does not vote until the other nodes have sent them again.
+    #[doc(alias = "RolledBack")]
     StoreIsOlder {
         /// Index of the last entry that the node has acknowledged.
         acknowledged: LogIndex,
         /// Index of the last entry that its store holds.
         found: LogIndex,
     },
-    /// The node has not become operational for a while: what it waits for, and what helps.
+    /// The node has not become operational for a while. The value gives the cause and a remedy.
+    #[doc(alias = "Stalled")]
     StandsStill(Standstill),
-    /// The network or the disks are too slow for the times that this node was given: leaders are lost, and leases lapse. Use
-    /// [`Timing::auto`](crate::Timing::auto) or longer times on all nodes.
+    /// The network or the disks are too slow for this node's timeouts: leaders are lost, and leases expire. Use
+    /// [`Timing::auto`](crate::Timing::auto) or longer timeouts on all nodes.
+    #[doc(alias = "TimeoutsTooShort")]
     TimesTooShort {
-        /// How long an answer takes, with what the disk adds.
+        /// The measured response time, including disk latency.
         slowness: Duration,
-        /// How long it may take.
+        /// The longest response time that the timeouts tolerate.
         holds: Duration,
     },
     /// The node is stopping.
@@ -241,7 +246,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// What kind of event it is, in a word for programs: `leader_changed`.
+    /// The kind of event as a machine-readable name, such as `leader_changed`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::StateChanged { .. } => "state_changed",
@@ -286,14 +291,14 @@ impl fmt::Display for Event {
             Self::NodeFailed(other) => write!(f, "{} failed", other.node),
             Self::NodeUpdated(other) => write!(f, "{} announced a change", other.node),
             Self::MapProposed(index) => write!(f, "shard map {index} proposed"),
-            Self::MapCommitted(index) => write!(f, "shard map {index} in force"),
+            Self::MapCommitted(index) => write!(f, "shard map {index} committed"),
             Self::ShardsGained(gained) => write!(f, "{} gained", shards(gained)),
             Self::ShardsLost(lost) => write!(f, "{} lost", shards(lost)),
             Self::AcquireFailed { shard, .. } => write!(f, "shard {shard} could not be acquired"),
             Self::ForeignClusterRefused(node) => {
                 write!(
                     f,
-                    "{node} refused: it is in another cluster of the same name"
+                    "{node} rejected: it is in another cluster of the same name"
                 )
             }
             Self::ClusterReplaced { by } => write!(
@@ -319,8 +324,8 @@ impl fmt::Display for Event {
             Self::StandsStill(standstill) => standstill.fmt(f),
             Self::TimesTooShort { slowness, holds } => write!(
                 f,
-                "the times given hold where answers take up to {holds:.1?}, but here they take {slowness:.1?}; use \
-                 `Timing::auto` (`--timing auto`) or longer times on all nodes"
+                "the configured timeouts tolerate responses of up to {holds:.1?}, but they take {slowness:.1?}; use \
+                 `Timing::auto` (`--timing auto`) or longer timeouts on all nodes"
             ),
             Self::Stopping => f.write_str("the node is stopping"),
         }

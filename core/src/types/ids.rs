@@ -28,7 +28,8 @@ macro_rules! number_type {
 }
 
 number_type! {
-    /// Number of one run of a node. Each start has a new one, larger than that of any earlier run under the same name.
+    /// Incarnation number of a node. Each start has a new one, larger than any earlier one under the same name.
+    #[doc(alias = "Incarnation")]
     BootId(u64), "{:x}"
 }
 number_type! {
@@ -76,6 +77,7 @@ number_type! {
     /// Fencing token of a shard. It grows with every change of owner, and from one cluster of a name to the next.
     ///
     /// Always below 2^53, so JSON numbers can hold it. 0 means that the shard never had an owner.
+    #[doc(alias("FencingToken", "Token"))]
     Epoch(u64), "{}"
 }
 number_type! {
@@ -88,17 +90,18 @@ number_type! {
     Term(u64), "{}"
 }
 number_type! {
-    /// Small number of a node in the shard map: the lowest one that was free when the node came, kept while it stays. 0
+    /// Small number of a node in the shard map: the lowest one that was free when the node joined, kept until it leaves. 0
     /// means none.
     WorkerId(u16), "{}"
 }
 
-/// One run of a node. Shards and leases belong to a run, so a restarted node does not inherit them.
+/// One incarnation of a node. Shards and leases belong to an incarnation, so a restarted node does not inherit them.
+#[doc(alias = "Incarnation")]
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Instance {
     /// The node's name, which stays the same when it restarts.
     pub node: NodeId,
-    /// Number of the run.
+    /// The incarnation number.
     pub boot: BootId,
 }
 
@@ -135,10 +138,10 @@ impl fmt::Debug for RaftId {
     }
 }
 
-/// A peer's address and, if known, the node that must answer there.
+/// A peer's address and, if known, the node that is expected there.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerAddr {
-    /// The node expected at the address; `None` for a seed address, whose name is learnt from the answer.
+    /// The node expected at the address; `None` for a seed address, whose name is learnt in the handshake.
     pub node: Option<NodeId>,
     /// The peer's UDP address.
     pub addr: SocketAddr,

@@ -1,8 +1,11 @@
-//! All limits of the library, with their reasons.
+//! Limits on names, messages, queues and state, with their reasons.
+//!
+//! A limit that concerns one feature is defined beside it, for example [`MAX_SEEDS`](crate::builder::MAX_SEEDS),
+//! [`MAX_ADDRESSES`](crate::client::MAX_ADDRESSES) and [`MAX_FAILOVER`](crate::timing::MAX_FAILOVER).
 
 use std::time::Duration;
 
-/// Maximum length of a node or cluster name, in bytes. Names are DNS labels because they stand in certificates.
+/// Maximum length of a node or cluster name, in bytes. Names are DNS labels because they appear in certificates.
 pub const MAX_NAME_BYTES: usize = 63;
 /// Maximum size of a gossip datagram, in bytes. QUIC guarantees little more than a kilobyte on any path.
 pub const MAX_GOSSIP_BYTES: usize = 1_100;
@@ -26,7 +29,7 @@ pub const MAX_TAG_NAME_BYTES: usize = 128;
 pub const MAX_TAG_VALUE_BYTES: usize = 1 << 10;
 /// Maximum length of all names and values of a node's tags together, in bytes.
 pub const MAX_TAGS_BYTES: usize = 8 << 10;
-/// Maximum size of the body of a request or answer, in bytes.
+/// Maximum size of the body of a request or response, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// Maximum length of all names and values of a request's metadata together, in bytes.
 pub const MAX_METADATA_BYTES: usize = 8 << 10;
@@ -48,17 +51,16 @@ pub const MAX_PROPOSALS_IN_FLIGHT: usize = 4_096;
 /// Maximum number of calls of one node that wait for a leader or for a shard that is being handed over. Beyond it
 /// `call` fails with [`Overloaded`](crate::CallError::Overloaded).
 pub const MAX_WAITING_CALLS: usize = 16_384;
-/// Maximum number of calls and proposals under way from a node or client to one peer; further ones wait. It is below
-/// the number of streams that a peer may open by default, so that raft and whatever else keeps the cluster together
-/// always finds a free one.
+/// Maximum number of calls and proposals in flight from a node or client to one peer; further ones wait. It is below
+/// the number of streams that a peer may open by default, so that raft and other control traffic always find a free one.
 pub const MAX_CALLS_TO_PEER: usize = 3_072;
 /// Maximum number of calls among those for any one service, and of proposals among them. A service that hangs thus
-/// leaves room for the others.
+/// leaves capacity for the others.
 pub const MAX_CALLS_TO_SERVICE: usize = 2_048;
-/// Maximum number of calls that a node remembers in order to answer repeated copies of them: one for each call that its
-/// callers recently had under way at once. Beyond it calls are refused as [`Overloaded`](crate::CallError::Overloaded).
+/// Maximum number of calls that a node remembers in order to detect duplicates: one for each call that its callers
+/// recently had in flight at once. Beyond it calls are rejected as [`Overloaded`](crate::CallError::Overloaded).
 pub const MAX_REMEMBERED_CALLS: usize = 1 << 18;
-/// Maximum size of the answers that a node remembers with those calls, in bytes. Beyond it an answer is sent but not
+/// Maximum size of the responses that a node remembers with those calls, in bytes. Beyond it a response is sent but not
 /// kept: if it is lost, its call is [`Ambiguous`](crate::CallError::Ambiguous).
 pub const MAX_REMEMBERED_ANSWER_BYTES: usize = 64 << 20;
 /// Maximum number of received datagrams that wait to be handled. Beyond it they are dropped and counted, which the
@@ -67,10 +69,10 @@ pub const DATAGRAM_QUEUE: usize = 4_096;
 /// Maximum size of a snapshot of the application's state, in bytes. With the shard maps it stays below the 1 GiB that a
 /// node accepts from another.
 pub const MAX_STATE_BYTES: usize = 960 << 20;
-/// Size of the log, in bytes, from which on the leader accepts no more entries of the application. The log is kept in
-/// memory. Normally it is shortened long before that, but not while no snapshot can be taken.
+/// Size of the log, in bytes, at which the leader stops accepting application entries. The log is kept in memory.
+/// Normally it is compacted long before that, but not while no snapshot can be taken.
 pub const MAX_LOG_BYTES: usize = 1 << 30;
-/// Size of the entries that a node's application has yet to apply, in bytes, from which on the node accepts no more
+/// Size of the entries that a node's application has yet to apply, in bytes, at which the node stops accepting entries
 /// from its leader.
 pub const MAX_UNAPPLIED_BYTES: usize = 256 << 20;
 /// Maximum number of shards for which a node remembers why they could not be acquired. Of others it only knows that

@@ -1,4 +1,4 @@
-//! Names that people give to nodes and clusters.
+//! Validated names of nodes and clusters.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::limits::MAX_NAME_BYTES;
 
-/// Why a name was refused.
+/// Why a name was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The name has no characters.
@@ -24,7 +24,7 @@ pub enum NameError {
         /// Its length in bytes.
         len: usize,
     },
-    /// The name has a character that cannot stand in a DNS label, which certificates need.
+    /// The name has a character that is not allowed in a DNS label, which certificates need.
     #[error(
         "the name {name:?} contains {found:?}; use lower-case letters, digits and hyphens, and begin and end with a letter or digit"
     )]
@@ -36,14 +36,14 @@ pub enum NameError {
     },
 }
 
-/// A name that has been checked, made so that telling two apart seldom needs more than one comparison of numbers: ids are
-/// compared all the time, in every map of members.
+/// A validated name. Most comparisons need only one integer comparison, which matters because every map of members is keyed
+/// by names.
 #[derive(Clone)]
 struct Name {
-    /// The first eight bytes, the first one highest, filled up with zeros, which no name contains: these numbers are in
-    /// the order of the names, as far as they differ.
+    /// The first eight bytes, big-endian and padded with zeros, which no name contains. So heads that differ sort like their
+    /// names.
     head: u64,
-    whole: Arc<str>,
+    text: Arc<str>,
 }
 
 impl Name {
@@ -75,11 +75,11 @@ impl Name {
         head[..len].copy_from_slice(&name.as_bytes()[..len]);
         Ok(Self {
             head: u64::from_be_bytes(head),
-            whole: Arc::from(name),
+            text: Arc::from(name),
         })
     }
 
-    /// Whether the head is all there is.
+    /// Whether the name is shorter than its head.
     fn is_short(&self) -> bool {
         self.head.to_be_bytes()[7] == 0
     }
@@ -87,7 +87,7 @@ impl Name {
 
 impl PartialEq for Name {
     fn eq(&self, other: &Self) -> bool {
-        self.head == other.head && (self.is_short() || self.whole == other.whole)
+        self.head == other.head && (self.is_short() || self.text == other.text)
     }
 }
 
@@ -99,7 +99,7 @@ impl Ord for Name {
         if by_head.is_ne() || self.is_short() {
             return by_head;
         }
-        self.whole.cmp(&other.whole)
+        self.text.cmp(&other.text)
     }
 }
 
@@ -111,13 +111,13 @@ impl PartialOrd for Name {
 
 impl Hash for Name {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.whole.hash(state);
+        self.text.hash(state);
     }
 }
 
 impl Serialize for Name {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.whole)
+        serializer.serialize_str(&self.text)
     }
 }
 
@@ -154,7 +154,7 @@ macro_rules! name_type {
 
             /// The name as text.
             pub fn as_str(&self) -> &str {
-                &self.0.whole
+                &self.0.text
             }
         }
 

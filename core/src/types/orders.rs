@@ -1,4 +1,4 @@
-//! What operators order. Standing orders are in the log, so they survive any change of leader and any restart (rules M14, M15).
+//! Admin commands. Their lasting effects are in the log, so they survive changes of leader and restarts (rules M14, M15).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,50 +7,52 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::{NodeId, ShardId};
 
-/// Maximum number of pinned shards. Who has more to say about where shards are should use weights and capacities.
+/// Maximum number of pinned shards. For placement on a larger scale, use weights and capacities.
 pub const MAX_PINS: usize = 10_000;
-/// Maximum number of admitted nodes. As many as gossip knows at once.
+/// Maximum number of admitted nodes. As many as gossip tracks.
 pub const MAX_ADMITTED: usize = super::limits::MAX_KNOWN;
 
-/// An order of an operator: see [`Cluster::order`](crate::Cluster::order).
+/// An admin command: see [`Cluster::order`](crate::Cluster::order).
+#[doc(alias("AdminCommand", "Command"))]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Order {
-    /// A shard moves to a node and stays there, whatever the balance. While that node is gone, another one has it.
+    /// Moves a shard to a node and keeps it there, regardless of balance. While that node is gone, another one owns it.
     Pin {
         /// The shard.
         shard: ShardId,
-        /// The node; `None`: the one that has it.
+        /// The node, or `None` for the current owner.
         node: Option<NodeId>,
     },
-    /// A shard may be anywhere again.
+    /// Removes a shard's pin.
     Unpin {
         /// The shard.
         shard: ShardId,
     },
-    /// Shards stay where they are, unless their owner is gone, leaves, or is drained.
+    /// Suspends rebalancing: a shard moves only if its owner is gone, leaves, or is drained.
     Freeze,
-    /// The end of [`Freeze`](Self::Freeze).
+    /// Resumes rebalancing after [`Freeze`](Self::Freeze).
+    #[doc(alias = "Unfreeze")]
     Thaw,
-    /// The leader hands leadership to another node.
+    /// Transfers leadership to another node.
     StepDown {
-        /// The node that is to lead; `None`: whichever is best prepared.
+        /// The new leader, or `None` for the best candidate.
         to: Option<NodeId>,
     },
-    /// A node leaves the cluster: one that runs hands its shards over first and then stops, a dead one goes at once.
+    /// Removes a node from the cluster. A running node hands its shards over and then stops; a dead one is removed at once.
     Remove {
         /// The node.
         node: NodeId,
     },
-    /// A node may join a cluster that waits for this word: see
+    /// Lets a node join a cluster that requires admission: see
     /// [`Builder::admit_by_hand`](crate::Builder::admit_by_hand).
     Admit {
-        /// The node, which need not be there yet.
+        /// The node, which need not be running yet.
         node: NodeId,
     },
 }
 
-/// Why an order is not carried out.
+/// Why an admin command failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum OrderError {
@@ -60,65 +62,67 @@ pub enum OrderError {
     /// The cluster has no such shard.
     #[error("there is no shard {0}")]
     UnknownShard(ShardId),
-    /// A shard that nobody owns can be pinned to a named node only.
-    #[error("shard {0} has no owner: name the node that it is to stay on")]
+    /// A shard without an owner can only be pinned to a named node.
+    #[error("shard {0} has no owner: name the node to pin it to")]
     NoOwner(ShardId),
     /// See [`MAX_PINS`] and [`MAX_ADMITTED`].
-    #[error("there are too many orders of this kind; take some back")]
+    #[error("too many pinned shards or admitted nodes; remove some")]
     TooMany,
-    /// A node of an earlier release would not understand the order.
+    /// Some node speaks a protocol version that lacks the command.
     #[error(
-        "some nodes run an earlier release, which does not know this order: finish the upgrade"
+        "some nodes speak an older protocol version, which lacks this command: finish the upgrade"
     )]
     OlderNodes,
-    /// No other voter answers.
-    #[error("no other node can lead: none that votes answers")]
+    /// No other voter responds.
+    #[error("no other node can lead: no other voter responds")]
     NoSuccessor,
-    /// The node does not vote, or does not answer.
-    #[error("{0} cannot lead: it does not vote, or does not answer")]
+    /// The node is not a voter, or does not respond.
+    #[error("{0} cannot lead: it is not a voter, or does not respond")]
     CannotLead(NodeId),
-    /// Somebody has ordered something else meanwhile.
-    #[error("somebody has ordered something else meanwhile")]
+    /// A conflicting command was given meanwhile.
+    #[error("a conflicting command was given meanwhile")]
     Overruled,
-    /// There is no leader who could carry it out.
-    #[error("nobody can carry it out: {0}")]
+    /// There is no leader to execute the command.
+    #[error("no leader can execute the command: {0}")]
     NoLeader(String),
-    /// The order stands, but what it asks for has not come about in time.
+    /// The command has not taken effect in time, but may still do so.
+    #[doc(alias = "Timeout")]
     #[error(
-        "not done after {0:?}, but it may still be: is there a leader, and can the nodes in question have shards?"
+        "not done after {0:?}, but it may still take effect: is there a leader, and can these nodes own shards?"
     )]
     NotDone(Duration),
-    /// The certificate of the client is not one for operators.
+    /// The client does not have an operator's certificate.
     #[error(
         "only operators may order that: issue a certificate with `funk ca issue DIR NAME --operator`, and pass `--client NAME`"
     )]
     NotAllowed,
-    /// The node that was asked has stopped.
+    /// The node that received the command has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The node that a client asked did not answer. The order may have been carried out.
+    /// The node that a client contacted did not respond. The command may have taken effect.
     #[error("{0}")]
     Unreachable(String),
 }
 
-/// The orders that stand until they are taken back.
+/// The policies that admin commands have set. Each lasts until it is revoked.
+#[doc(alias = "Policies")]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Orders {
     /// Shards that stay on a node.
     pub pins: BTreeMap<ShardId, NodeId>,
-    /// Whether shards stay where they are.
+    /// Whether rebalancing is suspended.
     pub frozen: bool,
-    /// Nodes that may join a cluster in which somebody admits them.
+    /// Nodes that may join a cluster that requires admission.
     pub admitted: BTreeSet<NodeId>,
 }
 
-/// A change of the standing orders, as the log has it. The order of variants is part of the format.
+/// A change of [`Orders`], as the log stores it. The order of variants is part of the format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StandingOrder {
     /// The shard belongs on this node, or anywhere (`None`).
     Pin(ShardId, Option<NodeId>),
-    /// Whether shards stay where they are.
+    /// Suspends or resumes rebalancing.
     Freeze(bool),
     /// The node may join.
     Admit(NodeId),
@@ -126,23 +130,23 @@ pub enum StandingOrder {
     Forget(NodeId),
 }
 
-/// How far an order is.
+/// The progress of an admin command, as the leader reports it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Progress {
-    /// This node does not lead, and cannot say.
+    /// This node is not the leader.
     Unknown,
-    /// It is not in the log yet, or has to be given again until it is done.
+    /// The command is not in the log yet, or must be repeated until it is done.
     Going,
-    /// It is in the log, and need not be given again.
+    /// The command is in the log, and need not be repeated.
     Stands,
-    /// What was ordered is so, or stands and cannot be so at present.
+    /// The command has taken effect, or is in the log and cannot take effect at present.
     Done,
-    /// It cannot be.
+    /// The command was rejected.
     Refused(OrderError),
 }
 
 impl Orders {
-    /// Changes what stands. Where there is no more room, nothing happens: whoever asks is refused before.
+    /// Applies a change. Ignores one that exceeds a limit: the leader rejects such commands before it proposes them.
     pub(crate) fn apply(&mut self, order: &StandingOrder) {
         match order {
             StandingOrder::Pin(shard, None) => drop(self.pins.remove(shard)),
@@ -173,7 +177,7 @@ impl Orders {
         self.admitted.contains(node) || self.pins.values().any(|pinned| pinned == node)
     }
 
-    /// Whether they are few enough to have come about by [`apply`](Self::apply).
+    /// Whether the sizes are within the limits that [`apply`](Self::apply) enforces.
     pub(crate) fn are_possible(&self) -> bool {
         self.pins.len() <= MAX_PINS && self.admitted.len() <= MAX_ADMITTED
     }

@@ -15,8 +15,8 @@ pub enum PeerKind {
     /// A node of the cluster.
     #[default]
     Node,
-    /// A client, which calls nodes and is never called. Nodes do not connect to clients. Names of clients have nothing
-    /// to do with those of nodes, and any number of clients may share one.
+    /// A client, which calls nodes and is never called. Nodes do not connect to clients. Clients and nodes have separate
+    /// namespaces, and any number of clients may share a name.
     Client,
 }
 
@@ -32,12 +32,12 @@ impl fmt::Display for PeerKind {
 /// The sender of a message, authenticated by the transport.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Its authenticated name, and the run that it announced.
+    /// Its authenticated name, and the incarnation that it announced.
     pub instance: Instance,
     /// Whether it is a node or a client. Authenticated, too.
     pub kind: PeerKind,
     /// The protocol version spoken with it: the highest that both sides know.
     pub version: u8,
-    /// The address that the message came from. Answers go there.
+    /// The address that the message came from. Responses go there.
     pub addr: SocketAddr,
 }

@@ -12,14 +12,14 @@ pub const DEFAULT_SHARDS: u32 = 1_024;
 pub const DEFAULT_VOTERS: usize = 5;
 /// Default number of log entries after which a snapshot is taken.
 pub const SNAPSHOT_EVERY: u64 = 10_000;
-/// What a balanced cluster is: see [`Builder::balance`](crate::Builder::balance).
+/// What the leader balances: see [`Builder::balance`](crate::Builder::balance).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Balance {
     /// Each node has its share of the shards, by the weights that were set, if any.
     #[default]
     Weights,
-    /// Each node has its share of the work that the shards make, as the nodes measure it. Weights that are set by hand
+    /// Each node has its share of the load, as the nodes measure it. Weights that are set by hand
     /// take precedence.
     Measured,
 }
@@ -27,11 +27,11 @@ pub enum Balance {
 /// The options of one node, each with a default.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Settings {
-    /// What part the node takes.
+    /// Whether the node is a voter, a non-voter or a non-member.
     pub kind: MemberKind,
-    /// Addresses to join by.
+    /// Seed addresses.
     pub seeds: Vec<SocketAddr>,
-    /// Names of hosts to join by, each with a port.
+    /// Seed hostnames, each with a port.
     pub seed_names: Vec<String>,
     /// How many candidates form a new cluster together; 0: never form one, only join.
     pub bootstrap_expect: u16,
@@ -41,13 +41,13 @@ pub struct Settings {
     pub voters: usize,
     /// What share of the load this node takes, compared to others: 1 to [`MAX_CAPACITY`](crate::limits::MAX_CAPACITY).
     pub capacity: u32,
-    /// How many shards may change their owner at a time although they need not, at least 1; `None`: all (rule M8).
+    /// How many shards are rebalanced at a time, at least 1; `None`: unlimited (rule M8).
     pub max_moves: Option<u32>,
     /// What the leader balances by.
     pub balance: Balance,
-    /// Whether whoever comes with a certificate may join, without an operator's word.
+    /// Whether any node with a certificate may join, without admission by an operator.
     pub admits_all: bool,
-    /// All times.
+    /// The protocol's timeouts and intervals.
     pub timing: Timing,
     /// After how many entries of the log a snapshot is taken, at least 1.
     pub snapshot_every: u64,
@@ -56,7 +56,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Whether the node was told where others may be.
+    /// Whether any seed address or hostname is configured.
     pub(crate) fn has_seeds(&self) -> bool {
         !self.seeds.is_empty() || !self.seed_names.is_empty()
     }

@@ -12,9 +12,9 @@ use crate::testing::mutants::{Mutant, mutated};
 /// A node in a shard map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MapMember {
-    /// The run of the node that owns the shards.
+    /// The incarnation of the node that owns the shards.
     pub instance: Instance,
-    /// Its worker id: the lowest positive number that was free when the node came, kept while it stays.
+    /// Its worker id: the lowest positive number that was free when the node joined, kept until it leaves.
     pub worker: WorkerId,
     /// Its capacity relative to the other nodes, at least 1.
     pub capacity: u32,
@@ -39,7 +39,7 @@ impl Assignment {
         u64::from(weight.copied().unwrap_or(1).max(1))
     }
 
-    /// Whose shards the node's are, if it is a member.
+    /// The node's worker id, if it is a member.
     pub(crate) fn worker_of(&self, node: &NodeId) -> Option<WorkerId> {
         let members = &self.members;
         let at = members.binary_search_by(|member| member.instance.node.cmp(node));
@@ -47,7 +47,7 @@ impl Assignment {
     }
 }
 
-/// Why an assignment does not fit.
+/// Why an assignment is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AssignmentError {
     /// The number of shards is fixed for the life of a cluster.
@@ -71,7 +71,7 @@ pub enum AssignmentError {
         /// The worker.
         worker: WorkerId,
     },
-    /// Members are not sorted by name, or a worker id is 0 or stands twice, or there are too many.
+    /// Members are not sorted by name, or a worker id is 0 or duplicated, or there are too many.
     #[error("the members are not sorted by name with distinct positive worker ids (at most {max})", max = MAX_WORKERS)]
     Members,
     /// As many weights as shards are needed, each at least 1.
@@ -79,7 +79,7 @@ pub enum AssignmentError {
     Weights,
 }
 
-/// An entry was refused because its guard's epoch is not the shard's current one: the shard has changed its owner.
+/// An entry was rejected because its guard's epoch is not the shard's current one: the shard has changed its owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[error(
     "shard {shard} has changed its owner: its epoch is {current}, the guard's is {given}; drop the guard and call again"
@@ -100,7 +100,7 @@ pub struct StaleEpoch {
 pub struct ShardMap {
     index: LogIndex,
     members: Arc<[MapMember]>,
-    /// Worker id -> position in `members` plus 1; 0: nobody has it.
+    /// Worker id -> position in `members` plus 1; 0: unused id.
     positions: Arc<[u16]>,
     owners: Arc<[WorkerId]>,
     epochs: Arc<[Epoch]>,
@@ -224,7 +224,7 @@ impl ShardMap {
         Some(&self.members[at])
     }
 
-    /// The shards that one run of a node owns, with their fencing tokens, in order.
+    /// The shards that one incarnation of a node owns, with their fencing tokens, in order.
     pub fn owned_by<'a>(
         &'a self,
         instance: &Instance,
@@ -263,7 +263,7 @@ impl ShardMap {
         &self.epochs
     }
 
-    /// What a proposal of exactly this map would say.
+    /// The assignment that proposes exactly this map.
     #[doc(hidden)]
     pub fn assignment(&self) -> Assignment {
         Assignment {
@@ -283,8 +283,8 @@ impl ShardMap {
         self.next(index, Epoch(index.0), assignment)
     }
 
-    /// The map that the assignment, proposed at `index`, makes of this committed one: a shard keeps its epoch
-    /// where its owner, name and run, stays; elsewhere it has `fresh`, which is larger than all before.
+    /// Applies the assignment proposed at `index` to this committed map. A shard keeps its epoch if the same incarnation still
+    /// owns it; otherwise it gets `fresh`, which is larger than all earlier epochs.
     #[doc(hidden)]
     pub fn next(
         &self,
@@ -302,7 +302,7 @@ impl ShardMap {
                 expected: self.shards(),
             });
         }
-        // Worker ids whose holder is the same run in both maps: there, an equal id is an equal owner.
+        // Worker ids held by the same incarnation in both maps: for these, an equal id means an equal owner.
         let highest = self
             .members
             .iter()
@@ -357,12 +357,12 @@ fn positions(members: &[MapMember]) -> Result<Vec<u16>, AssignmentError> {
     Ok(positions)
 }
 
-/// Who must drain before `proposed` may be committed: owners in `committed` that lose a shard, and nodes that gain one.
+/// The nodes that must drain before `proposed` is committed: owners in `committed` that lose a shard, and nodes that gain one.
 pub fn ack_set(committed: &ShardMap, proposed: &ShardMap) -> BTreeSet<Instance> {
     let mut losers = vec![false; committed.positions.len()];
     let mut gainers = vec![false; proposed.positions.len()];
     for (shard, epoch) in proposed.epochs.iter().enumerate() {
-        // It is kept exactly where the owner stays.
+        // The epoch is unchanged exactly if the owner is.
         if committed.epochs.get(shard) != Some(epoch) {
             losers[usize::from(committed.worker(ShardId(shard as u32)).0)] = true;
             gainers[usize::from(proposed.owners[shard].0)] = true;

@@ -5,60 +5,63 @@ use std::net::SocketAddr;
 
 use super::ids::NodeId;
 
-/// Why a node cannot become operational, and what helps.
+/// Why a node cannot become operational. Its `Display` text includes a remedy.
+#[doc(alias("Stall", "Stalled"))]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Standstill {
-    /// No other node answers.
+    /// No other node responds.
     NobodyAnswers {
         /// The addresses that were tried.
         addresses: Vec<SocketAddr>,
     },
-    /// No address is known for any of the hosts that it was to join by.
+    /// None of the seed hostnames resolves.
     UnknownHosts {
         /// Their names.
         names: Vec<String>,
     },
-    /// Too few nodes have come to form a cluster.
+    /// Too few nodes are present to form a cluster.
     FoundersMissing {
-        /// Those that are there.
+        /// The nodes that are present.
         here: Vec<NodeId>,
         /// How many are expected.
         expected: u16,
     },
-    /// Other nodes answer, but there is no cluster, and none of them may form one.
+    /// Other nodes respond, but there is no cluster, and none of them may form one.
     NoClusterToJoin {
-        /// Those that answer.
+        /// The nodes that respond.
         nodes: Vec<NodeId>,
     },
-    /// Other nodes belong to a cluster that has not taken this one in.
+    /// Other nodes belong to a cluster that has not admitted this one.
+    #[doc(alias = "NotAdmitted")]
     NotTakenIn {
-        /// Those that answer.
+        /// The nodes that respond.
         nodes: Vec<NodeId>,
     },
-    /// Too few voters are there to elect a leader.
+    /// Too few voters are available to elect a leader.
+    #[doc(alias = "NoQuorum")]
     NoMajority {
         /// How many voters the cluster has.
         voters: usize,
-        /// Those that do not answer.
+        /// The voters that do not respond.
         gone: Vec<NodeId>,
-        /// Those that came back without the data that they had.
+        /// The voters that restarted without their data.
         emptied: Vec<NodeId>,
     },
-    /// A majority of the voters answers, and yet there is no leader.
+    /// A majority of the voters responds, but there is no leader.
     NoLeader {
         /// How many voters the cluster has.
         voters: usize,
     },
-    /// Some nodes are alive, as others report, but do not answer this one. The leader may be among them.
+    /// Other nodes report these as alive, but they do not respond to this one. The leader may be among them.
     Unreachable {
         /// Those nodes.
         nodes: Vec<NodeId>,
     },
-    /// A majority of the voters that this node knows of answers, but elects no leader. The voters may have changed since this
+    /// A majority of the voters that this node knows of responds, but elects no leader. The voters may have changed since this
     /// node stopped, so that one of the missing ones is needed.
     VotersMissing {
-        /// Those that do not answer.
+        /// The voters that do not respond.
         gone: Vec<NodeId>,
     },
 }
@@ -69,7 +72,7 @@ impl fmt::Display for Standstill {
             Self::NobodyAnswers { addresses } => write!(
                 f,
                 "no node answers at {}; check that nodes of this cluster run there, that UDP packets reach them, and \
-                 whether the log tells of refused connections",
+                 whether the log reports refused connections",
                 list(addresses)
             ),
             Self::UnknownHosts { names } => write!(
@@ -91,7 +94,7 @@ impl fmt::Display for Standstill {
             ),
             Self::NotTakenIn { nodes } => write!(
                 f,
-                "the cluster has not taken this node in: perhaps it has no leader, or an operator has to admit the node with `funk ctl \
+                "the cluster has not admitted this node: perhaps it has no leader, or an operator has to admit the node with `funk ctl \
                  admit NAME`; look at the status of {}",
                 list(nodes)
             ),
@@ -134,7 +137,7 @@ impl fmt::Display for Standstill {
     }
 }
 
-/// At most a few, so that the line stays one.
+/// Joins the first few items, so that a message fits on one line.
 pub(crate) fn list<T: fmt::Display>(all: &[T]) -> String {
     const SHOWN: usize = 5;
     let mut shown: Vec<String> = all.iter().take(SHOWN).map(T::to_string).collect();

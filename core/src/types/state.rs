@@ -20,7 +20,7 @@ pub struct Applied<'a> {
     pub bytes: &'a [u8],
 }
 
-/// The application cannot read a snapshot. The node stops, because it cannot go on without the state.
+/// The application cannot read a snapshot. The node stops, because it cannot continue without the state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the application cannot restore a snapshot: {0}")]
 pub struct RestoreError(pub String);
@@ -34,7 +34,7 @@ pub struct RestoreError(pub String);
 /// # What a slow state delays
 ///
 /// The methods are called one at a time, by a thread that does nothing else, and may block. Elections, leases,
-/// hand-overs and calls go on meanwhile, however long one takes. Only what needs the state on this node has to wait:
+/// hand-overs and calls continue meanwhile, however long one takes. Only what needs the state on this node has to wait:
 ///
 /// - Proposals return once they are applied on the leader and on the node that proposed them. A snapshot is taken every
 ///   10,000 entries or so (of a large state less often), on all nodes at about the same time, and proposals wait for
@@ -52,7 +52,7 @@ pub struct RestoreError(pub String);
 ///
 /// A larger one is dropped, with an error in the log. The nodes then keep the previous snapshot and all entries since,
 /// so that nothing is lost while the application makes its state smaller. When those entries take
-/// [`MAX_LOG_BYTES`](crate::limits::MAX_LOG_BYTES), proposals are refused as
+/// [`MAX_LOG_BYTES`](crate::limits::MAX_LOG_BYTES), proposals are rejected as
 /// [`Overloaded`](crate::ProposeError::Overloaded).
 pub trait ReplicatedState: Send + 'static {
     /// Applies an entry. What the leader's copy returns becomes [`Proposed::response`](crate::Proposed::response).
@@ -64,8 +64,8 @@ pub trait ReplicatedState: Send + 'static {
     /// Takes a snapshot in two steps, for a state that takes long to write. Calls [`snapshot`](Self::snapshot) by
     /// default.
     ///
-    /// Make a copy here that is quickly made (an `Arc`, a persistent map, a checkpoint of a database), and return what
-    /// writes its bytes. That runs later, on another thread, while further entries are applied.
+    /// Make a cheap copy here (an `Arc`, a persistent map, a checkpoint of a database), and return a writer for its bytes.
+    /// The writer runs later, on another thread, while further entries are applied.
     ///
     /// ```
     /// use std::{collections::BTreeMap, io::Write, sync::Arc};
@@ -134,7 +134,7 @@ impl SnapshotWriter {
         Self(Source::Later(Box::new(write)))
     }
 
-    /// The bytes, in pieces of at most `piece` unless they were there in one, and at most `most` of them.
+    /// Returns the bytes in pieces of at most `piece`, unless they already are in one buffer. Fails beyond `most` bytes.
     pub(crate) fn write(self, piece: usize, most: usize) -> io::Result<Vec<Bytes>> {
         let too_large = || {
             let what = format!("it has more than {most} bytes");

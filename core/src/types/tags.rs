@@ -1,7 +1,7 @@
 //! Tags: names and values that a node publishes about itself.
 //!
-//! Only the *version* of a node's tags travels in gossip; the tags themselves are pulled over a stream when
-//! the version that gossip speaks of is newer than the one held. So they may be larger than a datagram, and a
+//! Gossip carries only the *version* of a node's tags; a peer fetches the tags over a stream when that version is newer
+//! than the one that it holds. So tags may be larger than a datagram, and a
 //! node that joins late learns the tags of all members.
 
 use std::collections::{BTreeMap, btree_map};
@@ -15,7 +15,7 @@ pub const ENDPOINT_PREFIX: &str = "ep.";
 /// Name of the tag for a node's failure domain: a rack, a building, a region. Voters are spread over zones (rule M3).
 pub const ZONE_TAG: &str = "zone";
 
-/// Why a tag was refused. The node's tags are unchanged then.
+/// Why a tag was rejected. The node's tags are unchanged then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TagError {
     /// The name has no characters.
@@ -40,7 +40,7 @@ pub enum TagError {
     /// The node would have more than [`MAX_TAGS`] tags.
     #[error("tag {name:?} would be tag number {count} of this node; at most {max} are allowed", max = MAX_TAGS)]
     TooMany {
-        /// The tag that was refused.
+        /// The tag that was rejected.
         name: String,
         /// Number of tags that the node would have.
         count: usize,
@@ -48,7 +48,7 @@ pub enum TagError {
     /// All names and values together would be longer than [`MAX_TAGS_BYTES`].
     #[error("with tag {name:?} the node's tags would have {total} bytes; at most {max} are allowed", max = MAX_TAGS_BYTES)]
     TotalTooLarge {
-        /// The tag that was refused.
+        /// The tag that was rejected.
         name: String,
         /// Size that all tags together would have, in bytes.
         total: usize,
@@ -147,7 +147,7 @@ impl Tags {
         self.tags.is_empty()
     }
 
-    /// Sets where something on this node is reached, such as an HTTP address: the tag `ep.NAME`.
+    /// Sets the address of something on this node, such as an HTTP server: the tag `ep.NAME`.
     ///
     /// # Errors
     ///

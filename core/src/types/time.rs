@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct Time(pub u64);
 
 impl Time {
-    /// The first later time that is a whole number of intervals from the clock's origin. Timers that are set this way fire together.
+    /// The first later time that is a whole number of intervals from the clock's origin. Timers that are set this way fire
+    /// together.
     pub(crate) fn next_multiple_of(self, interval: Duration) -> Self {
         let interval = (interval.as_nanos() as u64).max(1);
         Self((self.0 - self.0 % interval).saturating_add(interval))
@@ -28,20 +29,20 @@ impl Time {
 
 impl Add<Duration> for Time {
     type Output = Time;
-    fn add(self, span: Duration) -> Time {
+    fn add(self, duration: Duration) -> Time {
         Time(
             self.0
-                .saturating_add(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)),
+                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
         )
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
-    fn sub(self, span: Duration) -> Time {
+    fn sub(self, duration: Duration) -> Time {
         Time(
             self.0
-                .saturating_sub(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)),
+                .saturating_sub(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
         )
     }
 }

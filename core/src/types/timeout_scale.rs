@@ -1,13 +1,13 @@
-//! [`TimeoutScale`]: one factor for all times of the protocol, so that they can follow the network and the disks.
+//! [`TimeoutScale`]: one factor for the protocol's timeouts and intervals, which adapts them to the network and the disks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How much longer than given all times are, in hundredths.
+/// The factor applied to the configured timing, in hundredths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TimeoutScale(u32);
 
-/// The paces that are chosen. Each is so far from the next that they do not change with every packet.
+/// The scales that a node chooses from. They are far enough apart that jitter does not change the choice.
 pub(crate) const STEPS: [TimeoutScale; 12] = [
     TimeoutScale::FASTEST,
     TimeoutScale::GIVEN,
@@ -24,55 +24,55 @@ pub(crate) const STEPS: [TimeoutScale; 12] = [
 ];
 
 impl TimeoutScale {
-    /// Half of the times as they were given.
+    /// Half of the configured timing.
     pub const FASTEST: Self = Self(50);
-    /// The times as they were given.
+    /// The configured timing.
     pub const GIVEN: Self = Self(100);
-    /// Where slower networks and disks are not followed any more.
+    /// The upper limit: slower networks and disks are not adapted to.
     pub const SLOWEST: Self = Self(3_200);
 
-    /// The fastest pace that holds where an answer takes this long, for heartbeats that are given this interval: one must be
-    /// answered before the next is due. Half of the given times are for networks that need much less.
+    /// The smallest scale at which a heartbeat is acknowledged before the next is due, given the response time `slowness` and
+    /// the configured `heartbeat` interval. [`FASTEST`](Self::FASTEST) requires a much larger margin.
     pub fn holding(slowness: Duration, heartbeat: Duration) -> Self {
-        let holds = |pace: &Self| match *pace {
+        let holds = |scale: &Self| match *scale {
             Self::FASTEST => slowness <= heartbeat / 8,
-            pace => slowness <= pace.stretch(heartbeat),
+            scale => slowness <= scale.stretch(heartbeat),
         };
         STEPS.into_iter().find(holds).unwrap_or(Self::SLOWEST)
     }
 
-    /// The pace of somebody whose heartbeats come at this interval instead of the given one.
+    /// The scale of a peer that sends heartbeats at the interval `heartbeat` where `given` is configured.
     pub fn of(heartbeat: Duration, given: Duration) -> Self {
         let hundredths = (heartbeat.as_nanos() * 100).div_ceil(given.as_nanos().max(1));
         let bounded = hundredths.clamp(Self::FASTEST.0.into(), Self::SLOWEST.0.into());
         Self(bounded as u32)
     }
 
-    /// The next slower one of those that are chosen.
+    /// The next larger step.
     pub fn slower(self) -> Self {
         let slower = STEPS.into_iter().find(|step| *step > self);
         slower.unwrap_or(Self::SLOWEST)
     }
 
-    /// The fastest of those that are chosen whose times are at least half as long.
+    /// The smallest step that is at least half of this scale.
     pub(crate) fn twice_as_fast(self) -> Self {
         let faster = STEPS.into_iter().find(|step| step.0 * 2 >= self.0);
         faster.unwrap_or(self)
     }
 
-    /// A given time at this pace.
-    pub fn stretch(self, span: Duration) -> Duration {
+    /// Scales a configured duration.
+    pub fn stretch(self, duration: Duration) -> Duration {
         match self {
-            Self::GIVEN => span,
-            Self(hundredths) => span * hundredths / 100,
+            Self::GIVEN => duration,
+            Self(hundredths) => duration * hundredths / 100,
         }
     }
 
-    /// The given time that takes this long at this pace.
-    pub fn shrink(self, span: Duration) -> Duration {
+    /// The inverse of [`stretch`](Self::stretch).
+    pub fn shrink(self, duration: Duration) -> Duration {
         match self {
-            Self::GIVEN => span,
-            Self(hundredths) => span * 100 / hundredths,
+            Self::GIVEN => duration,
+            Self(hundredths) => duration * 100 / hundredths,
         }
     }
 
@@ -92,26 +92,26 @@ impl std::fmt::Display for TimeoutScale {
     }
 }
 
-/// Spans that are looked at together.
-const LATEST: usize = 5;
-/// Fewer say nothing: one may be an exception.
-const ENOUGH: usize = 3;
+/// Number of samples that are kept.
+const MAX_SAMPLES: usize = 5;
+/// With fewer samples, one outlier would decide the median.
+const MIN_SAMPLES: usize = 3;
 
-/// The latest spans of something that is measured again and again.
+/// The latest samples of a repeated measurement.
 #[derive(Debug, Default)]
 pub(crate) struct RecentDurations(VecDeque<Duration>);
 
 impl RecentDurations {
-    pub(crate) fn note(&mut self, span: Duration) {
-        if self.0.len() == LATEST {
+    pub(crate) fn note(&mut self, duration: Duration) {
+        if self.0.len() == MAX_SAMPLES {
             self.0.pop_front();
         }
-        self.0.push_back(span);
+        self.0.push_back(duration);
     }
 
-    /// What most of them did not exceed; no time while there are too few.
+    /// The median, or zero while there are too few samples.
     pub(crate) fn typical(&self) -> Duration {
-        if self.0.len() < ENOUGH {
+        if self.0.len() < MIN_SAMPLES {
             return Duration::ZERO;
         }
         let mut sorted: Vec<_> = self.0.iter().copied().collect();
@@ -142,17 +142,17 @@ mod tests {
     #[test]
     fn what_is_typical_does_not_change_with_an_exception() {
         let mut latest = RecentDurations::default();
-        for (span, typical) in [(900, 0), (5, 0), (6, 6), (900, 900), (7, 7), (5, 6), (5, 6)] {
-            latest.note(ms(span));
+        for (duration, typical) in [(900, 0), (5, 0), (6, 6), (900, 900), (7, 7), (5, 6), (5, 6)] {
+            latest.note(ms(duration));
             assert_eq!(latest.typical(), ms(typical), "{latest:?}");
         }
     }
 
     #[test]
     fn a_pace_is_known_by_its_heartbeats() {
-        for pace in STEPS {
-            assert_eq!(TimeoutScale::of(pace.stretch(ms(20)), ms(20)), pace);
-            assert_eq!(pace.shrink(pace.stretch(ms(60))), ms(60));
+        for scale in STEPS {
+            assert_eq!(TimeoutScale::of(scale.stretch(ms(20)), ms(20)), scale);
+            assert_eq!(scale.shrink(scale.stretch(ms(60))), ms(60));
         }
         assert_eq!(
             TimeoutScale::of(Duration::MAX, ms(20)),

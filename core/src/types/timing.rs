@@ -1,4 +1,4 @@
-//! [`Timing`]: times that follow the network, presets, or values of your own, which are checked against each other.
+//! [`Timing`]: the protocol's timeouts and intervals, adaptive, preset or custom, and the checks between them.
 //!
 //! The checks are those of section 4 in `docs/protocol.md`. Each is there because something was seen to fail without
 //! it.
@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::timeout_scale::TimeoutScale;
 
-/// All times of the protocol. Start from [`auto`](Self::auto), which follows the network, or from a preset:
+/// The protocol's timeouts and intervals. Start from [`auto`](Self::auto), which adapts to the network, or from a preset:
 /// [`lan`](Self::lan) (the default), [`fast`](Self::fast) or [`wan`](Self::wan).
+#[doc(alias = "Timeouts")]
 #[derive(Clone, PartialEq, Debug)]
 pub struct Timing {
     /// Interval of raft heartbeats.
@@ -22,13 +23,13 @@ pub struct Timing {
     pub election_max: Duration,
     /// How often a leader without a quorum checks whether it should step down (rule L6).
     pub quorum_loss_probe: Duration,
-    /// `B`: how long a leader may act after it sent a heartbeat that a quorum answered (rule L3).
+    /// `B`: how long a leader may act after it sent a heartbeat that a quorum acknowledged (rule L3).
     pub leader_bound: Duration,
     /// Interval of the leader's pings, which renew the leases.
     pub ping: Duration,
     /// `L`: length of a lease (rule L1). A dead node's shards are served again after about this time.
     pub lease: Duration,
-    /// How long a node may leave the leader's pings unanswered before the leader takes it for dead.
+    /// How long a node may leave the leader's pings unanswered before the leader considers it dead.
     pub dead_after: Duration,
     /// `e`: maximum error of any machine's clock rate, as a fraction from 0 to 0.1. The default 0.01 is 1 %.
     pub clock_error: f64,
@@ -41,7 +42,7 @@ pub struct Timing {
     /// How long the leader waits for the requests on a shard that is to move. After that the shard stays, and the move
     /// is tried again later (rule P4). Counts as twice the configured `heartbeat` if it is shorter.
     pub drain_timeout: Duration,
-    /// How long one run of the [`acquire`](crate::Service::acquire) hook may take.
+    /// Timeout of one call of the [`acquire`](crate::Service::acquire) hook.
     pub acquire_timeout: Duration,
     /// How long a voter is silent before it is replaced (rule M2). Counts as `dead_after` if it is shorter.
     pub replace_after: Duration,
@@ -53,7 +54,7 @@ pub struct Timing {
     pub gossip_probe: Duration,
     /// How long gossip suspects a node before it declares it failed. Counts as one probe interval if it is shorter.
     pub gossip_suspect: Duration,
-    /// Whether the nodes measure round trips and disks, and lengthen or shorten these times so that they hold there.
+    /// Whether the nodes measure round trips and disk latency, and scale these durations to match.
     pub adaptive: bool,
 }
 
@@ -72,18 +73,17 @@ const ROUND_TRIP: Duration = ms(4);
 /// Shortest interval of gossip probes, or the machine would spin.
 pub(crate) const MIN_PROBE: Duration = ms(10);
 
-/// Members of a cluster look for those that they have lost more often than once in so many probe intervals, and transports try
-/// again within a second.
-const PROBES_TO_BE_FOUND: u32 = 15;
+/// Members try to contact lost peers more than once in this many probe intervals, and transports reconnect within a second.
+const DISCOVERY_PROBES: u32 = 15;
 
 impl Timing {
-    /// How long a node that could lead alone looks for a cluster that knows it (rules B5 and P6a). With a new address nobody can
-    /// find it: it finds others, or nobody does.
+    /// How long a node that could lead alone looks for a cluster that knows it (rules B5 and P6a). No peer can find a node at
+    /// a new address, so such a node only waits for its own seeds.
     pub(crate) fn discovery_duration(&self, has_seeds: bool, is_new_addr: bool) -> Duration {
         match (has_seeds, is_new_addr) {
             (false, true) => Duration::ZERO,
             (true, true) => self.gossip_suspect,
-            (_, false) => self.gossip_probe * PROBES_TO_BE_FOUND,
+            (_, false) => self.gossip_probe * DISCOVERY_PROBES,
         }
     }
 
@@ -113,8 +113,8 @@ impl Timing {
         }
     }
 
-    /// Follows the network and the disks: begins with the times of [`lan`](Self::lan), and the leader lengthens them where
-    /// answers take longer, up to 32 times, or halves them where the network is quiet and quick.
+    /// Adapts to the network and the disks. It starts with the durations of [`lan`](Self::lan); the leader lengthens them up to
+    /// 32 times if responses are slow, or halves them if the network is fast and steady.
     pub const fn auto() -> Self {
         Self {
             adaptive: true,
@@ -147,10 +147,10 @@ impl Timing {
                 why: "from 0.2 to 60 seconds",
             });
         }
-        // The proportions of `lan`. Messages are no rarer than with `wan`: that would only slow down starts and handoffs.
+        // The proportions of `lan`. Messages are no rarer than with `wan`: that would only slow down starts and hand-overs.
         let (lan, wan) = (Self::lan(), Self::wan());
-        let scaled = |span: Duration| {
-            ms((span.as_millis() * failover.as_millis() / lan.lease.as_millis()) as u64)
+        let scaled = |duration: Duration| {
+            ms((duration.as_millis() * failover.as_millis() / lan.lease.as_millis()) as u64)
         };
         let heartbeat = scaled(lan.heartbeat).min(wan.heartbeat);
         let replace_after = self.replace_after.max(failover * 3);
@@ -175,36 +175,36 @@ impl Timing {
         })
     }
 
-    /// Raises times that are too short to work with. [`check`](Self::check) has always accepted them, so it cannot refuse them now.
+    /// Raises durations that are too short to work. [`check`](Self::check) must keep accepting them for compatibility.
     pub(crate) fn with_floors(self) -> Self {
         // Otherwise a node would not look for its cluster before it forms another (rules B5 and P6a).
         let gossip_probe = self.gossip_probe.max(MIN_PROBE);
         Self {
             gossip_probe,
             gossip_suspect: self.gossip_suspect.max(gossip_probe),
-            // Otherwise a leader would give every drain up before it can end, and try again at once (rule P4).
+            // Otherwise a leader would abandon every drain before it can finish, and retry at once (rule P4).
             drain_timeout: self.drain_timeout.max(self.heartbeat * 2),
             ..self
         }
     }
 
-    /// These times at another pace. What users wait for, and how long nodes are remembered, stays.
-    pub(crate) fn at(&self, pace: TimeoutScale) -> Self {
-        let heartbeat = pace.stretch(self.heartbeat);
+    /// This timing at another scale. The timeouts for application code and for replacing and forgetting nodes are not scaled.
+    pub(crate) fn at(&self, scale: TimeoutScale) -> Self {
+        let heartbeat = scale.stretch(self.heartbeat);
         Self {
             heartbeat,
-            election_min: pace.stretch(self.election_min),
-            election_max: pace.stretch(self.election_max),
-            quorum_loss_probe: pace.stretch(self.quorum_loss_probe),
-            leader_bound: pace.stretch(self.leader_bound).max(heartbeat * 3 + ms(12)),
-            ping: pace.stretch(self.ping),
-            lease: pace.stretch(self.lease),
-            dead_after: pace.stretch(self.dead_after),
-            settle_deaths: pace.stretch(self.settle_deaths),
-            settle_joins: pace.stretch(self.settle_joins),
-            ack_timeout: pace.stretch(self.ack_timeout),
-            gossip_probe: pace.stretch(self.gossip_probe),
-            gossip_suspect: pace.stretch(self.gossip_suspect),
+            election_min: scale.stretch(self.election_min),
+            election_max: scale.stretch(self.election_max),
+            quorum_loss_probe: scale.stretch(self.quorum_loss_probe),
+            leader_bound: scale.stretch(self.leader_bound).max(heartbeat * 3 + ms(12)),
+            ping: scale.stretch(self.ping),
+            lease: scale.stretch(self.lease),
+            dead_after: scale.stretch(self.dead_after),
+            settle_deaths: scale.stretch(self.settle_deaths),
+            settle_joins: scale.stretch(self.settle_joins),
+            ack_timeout: scale.stretch(self.ack_timeout),
+            gossip_probe: scale.stretch(self.gossip_probe),
+            gossip_suspect: scale.stretch(self.gossip_suspect),
             ..self.clone()
         }
     }
@@ -260,9 +260,10 @@ impl Timing {
         }
     }
 
-    /// `span*`: the span, lengthened so that it has passed on every machine's clock: `span * (1 + e) / (1 - e)`.
-    pub fn starred(&self, span: Duration) -> Duration {
-        span.mul_f64((1.0 + self.clock_error) / (1.0 - self.clock_error))
+    /// Lengthens a duration so that it has passed on every machine's clock: `d* = d * (1 + e) / (1 - e)`.
+    #[doc(alias = "with_clock_error")]
+    pub fn starred(&self, duration: Duration) -> Duration {
+        duration.mul_f64((1.0 + self.clock_error) / (1.0 - self.clock_error))
     }
 
     /// Checks the values against each other, and returns all errors at once.
@@ -315,7 +316,7 @@ impl Timing {
             "lease",
             self.lease,
             self.ping * 5 + ms(20),
-            "5 x ping + 20 ms, or leases lapse when a few pings are lost",
+            "5 x ping + 20 ms, or leases expire when a few pings are lost",
         );
         let election = self.election_max * 2;
         let rounds = ROUND_TRIP * 4;
@@ -359,28 +360,29 @@ impl Timing {
     }
 }
 
-/// How long nodes may go on serving after a leader has lost its quorum.
+/// How long nodes may keep serving after a leader has lost its quorum.
 ///
 /// The leader sends these times with its grants and writes them to the log, so that nodes need not be configured alike
 /// (rules L1 and L4).
+#[doc(alias = "LeaseDurations")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LeaseSpans {
-    /// `B`: how long the leader itself may go on. See [`Timing::leader_bound`].
+    /// `B`: how long the leader itself may keep acting. See [`Timing::leader_bound`].
     #[serde(with = "nanos")]
     pub leader_bound: Duration,
-    /// `L`: how long a node may go on under a grant, from the time stamp that the grant echoes. See [`Timing::lease`].
+    /// `L`: how long a node may serve under a grant, from the timestamp that the grant echoes. See [`Timing::lease`].
     #[serde(with = "nanos")]
     pub lease: Duration,
 }
 
-/// Spans as peers send them: in nanoseconds, at most 584 years, so that no sum of a few overflows.
+/// Durations on the wire: in nanoseconds, at most 584 years, so that a sum of a few cannot overflow.
 pub(crate) mod nanos {
     use std::time::Duration;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(span: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        u64::try_from(span.as_nanos())
+    pub(crate) fn serialize<S: Serializer>(duration: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        u64::try_from(duration.as_nanos())
             .unwrap_or(u64::MAX)
             .serialize(to)
     }
@@ -391,7 +393,7 @@ pub(crate) mod nanos {
 }
 
 impl LeaseSpans {
-    /// The shorter of each time: whoever promises the result promises no more than both.
+    /// The shorter of each duration: a promise of the result exceeds neither input.
     pub fn shortest(self, other: Self) -> Self {
         Self {
             leader_bound: self.leader_bound.min(other.leader_bound),
@@ -399,7 +401,7 @@ impl LeaseSpans {
         }
     }
 
-    /// The longer of each time: whoever waits for the result has waited for both.
+    /// The longer of each duration: a wait for the result covers both inputs.
     pub fn longest(self, other: Self) -> Self {
         Self {
             leader_bound: self.leader_bound.max(other.leader_bound),
@@ -417,7 +419,7 @@ impl Default for Timing {
 /// A value, or the limit for one, in a [`TimingError`].
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Bound {
-    /// A time.
+    /// A duration.
     Span(Duration),
     /// A fraction.
     Fraction(f64),
@@ -438,7 +440,7 @@ impl Bound {
 impl fmt::Display for Bound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Bound::Span(span) => write!(f, "{span:?}"),
+            Bound::Span(duration) => write!(f, "{duration:?}"),
             Bound::Fraction(fraction) => write!(f, "{fraction}"),
         }
     }
@@ -472,8 +474,8 @@ mod tests {
 
     #[test]
     fn every_pace_keeps_every_relation_between_the_times() {
-        for pace in crate::types::timeout_scale::STEPS {
-            assert_eq!(Timing::auto().at(pace).check(), Ok(()), "{pace}");
+        for scale in crate::types::timeout_scale::STEPS {
+            assert_eq!(Timing::auto().at(scale).check(), Ok(()), "{scale}");
         }
     }
 

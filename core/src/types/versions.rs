@@ -1,14 +1,14 @@
-//! Versions of the protocol: which ones this program speaks, and how two nodes settle on one.
+//! Protocol versions: which ones this program speaks, and how two nodes negotiate one.
 //!
-//! One number stands for everything that nodes say to each other and write into the log: datagrams, streams, raft's
-//! messages, entries and snapshots. A node speaks all versions of a range. Two nodes speak the highest that both know;
-//! if there is none, they refuse each other, and the error names both ranges. The first lines of an introduction, by
-//! which transports find that out, are the same in all versions.
+//! One number covers everything that nodes send to each other and write to the log: datagrams, streams, raft messages,
+//! entries and snapshots. A node speaks a range of versions. Two nodes use the highest that both know; if there is none,
+//! they refuse the connection, and the error names both ranges. The first fields of the handshake, which carry the
+//! ranges, are the same in all versions.
 //!
-//! What a node *writes into the log* all others must be able to apply. So the cluster has a version too: it begins
-//! with [`FIRST`], and a leader raises it, by an entry of the log, once every raft member and every owner of shards
-//! speaks the higher one. Until then it proposes nothing of that version. A node that meets an entry (or a snapshot)
-//! of a version that it does not know stops before it applies it. See `docs/upgrades.md`.
+//! Every node must be able to apply what another one *writes to the log*. So the cluster has a version too: it starts
+//! at [`FIRST`], and the leader raises it with a log entry once every raft member and every owner of shards
+//! speaks the higher one. Until then it proposes nothing of that version. A node that meets an entry or snapshot
+//! of an unknown version stops before it applies it. See `docs/upgrades.md`.
 
 use std::fmt;
 

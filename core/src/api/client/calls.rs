@@ -1,7 +1,7 @@
-//! A client's call on its way: through one node after another, until it has an answer or its time is up.
+//! A client's retry loop: it tries one node after another until it has a response or the deadline passes.
 //!
-//! The client is the origin of its calls, as a node is of its own: it gives them their identity, and names the epoch of
-//! the shard that each copy is for. "Calls" in `docs/protocol.md` has the rules.
+//! The client is the origin of its calls, as a node is of its own: it assigns the call id, and names the shard epoch that
+//! each attempt is for. Rules C1 to C7 in `docs/protocol.md` apply.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,54 +32,55 @@ use crate::wire::{
     self, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
 };
 
-/// Shortest and longest time in which an attempt must come to something before another node is asked.
-const SLICE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_millis(500));
-/// Less than this is no attempt.
-const LEAST: Duration = Duration::from_millis(20);
-/// The serving node is given this part of an attempt's time, so that its word still arrives in time.
-const SERVER_PART: f64 = 0.9;
-/// The longest round trip shrinks by one part in this many with each new reading, so that one slow answer is forgotten.
+/// Bounds of the initial timeout of one attempt, after which another node is tried.
+const ATTEMPT_TIMEOUT_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_millis(500));
+/// An attempt with less time than this could not succeed.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
+/// Share of an attempt's timeout that the serving node gets, so that its response still arrives in time.
+const SERVER_SHARE: f64 = 0.9;
+/// The longest round trip decays by one part in this many with each sample, so that one slow response is forgotten.
 const ROUND_TRIP_DECAY: u32 = 8;
-/// Pause after all nodes were asked in vain; doubles up to the longest.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Backoff after all nodes have failed; doubles up to the maximum.
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What one attempt led to.
+/// The outcome of one attempt.
 enum Attempt {
     Done(Result<Answer, CallError>),
-    /// Certainly not executed for this copy.
+    /// This attempt was certainly not executed.
     NotExecuted(String),
-    /// As before: the shard has another epoch than our map says. An earlier copy may have been executed.
-    EpochPassed(Option<Perhaps>),
-    /// Nothing was asked of the node.
+    /// Not executed, because the shard has another epoch than our map says. An earlier attempt may have been executed.
+    EpochPassed(Option<MaybeExecuted>),
+    /// Nothing was sent to the node.
     NotReached(NotSent),
-    /// The same, and this one answers.
+    /// Nothing was sent, and the node at this other address responds.
     Elsewhere(SocketAddr),
-    /// Certainly not executed, nor will a copy of this identity be: the owner has no such service.
+    /// The owner has no such service, so no attempt with this call id is ever executed.
     NoSuchService(CallError),
-    /// It may have been executed, or be executed yet; the owner can tell.
-    Open(Perhaps),
-    /// As before, and the node that was asked says nothing.
-    Lost(Perhaps),
+    /// The attempt may have been executed, or may still be; the owner knows.
+    Open(MaybeExecuted),
+    /// Like `Open`, but the node did not respond.
+    Lost(MaybeExecuted),
 }
 
-/// A copy that may have been executed.
+/// An attempt that may have been executed.
 #[derive(Clone)]
-struct Perhaps {
-    aim: Option<Aim>,
+struct MaybeExecuted {
+    target_epoch: Option<TargetEpoch>,
     reason: String,
 }
 
-/// For which epoch of its shard, in which cluster, a copy was sent: while that stands, the owner can tell what became of it.
-/// Without one nobody can, since a node of protocol version 1 has delivered it.
-type Aim = (ClusterId, Epoch);
+/// The cluster and shard epoch that an attempt was sent for. While that epoch lasts, the owner knows the attempt's outcome.
+/// An attempt that a node of protocol version 1 delivers has none, so its outcome cannot be queried.
+type TargetEpoch = (ClusterId, Epoch);
 
-/// One call, for all attempts.
+/// The state of one call across its attempts.
 struct Delivery<'a> {
     request: &'a Request,
     id: CallId,
     until: Time,
-    perhaps: Option<Perhaps>,
+    maybe_executed: Option<MaybeExecuted>,
     /// Some node has a newer map than ours.
     is_map_old: bool,
 }
@@ -88,8 +89,8 @@ struct Delivery<'a> {
 struct Prepared {
     line: PooledStream,
     message: Bytes,
-    aim: Option<Aim>,
-    _place: Permit,
+    target_epoch: Option<TargetEpoch>,
+    _permit: Permit,
 }
 
 /// Why an attempt ended before anything was sent.
@@ -106,11 +107,11 @@ impl From<NotSent> for Unprepared {
 
 impl From<RpcError> for Unprepared {
     fn from(error: RpcError) -> Self {
-        // Only questions have been asked: nothing was executed.
+        // Only read-only queries were sent, so nothing was executed.
         match error {
             RpcError::NotSent(reason) => Self::NotReached(reason),
             RpcError::Lost(reason) => {
-                let waited_for = format!("a node that answers ({reason})");
+                let waited_for = format!("a node that responds ({reason})");
                 Self::Ended(Attempt::NotExecuted(waited_for))
             }
         }
@@ -118,11 +119,13 @@ impl From<RpcError> for Unprepared {
 }
 
 impl Delivery<'_> {
-    /// Rule C3: what may have been executed for an epoch that has passed is sent again only if it is idempotent.
-    fn may_be_sent_for(&self, aim: Option<Aim>) -> Result<(), CallError> {
-        match &self.perhaps {
-            Some(perhaps) if !self.request.idempotent && perhaps.aim != aim => {
-                Err(CallError::Ambiguous(perhaps.reason.clone()))
+    /// Rule C3: a request that may have been executed in an earlier epoch is sent again only if it is idempotent.
+    fn may_be_sent_for(&self, target_epoch: Option<TargetEpoch>) -> Result<(), CallError> {
+        match &self.maybe_executed {
+            Some(maybe_executed)
+                if !self.request.idempotent && maybe_executed.target_epoch != target_epoch =>
+            {
+                Err(CallError::Ambiguous(maybe_executed.reason.clone()))
             }
             _ => Ok(()),
         }
@@ -130,7 +133,7 @@ impl Delivery<'_> {
 }
 
 impl Shared {
-    /// Delivers the request. Owners remember a call for [`MAX_CALL_DURATION`]: one that waits longer is several, one after the other.
+    /// Delivers the request. Owners remember a call for [`MAX_CALL_DURATION`], so a longer deadline is split into consecutive calls.
     pub(super) async fn call(
         self: &Arc<Self>,
         request: &Request,
@@ -139,24 +142,24 @@ impl Shared {
         let until = self.environment.now() + request.deadline;
         loop {
             let begun = self.environment.now();
-            let within = until.since(begun).min(MAX_CALL_DURATION);
-            let result = self.call_within(request, within, stats).await;
-            let may_go_on = match &result {
+            let timeout = until.since(begun).min(MAX_CALL_DURATION);
+            let result = self.call_with_timeout(request, timeout, stats).await;
+            let may_retry = match &result {
                 Ok(_) => false,
                 Err(CallError::Ambiguous(_)) => request.idempotent,
                 Err(error) => error.is_retryable(),
             };
             let now = self.environment.now();
-            if !may_go_on || now < begun + within || now >= until {
+            if !may_retry || now < begun + timeout || now >= until {
                 return result;
             }
         }
     }
 
-    async fn call_within(
+    async fn call_with_timeout(
         self: &Arc<Self>,
         request: &Request,
-        within: Duration,
+        timeout: Duration,
         stats: &mut CallStats,
     ) -> Result<Answer, CallError> {
         request.check_size()?;
@@ -165,15 +168,16 @@ impl Shared {
         let mut delivery = Delivery {
             request,
             id: ticket.id(),
-            until: self.environment.now() + within,
-            perhaps: None,
+            until: self.environment.now() + timeout,
+            maybe_executed: None,
             is_map_old: false,
         };
         let count = self.servers().count() as u32;
-        let mut slice = (within / (2 * count)).clamp(SLICE.0, SLICE.1);
-        let mut pause = PAUSE;
+        let mut slice =
+            (timeout / (2 * count)).clamp(ATTEMPT_TIMEOUT_BOUNDS.0, ATTEMPT_TIMEOUT_BOUNDS.1);
+        let mut backoff = MIN_BACKOFF;
         let mut waited_for = None;
-        // By address: why it could not be asked, and the longest time that it had for an answer.
+        // By address: why the node was not reached, and the longest timeout that it was given.
         let mut obstacles: BTreeMap<SocketAddr, (NotSent, Duration)> = BTreeMap::new();
         let mut addr = self.first_for(&request.target);
         loop {
@@ -182,42 +186,44 @@ impl Shared {
                 break;
             }
             stats.record_attempt(&self.environment);
-            // Never all that is left, or nearly so: the node may just have gone, and another one can tell.
-            let share = slice.min((time_left / 2).max(LEAST)).min(time_left);
+            // Never use nearly all the remaining time: the node may just have died, and another one can report the outcome.
+            let share = slice
+                .min((time_left / 2).max(MIN_ATTEMPT_TIMEOUT))
+                .min(time_left);
             let attempt = self.attempt(addr, &mut delivery, share);
             match attempt.await {
                 Attempt::Done(result) => {
-                    self.servers().answered(addr, self.environment.now());
-                    self.learn_servers(addr);
+                    self.servers().responded(addr, self.environment.now());
+                    self.refresh_servers(addr);
                     return result;
                 }
-                Attempt::EpochPassed(perhaps) => {
-                    self.servers().answered(addr, self.environment.now());
-                    delivery.perhaps = perhaps.or(delivery.perhaps);
+                Attempt::EpochPassed(maybe_executed) => {
+                    self.servers().responded(addr, self.environment.now());
+                    delivery.maybe_executed = maybe_executed.or(delivery.maybe_executed);
                     delivery.is_map_old = true;
                     waited_for = Some("a newer shard map".to_owned());
                     // The same node has the newer map.
-                    self.pause(&mut pause, &delivery).await;
+                    self.backoff(&mut backoff, &delivery).await;
                     continue;
                 }
-                Attempt::Open(perhaps) => {
-                    self.servers().answered(addr, self.environment.now());
-                    let is_exact = perhaps.aim.is_some();
+                Attempt::Open(maybe_executed) => {
+                    self.servers().responded(addr, self.environment.now());
+                    let is_exact = maybe_executed.target_epoch.is_some();
                     if !request.idempotent && !is_exact {
-                        return Err(CallError::Ambiguous(perhaps.reason));
+                        return Err(CallError::Ambiguous(maybe_executed.reason));
                     }
-                    delivery.perhaps = Some(perhaps);
+                    delivery.maybe_executed = Some(maybe_executed);
                     if is_exact {
-                        // The same node can tell as well as any other.
-                        self.environment.sleep(PAUSE).await;
+                        // The same node can report the outcome as well as any other.
+                        self.environment.sleep(MIN_BACKOFF).await;
                         continue;
                     }
-                    self.servers().pass_over(addr);
+                    self.servers().demote(addr);
                 }
                 Attempt::NotExecuted(reason) => {
                     obstacles.remove(&addr);
-                    self.servers().answered(addr, self.environment.now());
-                    self.servers().pass_over(addr);
+                    self.servers().responded(addr, self.environment.now());
+                    self.servers().demote(addr);
                     waited_for = Some(reason);
                 }
                 Attempt::NotReached(reason) => {
@@ -234,14 +240,14 @@ impl Shared {
                 }
                 Attempt::NoSuchService(error) => {
                     let now = self.environment.now();
-                    self.servers().answered(addr, now);
+                    self.servers().responded(addr, now);
                     if !request.idempotent {
-                        // Had an earlier copy been executed, the owner would have given its answer.
-                        delivery.perhaps = None;
+                        // Had an earlier attempt been executed, the owner would have returned its response.
+                        delivery.maybe_executed = None;
                     }
-                    let patience = SERVICE_REGISTRATION_TIMEOUT.min(delivery.until.since(now) / 2);
-                    if now >= *service_until.get_or_insert(now + patience)
-                        && delivery.perhaps.is_none()
+                    let timeout = SERVICE_REGISTRATION_TIMEOUT.min(delivery.until.since(now) / 2);
+                    if now >= *service_until.get_or_insert(now + timeout)
+                        && delivery.maybe_executed.is_none()
                     {
                         return Err(error);
                     }
@@ -249,7 +255,7 @@ impl Shared {
                     ticket = self.caller.begin();
                     delivery.id = ticket.id();
                     waited_for = Some(error.to_string());
-                    self.environment.sleep(PAUSE_MAX).await;
+                    self.environment.sleep(MAX_BACKOFF).await;
                     continue;
                 }
                 Attempt::Elsewhere(another) => {
@@ -257,29 +263,29 @@ impl Shared {
                     addr = another;
                     continue;
                 }
-                Attempt::Lost(perhaps) => {
+                Attempt::Lost(maybe_executed) => {
                     self.servers().failed(addr, self.environment.now());
-                    if !request.idempotent && perhaps.aim.is_none() {
-                        return Err(CallError::Ambiguous(perhaps.reason));
+                    if !request.idempotent && maybe_executed.target_epoch.is_none() {
+                        return Err(CallError::Ambiguous(maybe_executed.reason));
                     }
-                    delivery.perhaps = Some(perhaps);
+                    delivery.maybe_executed = Some(maybe_executed);
                 }
             }
             addr = self.servers().after(addr, self.environment.now());
             if stats.attempts.is_multiple_of(count) {
-                self.pause(&mut pause, &delivery).await;
-                // Perhaps everything is only slow.
-                slice = slice.saturating_mul(2).min(within);
+                self.backoff(&mut backoff, &delivery).await;
+                // The nodes may only be slow.
+                slice = slice.saturating_mul(2).min(timeout);
             }
         }
         let reasons = obstacles.iter();
         let reasons: Vec<_> = reasons
             .map(|(&addr, (reason, had))| reason.describe(addr, *had))
             .collect();
-        Err(match (delivery.perhaps, waited_for) {
-            (Some(perhaps), _) => CallError::Ambiguous(format!(
-                "{}; no other attempt was answered before the deadline",
-                perhaps.reason
+        Err(match (delivery.maybe_executed, waited_for) {
+            (Some(maybe_executed), _) => CallError::Ambiguous(format!(
+                "{}; no other attempt got a response before the deadline",
+                maybe_executed.reason
             )),
             (None, Some(waited_for)) => CallError::Deadline { waited_for },
             (None, None) if reasons.is_empty() => CallError::Deadline {
@@ -289,7 +295,7 @@ impl Shared {
         })
     }
 
-    /// Whom to ask first: the owner of the shard, as far as it is known and within reach. Any other node passes the call on.
+    /// The node to try first: the shard's owner, if it is known and reachable. Any other node forwards the call.
     fn first_for(self: &Arc<Self>, target: &Target) -> SocketAddr {
         let known = self.map.load();
         let shard = match (target, known.map.shards()) {
@@ -297,14 +303,14 @@ impl Shared {
             (Target::Key(key), shards) => Some(shard_of(key, shards)),
             (Target::Shard(shard), shards) => (shard.0 < shards).then_some(*shard),
         };
-        let shard = shard.filter(|_| self.asks_owners.load(Ordering::Relaxed));
+        let shard = shard.filter(|_| self.calls_owners.load(Ordering::Relaxed));
         let owner = shard.and_then(|shard| known.map.owner(shard));
         let now = self.environment.now();
         let mut servers = self.servers();
         match owner.map(|owner| servers.reach(&owner.node, now)) {
-            Some(Reach::Within(addr)) => return addr,
-            Some(Reach::Untried(addr)) => self.try_out(addr),
-            Some(Reach::Out) | None => {}
+            Some(Reach::Direct(addr)) => return addr,
+            Some(Reach::Untried(addr)) => self.probe_in_background(addr),
+            Some(Reach::Unavailable) | None => {}
         }
         servers.first(now)
     }
@@ -313,13 +319,13 @@ impl Shared {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
-    async fn pause(&self, pause: &mut Duration, delivery: &Delivery<'_>) {
+    async fn backoff(&self, backoff: &mut Duration, delivery: &Delivery<'_>) {
         let time_left = delivery.until.since(self.environment.now());
-        self.environment.sleep((*pause).min(time_left)).await;
-        *pause = (*pause * 2).min(PAUSE_MAX);
+        self.environment.sleep((*backoff).min(time_left)).await;
+        *backoff = (*backoff * 2).min(MAX_BACKOFF);
     }
 
-    /// Asks one node, once.
+    /// Makes one attempt through one node.
     async fn attempt(
         self: &Arc<Self>,
         addr: SocketAddr,
@@ -334,7 +340,7 @@ impl Shared {
         }
     }
 
-    /// `None`: the stream had ended before.
+    /// Returns `None` if the pooled stream was already closed.
     async fn attempt_once(
         self: &Arc<Self>,
         to: &PeerAddr,
@@ -345,7 +351,7 @@ impl Shared {
         let prepared = tokio::select! {
             biased;
             prepared = self.environment.timeout(slice, prepared) => prepared,
-            another = self.another_than(to.addr) => return Some(Attempt::Elsewhere(another)),
+            another = self.responsive_alternative(to.addr) => return Some(Attempt::Elsewhere(another)),
         };
         let prepared = match prepared {
             Some(Ok(prepared)) => prepared,
@@ -353,39 +359,39 @@ impl Shared {
             Some(Err(Unprepared::NotReached(reason))) => return Some(Attempt::NotReached(reason)),
             None => return Some(Attempt::NotReached(NotSent::Deadline)),
         };
-        let aim = prepared.aim;
+        let target_epoch = prepared.target_epoch;
         let time_left = delivery.until.since(self.environment.now());
-        let answer_within = match aim {
+        let response_timeout = match target_epoch {
             _ if delivery.request.idempotent => slice,
             None => time_left,
             Some(_) if mutated(Mutant::RoundTripIgnored) => slice,
-            // The node may use nearly all of the slice. An answer that is given up on its way cannot be had again if the
+            // The node may use nearly all of the slice. A response that is abandoned in flight cannot be fetched again if the
             // shard moves meanwhile (rule C7).
             Some(_) => (slice + self.round_trip()).min(time_left / 2).max(slice),
         };
-        let perhaps = |reason: String| Perhaps {
-            aim,
+        let maybe_executed = |reason: String| MaybeExecuted {
+            target_epoch,
             reason: format!("{}: {reason}", to.addr),
         };
         let mut is_sent = false;
         let exchange = self.exchange(to, prepared, &mut is_sent);
         Some(
-            match self.environment.timeout(answer_within, exchange).await {
+            match self.environment.timeout(response_timeout, exchange).await {
                 Some(Ok(None)) => return None,
-                Some(Ok(Some(response))) => understand(response, aim),
+                Some(Ok(Some(response))) => classify(response, target_epoch),
                 Some(Err(RpcError::NotSent(reason))) => Attempt::NotReached(reason),
-                Some(Err(RpcError::Lost(reason))) => {
-                    Attempt::Lost(perhaps(format!("the request was sent, but {reason}")))
-                }
-                None if is_sent => {
-                    Attempt::Lost(perhaps(format!("no answer within {answer_within:?}")))
-                }
+                Some(Err(RpcError::Lost(reason))) => Attempt::Lost(maybe_executed(format!(
+                    "the request was sent, but {reason}"
+                ))),
+                None if is_sent => Attempt::Lost(maybe_executed(format!(
+                    "no answer within {response_timeout:?}"
+                ))),
                 None => Attempt::NotReached(NotSent::Deadline),
             },
         )
     }
 
-    /// Connects, and learns what must be known before the call can be sent: the map, and the node's clock.
+    /// Connects, and fetches what the call needs: the map, and a reading of the node's clock.
     async fn prepare(
         &self,
         to: &PeerAddr,
@@ -393,21 +399,21 @@ impl Shared {
         slice: Duration,
     ) -> Result<Prepared, Unprepared> {
         let request = delivery.request;
-        let place = self.rpc.acquire(to, Some(&request.service)).await;
+        let permit = self.rpc.acquire(to, Some(&request.service)).await;
         loop {
             let line = self.calls.checkout(to).await?;
             let (version, now) = (line.peer.version, self.environment.now());
             if version < EXACT_CALLS_VERSION {
                 self.check(delivery, None)?;
-                let patience = match request.idempotent {
+                let timeout = match request.idempotent {
                     true => slice,
                     false => delivery.until.since(now),
                 };
                 return Ok(Prepared {
                     line,
-                    message: encode(&ClientRequest::new(request, patience.mul_f64(SERVER_PART))),
-                    aim: None,
-                    _place: place,
+                    message: encode(&ClientRequest::new(request, timeout.mul_f64(SERVER_SHARE))),
+                    target_epoch: None,
+                    _permit: permit,
                 });
             }
             let known = self.map.load_full();
@@ -427,7 +433,7 @@ impl Shared {
                 let longest = heard.since(now).max(earlier - earlier / ROUND_TRIP_DECAY);
                 self.round_trip_us
                     .store(longest.as_micros() as u64, Ordering::Relaxed);
-                // Otherwise it leads to a run that has gone.
+                // Otherwise the stream leads to an earlier incarnation.
                 if line.peer.instance == peer.instance {
                     self.calls.checkin(to, line);
                 }
@@ -438,8 +444,8 @@ impl Shared {
                 Target::Shard(shard) => *shard,
             };
             let epoch = known.map.epoch(shard);
-            let aim = Some((cluster, epoch));
-            self.check(delivery, aim)?;
+            let target_epoch = Some((cluster, epoch));
+            self.check(delivery, target_epoch)?;
             let ticket = ClientTicket {
                 id: delivery.id,
                 cluster,
@@ -448,26 +454,30 @@ impl Shared {
                 until,
                 left_us: delivery.until.since(now).as_micros() as u64,
             };
-            let patience = slice.mul_f64(SERVER_PART);
+            let timeout = slice.mul_f64(SERVER_SHARE);
             return Ok(Prepared {
                 line,
                 message: encode(&(
-                    ClientRequest::new(request, patience),
+                    ClientRequest::new(request, timeout),
                     ticket,
                     &request.metadata,
                 )),
-                aim,
-                _place: place,
+                target_epoch,
+                _permit: permit,
             });
         }
     }
 
-    fn check(&self, delivery: &Delivery<'_>, aim: Option<Aim>) -> Result<(), Unprepared> {
-        let checked = delivery.may_be_sent_for(aim);
+    fn check(
+        &self,
+        delivery: &Delivery<'_>,
+        target_epoch: Option<TargetEpoch>,
+    ) -> Result<(), Unprepared> {
+        let checked = delivery.may_be_sent_for(target_epoch);
         checked.map_err(|error| Unprepared::Ended(Attempt::Done(Err(error))))
     }
 
-    /// Takes the node's map, unless ours is as new.
+    /// Adopts the node's map, unless ours is newer.
     async fn learn_map(&self, from: &PeerAddr, known: &KnownMap) -> Result<(), Unprepared> {
         let (peer, stream) = self.rpc.connect(from).await?;
         let (question, mut is_sent) = (encode(&known.query()), false);
@@ -482,7 +492,7 @@ impl Shared {
         );
         let without = |what: &str| Unprepared::Ended(Attempt::NotExecuted(what.to_owned()));
         let updated = known.updated(&asked.await?);
-        let updated = updated.ok_or_else(|| without("a node with an answer that can be read"))?;
+        let updated = updated.ok_or_else(|| without("a node with a valid response"))?;
         if updated.cluster.is_none() {
             return Err(without("a shard map"));
         }
@@ -497,7 +507,7 @@ impl Shared {
         Ok(())
     }
 
-    /// `None`: the stream had ended before, and nothing was sent.
+    /// Returns `None` if the pooled stream was already closed, so that nothing was sent.
     async fn exchange(
         &self,
         to: &PeerAddr,
@@ -512,7 +522,7 @@ impl Shared {
             Err(RpcError::NotSent(_)) if is_used => return Ok(None),
             response => response?,
         };
-        let understood = if line.peer.version < EXACT_CALLS_VERSION {
+        let decoded = if line.peer.version < EXACT_CALLS_VERSION {
             decode(&response)
         } else {
             wire::decode_shared(&response).map(|(reading, response): TimedResponse| {
@@ -523,7 +533,7 @@ impl Shared {
             })
         };
         let garbage = || wire::Lost::Broken(FrameError::CutOff).into();
-        understood.map(Some).ok_or_else(garbage)
+        decoded.map(Some).ok_or_else(garbage)
     }
 
     pub(super) fn servers(&self) -> MutexGuard<'_, Servers> {
@@ -531,15 +541,18 @@ impl Shared {
     }
 }
 
-/// Whether waiting changes nothing about it.
+/// Whether the failure is permanent, so that retrying is pointless.
 fn is_refusal(reason: &NotSent) -> bool {
     use TransportError::{Closed, Refused};
     matches!(reason, NotSent::Transport(Refused { .. } | Closed))
 }
 
-/// What the node says, of a copy that was sent for `aim`, or by version 1 of the protocol.
-fn understand(response: ClientResponse, aim: Option<Aim>) -> Attempt {
-    let perhaps = |reason| Perhaps { aim, reason };
+/// Classifies the response to an attempt. `target_epoch` is `None` for protocol version 1.
+fn classify(response: ClientResponse, target_epoch: Option<TargetEpoch>) -> Attempt {
+    let maybe_executed = |reason| MaybeExecuted {
+        target_epoch,
+        reason,
+    };
     match response {
         ClientResponse::Answer {
             owner,
@@ -560,11 +573,11 @@ fn understand(response: ClientResponse, aim: Option<Aim>) -> Attempt {
             Attempt::Done(Err(CallError::NoSuchShard { shard, shards }))
         }
         ClientResponse::NotExecuted(reason) => Attempt::NotExecuted(reason),
-        ClientResponse::Ambiguous(reason) if aim.is_some() => {
+        ClientResponse::Ambiguous(reason) if target_epoch.is_some() => {
             Attempt::Done(Err(CallError::Ambiguous(reason)))
         }
-        ClientResponse::Ambiguous(reason) => Attempt::Open(perhaps(reason)),
-        ClientResponse::EpochPassed(reason) => Attempt::EpochPassed(reason.map(perhaps)),
-        ClientResponse::Open(reason) => Attempt::Open(perhaps(reason)),
+        ClientResponse::Ambiguous(reason) => Attempt::Open(maybe_executed(reason)),
+        ClientResponse::EpochPassed(reason) => Attempt::EpochPassed(reason.map(maybe_executed)),
+        ClientResponse::Open(reason) => Attempt::Open(maybe_executed(reason)),
     }
 }

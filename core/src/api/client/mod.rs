@@ -1,4 +1,4 @@
-//! A client calls a cluster without being a member of it: any node delivers its calls.
+//! [`Client`], which calls a cluster without being a member of it. Any node can deliver its calls.
 
 mod calls;
 mod probe;
@@ -40,20 +40,42 @@ use servers::Servers;
 
 /// Maximum number of node addresses that a client can be given.
 pub const MAX_ADDRESSES: usize = 64;
-/// How long a node may take to answer a question for its status.
-const STATUS_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout of a query for a node's status, map, history or events.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Calls a cluster from a program that is not a member. Cheap to clone; clones share their connections.
 ///
-/// A client begins with any of the nodes that it was given. From it the client learns who owns which shard, and where all nodes
-/// are. From then on it asks the owners themselves. Those that it cannot reach it asks through another node. So the nodes that it
-/// began with may be replaced while it runs. If all nodes may come back at other addresses at once, use
-/// [`follow_names`](Self::follow_names).
+/// A client first contacts any of the nodes that it was given, and learns the shard map and the addresses of all nodes. It then
+/// calls owners directly, or through another node if it cannot reach them. So the initial nodes may be replaced while it runs. If
+/// all nodes may change their addresses at once, use [`follow_names`](Self::follow_names).
 ///
-/// Until its deadline, a request that certainly was not executed is sent to the next node. A lost answer is fetched again,
+/// Until its deadline, a request that certainly was not executed is sent to the next node. A lost response is fetched again,
 /// through any node, as long as the shard's owner is alive. After a change of owner only an
 /// [idempotent](Request::idempotent) request is sent again; any other fails with [`CallError::Ambiguous`]. As with
-/// [`Cluster::call`](crate::Cluster::call), a request is not executed any more once its call has returned.
+/// [`Cluster::call`](crate::Cluster::call), a request can no longer run once its call has returned.
+///
+/// # Example
+///
+/// ```
+/// use std::error::Error;
+/// use std::sync::Arc;
+///
+/// use funk::transport::Transport;
+/// use funk::{CallError, Client, Request};
+///
+/// // The transport has a client's credentials for the name "checkout".
+/// async fn add_apples(transport: Arc<dyn Transport>) -> Result<(), Box<dyn Error>> {
+///     let client = Client::start("shop", "checkout", transport, ["192.0.2.1:7400".parse()?])?;
+///     match client.call(Request::key("cart-17", "add apples")).await {
+///         Ok(answer) => println!("added on {}", answer.owner),
+///         Err(CallError::Ambiguous(_)) => println!("outcome unknown: read the cart before you retry"),
+///         Err(error) if error.is_retryable() => println!("not added, retry later: {error}"),
+///         Err(error) => println!("failed: {error}"),
+///     }
+///     client.close().await;
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Client(Arc<Shared>);
 
@@ -65,15 +87,15 @@ struct Shared {
     /// Streams for calls.
     calls: StreamPool,
     servers: Mutex<Servers>,
-    /// Who answered the latest search for a node that does.
+    /// Result of the latest search for a responsive node.
     found: watch::Sender<Option<SocketAddr>>,
     caller: Arc<CallIds>,
     clocks: Clocks,
-    /// The map in force, as far as any node has told.
+    /// The newest committed map that any node has reported.
     map: ArcSwap<KnownMap>,
-    /// Whether owners are asked themselves, where they can be.
-    asks_owners: AtomicBool,
-    /// About the longest that nodes have lately taken to tell their clocks, in microseconds.
+    /// Whether calls go directly to owners that are reachable.
+    calls_owners: AtomicBool,
+    /// Decaying maximum of the round trips of clock queries, in microseconds.
     round_trip_us: AtomicU64,
 }
 
@@ -82,7 +104,7 @@ impl Shared {
         self.ask(addr, StreamKind::Status, &(), status::read).await
     }
 
-    /// Asks a node what it knows.
+    /// Sends a read-only query to a node.
     async fn ask<A>(
         &self,
         addr: SocketAddr,
@@ -91,7 +113,7 @@ impl Shared {
         read: impl Fn(&[u8]) -> Option<A>,
     ) -> Result<A, CallError> {
         let to = PeerAddr { node: None, addr };
-        let asked = rpc::query_with(&self.rpc, &to, kind, question, STATUS_WITHIN, read);
+        let asked = rpc::query_with(&self.rpc, &to, kind, question, QUERY_TIMEOUT, read);
         asked
             .await
             .map_err(|error| CallError::Unreachable(error.to_string()))
@@ -109,6 +131,11 @@ impl Client {
     ///
     /// `addresses` are those of some nodes, 1 to [`MAX_ADDRESSES`]. The transport's credentials must be a client's, and
     /// for `name`. Any number of clients may share a name.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Config`] for invalid names or a wrong number of addresses, [`StartError::Transport`] if the transport
+    /// does not start, and [`StartError::NoRuntime`] outside a tokio runtime.
     pub fn start(
         cluster: &str,
         name: &str,
@@ -131,7 +158,7 @@ impl Client {
             kind: PeerKind::Client,
         })?;
         let servers = Servers::new(addresses, environment.rng());
-        // Nobody asks anything of a client. The task ends with the transport.
+        // Clients serve no requests, so anything incoming is dropped. The task ends with the transport.
         environment.spawn(async move { while incoming.recv().await.is_some() {} });
         let rpc = Rpc::new(transport.clone(), environment.clone());
         Ok(Self(Arc::new(Shared {
@@ -141,7 +168,7 @@ impl Client {
             caller: CallIds::new(&environment),
             clocks: Clocks::new(Timing::default().clock_error),
             map: ArcSwap::default(),
-            asks_owners: AtomicBool::new(true),
+            calls_owners: AtomicBool::new(true),
             round_trip_us: AtomicU64::new(0),
             environment,
             transport,
@@ -150,8 +177,9 @@ impl Client {
         })))
     }
 
-    /// From now on also asks the nodes behind these names, each as `HOST:PORT`. They are looked up again while a node does not
-    /// answer, so the client finds the cluster even if all nodes come back at other addresses at once.
+    /// Also uses the nodes behind these hostnames, each as `HOST:PORT`. The client resolves them again while a node does not
+    /// respond, so it finds the cluster even if all nodes change their addresses at once.
+    #[doc(alias("dns", "seed_names"))]
     pub fn follow_names(&self, names: impl IntoIterator<Item = impl Into<String>>) {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         if names.is_empty() {
@@ -161,29 +189,39 @@ impl Client {
         self.0.environment.spawn(async move {
             let misses = || {
                 let shared = shared.upgrade()?;
-                Some(shared.servers().misses_somebody())
+                Some(shared.servers().has_failed_node())
             };
             let followed = dns::watch_hostnames(&environment, names, misses, |addresses| {
                 if let Some(shared) = shared.upgrade() {
-                    shared.servers().are_behind_names(addresses);
+                    shared.servers().set_resolved(addresses);
                 }
             });
             followed.await;
         });
     }
 
-    /// From now on calls go through any node, as if no owner were within reach: for tests of what nodes do for clients.
+    /// Routes further calls through any node, as if no owner were reachable. For tests of forwarding.
     #[doc(hidden)]
     pub fn go_through_any_node(&self) {
-        self.0.asks_owners.store(false, Ordering::Relaxed);
+        self.0.calls_owners.store(false, Ordering::Relaxed);
     }
 
-    /// Sends a request to the owner of its shard and returns the answer.
+    /// Sends `request` to the node that owns its shard and returns the response.
+    ///
+    /// # Errors
+    ///
+    /// After [`CallError::Ambiguous`] the request may have run. After [`CallError::Service`] it ran and failed. After any other
+    /// error, such as [`CallError::Unreachable`], it did not run; see [`CallError::is_retryable`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: if the future is dropped, the request may still run until its deadline. Prefer [`Request::deadline`] to a
+    /// timeout around the call.
     pub async fn call(&self, request: Request) -> Result<Answer, CallError> {
         self.call_counting(request).await.0
     }
 
-    /// Like [`call`](Self::call), and also returns how many attempts were made.
+    /// Like [`call`](Self::call), with the same errors and cancel safety, but also returns the number of attempts.
     pub async fn call_counting(&self, mut request: Request) -> (Result<Answer, CallError>, u32) {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -198,7 +236,15 @@ impl Client {
         environment.scope(call).await
     }
 
-    /// Asks the node at `addr` for its current status.
+    /// Requests the current status of the node at `addr`.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Unreachable`] if no valid response arrives within three seconds. No other node is tried.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the query changes nothing.
     pub async fn status(&self, addr: SocketAddr) -> Result<NodeStatus, CallError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -206,7 +252,15 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Asks the node at `addr` for the shard map in force there.
+    /// Requests the committed shard map from the node at `addr`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`status`](Self::status).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the query changes nothing.
     pub async fn shard_map(&self, addr: SocketAddr) -> Result<Arc<ShardMap>, CallError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -220,7 +274,15 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Asks the node at `addr` what has changed the shard map: see [`Cluster::history`](crate::Cluster::history).
+    /// Requests the changes of the shard map from the node at `addr`: see [`Cluster::history`](crate::Cluster::history).
+    ///
+    /// # Errors
+    ///
+    /// As for [`status`](Self::status).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the query changes nothing.
     pub async fn history(&self, addr: SocketAddr) -> Result<Vec<MapChange>, CallError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -229,8 +291,16 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Asks the node at `addr` what has happened there after the event of this number; 0: as far back as it remembers, which is the last
-    /// 1,000 events. If nothing has, it answers after a second.
+    /// Requests the events after number `after` from the node at `addr`. With 0 it returns all that the node keeps: the last
+    /// 1,000. If there are none, the node waits up to a second for one.
+    ///
+    /// # Errors
+    ///
+    /// As for [`status`](Self::status).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the query consumes no events.
     pub async fn events(&self, addr: SocketAddr, after: u64) -> Result<Vec<PastEvent>, CallError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -243,7 +313,7 @@ impl Client {
         &self.0.environment
     }
 
-    /// Who offers an endpoint, by the first node that can be asked; `None`: that one does not answer.
+    /// The nodes that offer an endpoint, according to the preferred node; `None` if that node does not respond.
     pub(crate) async fn offers(&self, endpoint: &str) -> Option<BTreeMap<NodeId, String>> {
         let now = self.0.environment.now();
         let addr = self.0.servers().first(now);
@@ -256,10 +326,19 @@ impl Client {
         }
     }
 
-    /// Cordons, drains or uncordons (`None`) a node, and waits until that is done. The node at `addr` carries it out.
+    /// Cordons, drains or uncordons (`None`) a node, through the node at `addr`, and waits until that is done.
     ///
     /// See [`Cluster::cordon`](crate::Cluster::cordon), [`drain`](crate::Cluster::drain) and
     /// [`uncordon`](crate::Cluster::uncordon).
+    ///
+    /// # Errors
+    ///
+    /// As for those methods, and [`CordonError::Unreachable`] if the node at `addr` does not respond. The change may then
+    /// have been made.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future does not cancel a request that was sent. Repeating the call is safe.
     pub async fn set_cordon(
         &self,
         addr: SocketAddr,
@@ -275,9 +354,17 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Gives an operator's order, and waits until it is carried out. The node at `addr` sees to it.
+    /// Runs an admin command through the node at `addr`, and waits until it has taken effect.
     ///
-    /// See [`Cluster::order`](crate::Cluster::order). The client's certificate must be one for operators.
+    /// # Errors
+    ///
+    /// As for [`Cluster::order`](crate::Cluster::order). [`OrderError::NotAllowed`] unless the client has an operator's
+    /// certificate. [`OrderError::Unreachable`] if the node does not respond; the command may then have taken effect.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future does not cancel a command that was sent.
+    #[doc(alias("admin", "command"))]
     pub async fn order(&self, addr: SocketAddr, order: Order) -> Result<(), OrderError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
@@ -288,7 +375,11 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Closes all connections. Calls under way end as if all nodes had fallen silent.
+    /// Closes the connections of this client and its clones. Calls in flight fail as if no node were reachable.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, peers may not be notified. Closing again is safe.
     pub async fn close(&self) {
         self.0.transport.close().await;
     }

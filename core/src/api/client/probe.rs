@@ -1,6 +1,6 @@
-//! How a client finds out which nodes answer, while its calls go on.
+//! Background probes by which a client finds responsive nodes.
 //!
-//! Nothing here sends a call, so any number of nodes can be asked at once.
+//! A probe is not a call, so any number of nodes can be probed at once.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,41 +11,41 @@ use futures_util::stream::{self, StreamExt};
 use super::Shared;
 use crate::types::events::MemberState;
 
-/// How long a node that has said nothing lately may take to be connected, before others are asked whether they answer.
-const HESITATION: Duration = Duration::from_millis(50);
-/// How many are asked at the same time.
-const AT_ONCE: usize = 8;
+/// How long a connection to a node without a recent response may take before other nodes are probed.
+const SEARCH_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of probes in flight.
+const MAX_CONCURRENT_PROBES: usize = 8;
 
 impl Shared {
-    /// Finds out whether a node is within reach.
-    pub(super) fn try_out(self: &Arc<Self>, addr: SocketAddr) {
+    /// Checks in the background whether a node is reachable.
+    pub(super) fn probe_in_background(self: &Arc<Self>, addr: SocketAddr) {
         let shared = self.clone();
         self.environment
-            .spawn(async move { shared.answers(addr).await });
+            .spawn(async move { shared.probe(addr).await });
     }
 
-    async fn answers(&self, addr: SocketAddr) -> bool {
+    async fn probe(&self, addr: SocketAddr) -> bool {
         let answers = self.status(addr).await.is_ok();
         if answers {
-            self.servers().answered(addr, self.environment.now());
+            self.servers().responded(addr, self.environment.now());
         }
         answers
     }
 
-    /// Another node that answers, while this one is being connected and does not.
+    /// Completes with another responsive node if `addr` is slow to connect.
     ///
-    /// A client that was idle for long may know many addresses that nobody has any more. One after the other they would take up the
-    /// whole time of its next call.
-    pub(super) async fn another_than(self: &Arc<Self>, addr: SocketAddr) -> SocketAddr {
+    /// A client that was idle for long may know many stale addresses. Tried in sequence, they would use up the deadline of its
+    /// next call.
+    pub(super) async fn responsive_alternative(self: &Arc<Self>, addr: SocketAddr) -> SocketAddr {
         if self
             .servers()
-            .has_answered_lately(addr, self.environment.now())
+            .has_responded_recently(addr, self.environment.now())
         {
-            // It is only busy, or has just gone: the calls' own patience decides.
+            // It is only busy, or has just died: leave it to the attempt's timeout.
             return std::future::pending().await;
         }
         let mut found = self.found.subscribe();
-        self.environment.sleep(HESITATION).await;
+        self.environment.sleep(SEARCH_DELAY).await;
         if self.servers().begin_search() {
             let shared = self.clone();
             self.environment
@@ -61,23 +61,23 @@ impl Shared {
         }
     }
 
-    /// One search at a time, for all calls.
+    /// Probes all other nodes until one responds. All calls share one search.
     async fn search(&self, beside: SocketAddr) {
         let others = self.servers().others_than(beside);
         // No async closures: with them rustc 1.95 crashes in incremental builds.
-        let asked = stream::iter(others)
-            .map(|addr| async move { self.answers(addr).await.then_some(addr) });
+        let asked =
+            stream::iter(others).map(|addr| async move { self.probe(addr).await.then_some(addr) });
         let answers = asked
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT_PROBES)
             .filter_map(std::future::ready);
         let first = std::pin::pin!(answers).next().await;
         self.servers().end_search();
         self.found.send_replace(first);
     }
 
-    /// Asks a node that answers for all others, now and then.
-    pub(super) fn learn_servers(self: &Arc<Self>, addr: SocketAddr) {
-        if !self.servers().begin_question(self.environment.now()) {
+    /// Refreshes the node list from a responsive node, if a refresh is due.
+    pub(super) fn refresh_servers(self: &Arc<Self>, addr: SocketAddr) {
+        if !self.servers().begin_refresh(self.environment.now()) {
             return;
         }
         let shared = self.clone();

@@ -1,7 +1,7 @@
-//! The nodes that a client knows, and whom it asks first.
+//! The nodes that a client knows, and the order in which it tries them.
 //!
-//! The client is given a few addresses and learns those of all other nodes from whom it reaches, so that it outlives every
-//! node that it began with, and asks the owner of a shard itself where it reaches it.
+//! The client starts with a few addresses and learns the others from the nodes that it reaches. So it outlives its initial
+//! nodes, and can call the owner of a shard directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,79 +14,79 @@ use rand_chacha::ChaCha8Rng;
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
-/// How long a node that failed is passed over while another one is there; doubles up to the longest.
-const SHUN: Duration = Duration::from_millis(100);
-const SHUN_MAX: Duration = Duration::from_secs(2);
-/// How long a node that has answered is taken to be there.
-const TRUSTED: Duration = Duration::from_secs(2);
-/// How often the cluster is asked for its nodes, while all is well.
-const ASK_EVERY: Duration = Duration::from_secs(30);
-/// How often at most, when it has a node whose address is not known.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// Nodes that are remembered besides those that were given.
+/// How long other nodes are preferred to one that failed; doubles up to the maximum.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// How long a node counts as alive after a response.
+const RESPONSE_TTL: Duration = Duration::from_secs(2);
+/// Interval at which the node list is refreshed while nothing fails.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum interval between refreshes while the address of an owner is unknown.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of learnt addresses, besides the configured ones.
 const MAX_LEARNT: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Servers {
-    /// In an order of this client's own: many clients spread over the nodes, and over the others when one goes.
+    /// Shuffled for each client, so that clients spread over the nodes, also when one fails.
     list: Vec<Server>,
-    /// Who is asked first.
+    /// The node to try first.
     preferred: SocketAddr,
     rng: ChaCha8Rng,
-    /// When the cluster is to be asked for its nodes again.
-    ask_at: Time,
-    /// When it was asked last.
-    asked_at: Time,
+    /// When the next refresh of the node list is due.
+    refresh_at: Time,
+    /// When the last refresh began.
+    refreshed_at: Time,
     /// Addresses of the cluster's nodes, as the cluster knows them.
     nodes: BTreeMap<NodeId, SocketAddr>,
-    /// Addresses behind the names that the client follows.
-    named: BTreeSet<SocketAddr>,
-    /// Somebody looks for a node that answers.
-    are_searched: bool,
+    /// Addresses that the client's hostnames resolve to.
+    resolved: BTreeSet<SocketAddr>,
+    /// Whether a search for a responsive node is in progress.
+    is_searching: bool,
 }
 
 #[derive(Debug)]
 struct Server {
     addr: SocketAddr,
-    /// The client was given its address: it stays in the list.
-    is_given: bool,
-    /// It is known to be within reach: it was given, or has answered.
+    /// A configured address, which is never removed from the list.
+    is_configured: bool,
+    /// Assumed to be reachable: it was configured or resolved, or has responded.
     is_proven: bool,
-    answered_at: Option<Time>,
+    responded_at: Option<Time>,
     failures: u32,
-    /// Until when others are asked first.
-    shunned_until: Time,
-    /// When it may be tried again whether it is within reach.
-    try_at: Time,
+    /// Until when other nodes are preferred.
+    backoff_until: Time,
+    /// When its reachability may be probed again.
+    probe_at: Time,
 }
 
-/// Whether a shard's owner can be asked itself.
+/// Whether a shard's owner can be called directly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reach {
-    /// It answers at this address.
-    Within(SocketAddr),
-    /// Nobody has tried lately. It may be out of reach from here, which must not cost a call any time.
+    /// It is reachable at this address.
+    Direct(SocketAddr),
+    /// Not probed recently. It may be unreachable from here, which must not delay a call.
     Untried(SocketAddr),
-    /// Not now.
-    Out,
+    /// Its address is unknown, or it cannot be used at present.
+    Unavailable,
 }
 
 impl Server {
-    fn new(addr: SocketAddr, is_given: bool) -> Self {
+    fn new(addr: SocketAddr, is_configured: bool) -> Self {
         Self {
             addr,
-            is_given,
-            is_proven: is_given,
-            answered_at: None,
+            is_configured,
+            is_proven: is_configured,
+            responded_at: None,
             failures: 0,
-            shunned_until: Time::default(),
-            try_at: Time::default(),
+            backoff_until: Time::default(),
+            probe_at: Time::default(),
         }
     }
 }
 
 impl Servers {
-    /// At least one.
+    /// `addresses` must not be empty.
     pub(super) fn new(
         addresses: impl IntoIterator<Item = SocketAddr>,
         mut rng: ChaCha8Rng,
@@ -99,11 +99,11 @@ impl Servers {
             preferred: list[0].addr,
             list,
             rng,
-            ask_at: Time::default(),
-            asked_at: Time::default(),
+            refresh_at: Time::default(),
+            refreshed_at: Time::default(),
             nodes: BTreeMap::new(),
-            named: BTreeSet::new(),
-            are_searched: false,
+            resolved: BTreeSet::new(),
+            is_searching: false,
         }
     }
 
@@ -111,43 +111,45 @@ impl Servers {
         self.list.len()
     }
 
-    /// Whom to ask first.
+    /// The node to try first.
     pub(super) fn first(&self, now: Time) -> SocketAddr {
-        self.choose(self.place(self.preferred), now)
+        self.choose(self.index(self.preferred), now)
     }
 
-    /// How this node of the cluster is reached.
+    /// Whether and where this node can be called directly.
     pub(super) fn reach(&mut self, node: &NodeId, now: Time) -> Reach {
         let Some(&addr) = self.nodes.get(node) else {
-            self.ask_at = self.ask_at.min(self.asked_at + ASK_AGAIN);
-            return Reach::Out;
+            self.refresh_at = self
+                .refresh_at
+                .min(self.refreshed_at + MIN_REFRESH_INTERVAL);
+            return Reach::Unavailable;
         };
         match self.find(addr) {
-            Some(server) if server.is_proven && server.shunned_until <= now => Reach::Within(addr),
-            Some(server) if !server.is_proven && server.try_at <= now => {
-                server.try_at = now + ASK_EVERY;
+            Some(server) if server.is_proven && server.backoff_until <= now => Reach::Direct(addr),
+            Some(server) if !server.is_proven && server.probe_at <= now => {
+                server.probe_at = now + REFRESH_INTERVAL;
                 Reach::Untried(addr)
             }
-            _ => Reach::Out,
+            _ => Reach::Unavailable,
         }
     }
 
-    /// Whom to ask after this one, round and round.
+    /// The node to try after `addr`, in round-robin order.
     pub(super) fn after(&self, addr: SocketAddr, now: Time) -> SocketAddr {
-        self.choose(self.place(addr) + 1, now)
+        self.choose(self.index(addr) + 1, now)
     }
 
-    fn place(&self, addr: SocketAddr) -> usize {
-        let place = self.list.iter().position(|server| server.addr == addr);
-        place.unwrap_or(0)
+    fn index(&self, addr: SocketAddr) -> usize {
+        let index = self.list.iter().position(|server| server.addr == addr);
+        index.unwrap_or(0)
     }
 
-    /// From there on: the first that is not shunned, or who comes free first.
+    /// The first node from index `from` on that is not in backoff, or else the one whose backoff ends first.
     fn choose(&self, from: usize, now: Time) -> SocketAddr {
         let count = self.list.len();
         let in_turn = (0..count).map(|step| &self.list[(from + step) % count]);
         let chosen =
-            in_turn.min_by_key(|server| (server.shunned_until.max(now), !server.is_proven));
+            in_turn.min_by_key(|server| (server.backoff_until.max(now), !server.is_proven));
         chosen.map_or(self.preferred, |server| server.addr)
     }
 
@@ -155,100 +157,102 @@ impl Servers {
         self.list.iter_mut().find(|server| server.addr == addr)
     }
 
-    pub(super) fn answered(&mut self, addr: SocketAddr, now: Time) {
+    pub(super) fn responded(&mut self, addr: SocketAddr, now: Time) {
         if let Some(server) = self.find(addr) {
             server.is_proven = true;
-            server.answered_at = Some(now);
+            server.responded_at = Some(now);
             server.failures = 0;
-            server.shunned_until = Time::default();
+            server.backoff_until = Time::default();
         }
     }
 
-    pub(super) fn has_answered_lately(&self, addr: SocketAddr, now: Time) -> bool {
+    pub(super) fn has_responded_recently(&self, addr: SocketAddr, now: Time) -> bool {
         let server = self.list.iter().find(|server| server.addr == addr);
-        let answered_at = server.and_then(|server| server.answered_at);
-        answered_at.is_some_and(|answered_at| now < answered_at + TRUSTED)
+        let responded_at = server.and_then(|server| server.responded_at);
+        responded_at.is_some_and(|responded_at| now < responded_at + RESPONSE_TTL)
     }
 
-    /// Whether a search for a node that answers may begin: there is one at a time.
+    /// Returns whether a search for a responsive node may begin: only one runs at a time.
     pub(super) fn begin_search(&mut self) -> bool {
-        !std::mem::replace(&mut self.are_searched, true)
+        !std::mem::replace(&mut self.is_searching, true)
     }
 
     pub(super) fn end_search(&mut self) {
-        self.are_searched = false;
+        self.is_searching = false;
     }
 
-    /// All others, in the order in which they would be asked.
+    /// All other nodes, in the order in which they would be tried.
     pub(super) fn others_than(&self, addr: SocketAddr) -> Vec<SocketAddr> {
-        let place = self.place(addr);
-        let (before, after) = (&self.list[..place], &self.list[place..]);
+        let index = self.index(addr);
+        let (before, after) = (&self.list[..index], &self.list[index..]);
         let others = after.iter().chain(before).map(|server| server.addr);
         others.filter(|other| *other != addr).collect()
     }
 
-    /// Others are asked first from now on.
-    pub(super) fn pass_over(&mut self, addr: SocketAddr) {
+    /// Stops preferring this node.
+    pub(super) fn demote(&mut self, addr: SocketAddr) {
         if self.preferred == addr {
-            let next = (self.place(addr) + 1) % self.list.len();
+            let next = (self.index(addr) + 1) % self.list.len();
             self.preferred = self.list[next].addr;
         }
     }
 
     pub(super) fn failed(&mut self, addr: SocketAddr, now: Time) {
-        // Who answers next may know of other nodes.
-        self.ask_at = now;
+        // The next node that responds may know of new nodes.
+        self.refresh_at = now;
         if let Some(server) = self.find(addr) {
-            let shun = SHUN.saturating_mul(1 << server.failures.min(10));
-            server.shunned_until = now + shun.min(SHUN_MAX);
+            let backoff = MIN_BACKOFF.saturating_mul(1 << server.failures.min(10));
+            server.backoff_until = now + backoff.min(MAX_BACKOFF);
             server.failures = server.failures.saturating_add(1);
         }
-        self.pass_over(addr);
+        self.demote(addr);
     }
 
-    /// Plans the next question for the cluster's nodes, if one is due now; whether it was.
-    pub(super) fn begin_question(&mut self, now: Time) -> bool {
-        let is_due = self.ask_at <= now;
+    /// Returns whether a refresh of the node list is due, and if so schedules the next one.
+    pub(super) fn begin_refresh(&mut self, now: Time) -> bool {
+        let is_due = self.refresh_at <= now;
         if is_due {
-            self.ask_at = now + ASK_EVERY;
-            self.asked_at = now;
+            self.refresh_at = now + REFRESH_INTERVAL;
+            self.refreshed_at = now;
         }
         is_due
     }
 
-    /// Whether some node did not answer lately.
-    pub(super) fn misses_somebody(&self) -> bool {
+    /// Whether the last attempt through some node failed.
+    pub(super) fn has_failed_node(&self) -> bool {
         self.list.iter().any(|server| server.failures > 0)
     }
 
-    /// These addresses are behind the names that the client follows.
-    pub(super) fn are_behind_names(&mut self, addresses: &BTreeSet<SocketAddr>) {
+    /// Records the addresses that the client's hostnames resolve to.
+    pub(super) fn set_resolved(&mut self, addresses: &BTreeSet<SocketAddr>) {
         for &addr in addresses.iter().take(MAX_LEARNT) {
             match self.find(addr) {
                 Some(server) => server.is_proven = true,
                 None => {
                     let mut server = Server::new(addr, false);
                     server.is_proven = true;
-                    let place = self.rng.random_range(0..=self.list.len());
-                    self.list.insert(place, server);
+                    let index = self.rng.random_range(0..=self.list.len());
+                    self.list.insert(index, server);
                 }
             }
         }
-        self.named.clone_from(addresses);
+        self.resolved.clone_from(addresses);
     }
 
-    /// These are the nodes of the cluster now.
+    /// Replaces the learnt nodes with the cluster's current ones.
     pub(super) fn learn(&mut self, nodes: BTreeMap<NodeId, SocketAddr>) {
         let addresses: BTreeSet<SocketAddr> = nodes.values().copied().collect();
         self.nodes = nodes;
-        let named = &self.named;
+        let resolved = &self.resolved;
         self.list.retain(|server| {
-            server.is_given || named.contains(&server.addr) || addresses.contains(&server.addr)
+            server.is_configured
+                || resolved.contains(&server.addr)
+                || addresses.contains(&server.addr)
         });
         for &addr in addresses.iter().take(MAX_LEARNT) {
             if self.find(addr).is_none() {
-                let place = self.rng.random_range(0..=self.list.len());
-                self.list.insert(place, Server::new(addr, false));
+                let index = self.rng.random_range(0..=self.list.len());
+                self.list.insert(index, Server::new(addr, false));
             }
         }
     }
@@ -294,8 +298,11 @@ mod tests {
         assert_eq!(servers.after(third, at(500)), first, "forgiven");
         servers.failed(first, at(500));
         servers.failed(first, at(501));
-        assert!(servers.list[0].shunned_until > at(501) + SHUN * 3, "grows");
-        servers.answered(first, at(502));
+        assert!(
+            servers.list[0].backoff_until > at(501) + MIN_BACKOFF * 3,
+            "grows"
+        );
+        servers.responded(first, at(502));
         assert_eq!(servers.after(third, at(502)), first);
     }
 
@@ -303,16 +310,16 @@ mod tests {
     fn who_answers_stays_preferred() {
         let mut servers = servers(2, 1);
         let [first, second] = [0, 1].map(|at| servers.list[at].addr);
-        servers.answered(first, at(1));
+        servers.responded(first, at(1));
         assert_eq!(servers.preferred, first);
-        servers.pass_over(second);
+        servers.demote(second);
         assert_eq!(
             servers.preferred, first,
             "another one's trouble changes nothing"
         );
-        servers.pass_over(first);
+        servers.demote(first);
         assert_eq!(servers.preferred, second);
-        servers.pass_over(second);
+        servers.demote(second);
         assert_eq!(servers.preferred, first, "round and round");
     }
 
@@ -337,10 +344,10 @@ mod tests {
     #[test]
     fn who_is_behind_a_name_is_asked_like_those_that_were_given() {
         let mut servers = servers(1, 1);
-        assert!(!servers.misses_somebody());
+        assert!(!servers.has_failed_node());
         servers.failed(addr(1), at(1));
-        assert!(servers.misses_somebody());
-        servers.are_behind_names(&[addr(2)].into());
+        assert!(servers.has_failed_node());
+        servers.set_resolved(&[addr(2)].into());
         assert_eq!(servers.first(at(2)), addr(2));
         servers.learn(nodes(&[3]));
         assert_eq!(
@@ -348,7 +355,7 @@ mod tests {
             3,
             "the cluster may know it by another address"
         );
-        servers.are_behind_names(&[addr(4)].into());
+        servers.set_resolved(&[addr(4)].into());
         servers.learn(nodes(&[3]));
         let known: BTreeSet<_> = servers.list.iter().map(|server| server.addr).collect();
         assert_eq!(known, [1, 3, 4].map(addr).into());
@@ -358,27 +365,27 @@ mod tests {
     fn an_owner_is_asked_itself_once_it_is_known_to_be_within_reach() {
         let mut servers = servers(1, 1);
         let [first, second] = [1, 2].map(|n| NodeId::new(&format!("n{n}")).unwrap());
-        assert!(servers.begin_question(at(5_000)));
-        assert_eq!(servers.reach(&second, at(5_000)), Reach::Out);
-        assert!(!servers.begin_question(at(5_999)) && servers.begin_question(at(6_000)));
+        assert!(servers.begin_refresh(at(5_000)));
+        assert_eq!(servers.reach(&second, at(5_000)), Reach::Unavailable);
+        assert!(!servers.begin_refresh(at(5_999)) && servers.begin_refresh(at(6_000)));
         servers.learn(nodes(&[1, 2]));
-        assert_eq!(servers.reach(&first, at(6_000)), Reach::Within(addr(1)));
+        assert_eq!(servers.reach(&first, at(6_000)), Reach::Direct(addr(1)));
         assert_eq!(servers.reach(&second, at(6_000)), Reach::Untried(addr(2)));
         assert_eq!(
             servers.reach(&second, at(6_001)),
-            Reach::Out,
+            Reach::Unavailable,
             "it is being tried"
         );
-        servers.answered(addr(2), at(6_001));
-        assert_eq!(servers.reach(&second, at(6_002)), Reach::Within(addr(2)));
+        servers.responded(addr(2), at(6_001));
+        assert_eq!(servers.reach(&second, at(6_002)), Reach::Direct(addr(2)));
         servers.failed(addr(2), at(6_003));
-        assert_eq!(servers.reach(&second, at(6_004)), Reach::Out);
+        assert_eq!(servers.reach(&second, at(6_004)), Reach::Unavailable);
     }
 
     #[test]
     fn the_cluster_s_nodes_are_learnt_and_those_that_were_given_stay() {
         let mut servers = servers(2, 1);
-        assert!(servers.begin_question(at(1)) && !servers.begin_question(at(2)));
+        assert!(servers.begin_refresh(at(1)) && !servers.begin_refresh(at(2)));
         servers.learn(nodes(&[2, 3, 4]));
         let known: BTreeSet<_> = servers.list.iter().map(|server| server.addr).collect();
         assert_eq!(known, (1..=4).map(addr).collect());
@@ -388,8 +395,8 @@ mod tests {
         servers.failed(addr(2), at(3));
         let learnt = servers.first(at(3));
         assert!(learnt.port() > 2);
-        servers.answered(learnt, at(3));
-        assert!(servers.begin_question(at(4)), "asked anew after a failure");
+        servers.responded(learnt, at(3));
+        assert!(servers.begin_refresh(at(4)), "asked anew after a failure");
         // All that the client began with are gone.
         servers.learn(nodes(&[learnt.port(), 5]));
         assert_eq!(servers.count(), 4);

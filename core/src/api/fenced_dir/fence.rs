@@ -1,6 +1,6 @@
 //! `.NAME.fence/`: fencing that holds without a lock.
 //!
-//! A check of the token is not enough, because a process can be paused between any check and its `rename`. So every change
+//! A check of the token is not enough, because a process can be suspended between any check and its `rename`. So every change
 //! is a `rename` out of or into a directory of that operation alone, its *stage*, and a later owner removes the stage. The file
 //! system then fails the `rename`.
 //!

@@ -1,4 +1,4 @@
-//! [`FencedDir`]: files that several owners share, one after the other.
+//! [`FencedDir`]: files that successive owners of a shard share.
 //!
 //! | entry in the folder | content |
 //! | --- | --- |
@@ -28,14 +28,14 @@ use fence::Fence;
 use mount::{Mount, Paths, System};
 use token_file::TokenFile;
 
-/// Longest name of a file here, in bytes, of 255 that file systems take: there is an ending to it.
+/// Maximum length of a file name, in bytes. File systems allow 255, and the hidden entries add a suffix.
 const MAX_FILE_NAME_BYTES: usize = 240;
 
 /// A folder of files that only the newest owner of a shard can change: a store that checks fencing tokens.
 ///
-/// Each file remembers the largest token by which it was read or written, and refuses smaller ones. So when a new owner has
-/// read a file, an earlier one that was paused in the middle of a write cannot change it any more. Files are replaced as a
-/// whole, and are on the disk when [`write`](Self::write) returns.
+/// Each file remembers the largest token with which it was read or written, and rejects smaller ones. So once a new owner has
+/// read a file, an earlier one that was suspended in the middle of a write cannot change it any more. Files are replaced
+/// atomically, and are durable when [`write`](Self::write) returns.
 ///
 /// # Concurrent requests
 ///
@@ -61,7 +61,7 @@ const MAX_FILE_NAME_BYTES: usize = 240;
 /// directory that it has just changed. Local file systems and NFS do. Mounts of object stores and folders that are
 /// synchronised in the background do not.
 ///
-/// - A file is locked while it is read or written. If a process is paused just then, the next owner waits for that one file
+/// - A file is locked while it is read or written. If a process is suspended just then, the next owner waits for that one file
 ///   until the process resumes or exits, or NFS takes its lock away.
 /// - Fencing does not depend on that lock: a new owner revokes the writes in flight before it reads. So it holds after a lock
 ///   was lost, and on NFS mounts with `nolock` or `local_lock`. The exception is a node that still runs a release without
@@ -71,8 +71,8 @@ const MAX_FILE_NAME_BYTES: usize = 240;
 ///
 /// # Cancel safety
 ///
-/// To give up, drop the future, as the deadline of a request does. A write whose future was dropped may still happen, but never
-/// after a read or write that was begun later.
+/// The methods may be cancelled by dropping their futures, as a request's deadline does. A cancelled write may still happen, but
+/// never after a read or write that began later.
 #[derive(Clone, Debug)]
 pub struct FencedDir {
     path: Arc<PathBuf>,
@@ -85,17 +85,17 @@ pub struct FencedDir {
 impl UnwindSafe for FencedDir {}
 impl RefUnwindSafe for FencedDir {}
 
-/// Those who want one file take turns, so that only the first of them tries its lock and needs a thread.
+/// Serializes the operations on one file, so that only the first of them tries its lock and needs a thread.
 type Queue = tokio::sync::Mutex<()>;
 
-/// Why a [`FencedDir`] did not do it.
+/// Why an operation of a [`FencedDir`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FencedError {
-    /// A later owner has read or written the file. This one has lost the shard: it must not go on with what it knows.
+    /// A later owner has read or written the file. The caller has lost the shard and must discard its state.
     #[error("token {used} is too old: a later owner has used this file with token {newest}")]
     Stale {
-        /// The token that was refused.
+        /// The token that was rejected.
         used: Epoch,
         /// The newest one that the file has seen.
         newest: Epoch,
@@ -132,6 +132,10 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> FencedError + use<> {
 
 impl FencedDir {
     /// Opens a folder, or creates it.
+    ///
+    /// # Errors
+    ///
+    /// [`FencedError::Io`] if the folder cannot be created.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, FencedError> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(io_error(&dir))?;
@@ -142,12 +146,28 @@ impl FencedDir {
         })
     }
 
-    /// Reads a file, `None` if there is none, and refuses older tokens from now on.
+    /// Reads a file, or returns `None` if it does not exist. Older tokens are rejected from now on.
+    ///
+    /// # Errors
+    ///
+    /// [`FencedError::Stale`] if the file has seen a newer token. The other variants report a bad name or an IO error.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe, though the token may be recorded all the same.
     pub async fn read(&self, name: &str, token: Epoch) -> Result<Option<Vec<u8>>, FencedError> {
         self.on_file(name, token, |fence| fence.read()).await
     }
 
-    /// Writes a file, in place of what was there.
+    /// Creates or atomically replaces a file.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read). After [`FencedError::Io`] the write may have happened.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the write may still happen, but never after an operation that began later.
     pub async fn write(
         &self,
         name: &str,
@@ -159,7 +179,15 @@ impl FencedDir {
             .await
     }
 
-    /// Removes a file, if it is there. Its token stays.
+    /// Removes a file if it exists. Its token is kept.
+    ///
+    /// # Errors
+    ///
+    /// As for [`write`](Self::write).
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`write`](Self::write).
     pub async fn remove(&self, name: &str, token: Epoch) -> Result<(), FencedError> {
         self.on_file(name, token, |fence| fence.remove()).await
     }
@@ -180,7 +208,7 @@ impl FencedDir {
         };
         let environment = Environment::current();
         let id = environment.next_seed();
-        // The receiver goes with this future, and the thread sees that.
+        // The receiver is dropped with this future, which tells the thread to give up.
         let (caller, _waiting) = oneshot::channel::<()>();
         let job = move || {
             // A thread outlives a future that is dropped. It keeps the turn, so that threads do not pile up on a slow disk.
@@ -217,7 +245,7 @@ fn check_token(used: Epoch, newest: Epoch) -> Result<(), FencedError> {
     }
 }
 
-/// A name as a file's: what could mean something to a file system is written as `%` and two digits.
+/// Escapes a name for the file system: any byte with a possible special meaning becomes `%` and two hex digits.
 fn file_name(name: &str) -> Option<String> {
     let mut file = String::new();
     for (at, byte) in name.bytes().enumerate() {

@@ -15,7 +15,7 @@ use crate::types::ids::Epoch;
 const DIGITS: usize = 20;
 /// How soon a locked file is tried again. Its holder usually needs no longer than the disk.
 const FIRST_BACKOFF: Duration = Duration::from_millis(1);
-/// The backoff doubles up to this, because a paused holder may keep the lock for a long time.
+/// The backoff doubles up to this, because a suspended holder may keep the lock for a long time.
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Locked until it is dropped, unless the file system takes the lock away.
@@ -61,9 +61,9 @@ impl TokenFile {
         self.file.read_to_string(&mut text)?;
         let newest = match text.trim_end() {
             "" => 0,
-            digits => digits
-                .parse()
-                .map_err(|_| io::Error::new(ErrorKind::InvalidData, "this is no token"))?,
+            digits => digits.parse().map_err(|_| {
+                io::Error::new(ErrorKind::InvalidData, "the file does not contain a token")
+            })?,
         };
         if newest < token.0 {
             let line = format!("{:0DIGITS$}\n", token.0);

@@ -1,4 +1,4 @@
-//! Cases about the beginning and the end of a transport.
+//! Cases about starting, closing and aborting a transport.
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,4 +1,4 @@
-//! Cases about who is who.
+//! Cases about peer identity.
 
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;

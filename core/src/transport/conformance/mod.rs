@@ -2,12 +2,14 @@
 //!
 //! Implement [`Fixture`] for the transport and await [`run_all`] in a test, inside the runtime (or the simulated
 //! host) that the transport needs. Each case starts nodes of its own, so their order does not matter, and one
-//! that fails panics with its name. Nothing measures a wall clock; [`HANG`] only ends what would never end.
+//! that fails panics with its name. No case depends on the wall clock; [`HANG`] only ends a case that hangs.
 //!
-//! The contract beyond the words of [`Transport`]:
-//! a peer may learn of a stream only with its first byte; a datagram may be lost, so cases send again until one
-//! arrives; whoever is refused can be told apart from nobody there; a newer run of a node that gets in touch
-//! breaks the streams with its older run.
+//! The suite also tests these parts of the contract:
+//!
+//! - A peer may learn of a stream only with its first byte.
+//! - A datagram may be lost, so cases resend until one arrives.
+//! - A refused connection is distinguishable from an unreachable address.
+//! - Contact from a newer incarnation of a node resets the streams with its older one.
 
 use std::fmt;
 use std::future::Future;
@@ -35,9 +37,9 @@ mod versions;
 /// How long a case may take, by the node's clock, before it counts as hung. Generous, because a loaded machine is not a
 /// bug.
 pub const HANG: Duration = Duration::from_secs(120);
-/// How long a node must stay silent to be believed. Long enough for a message on loopback.
+/// How long a case waits to confirm that nothing arrives. Long enough for a message on loopback.
 const SILENCE: Duration = Duration::from_millis(400);
-/// Between two sendings of a datagram that may be lost.
+/// Interval at which a datagram that may be lost is resent.
 const RESEND: Duration = Duration::from_millis(50);
 
 /// Creates the transports under test. Implement this to run the suite.
@@ -54,7 +56,7 @@ pub trait Fixture: Send + Sync {
         addr: Option<SocketAddr>,
     ) -> BoxFuture<'a, Arc<dyn Transport>>;
 
-    /// An address at which nobody listens.
+    /// An address at which no transport listens.
     fn vacant_addr(&self) -> SocketAddr;
 }
 
@@ -161,7 +163,7 @@ fn name(name: &str) -> NodeId {
 }
 
 impl Node {
-    /// The first run of a node of the cluster `conformance`, at any address.
+    /// The first incarnation of a node of the cluster `conformance`, at any address.
     async fn start(fixture: &dyn Fixture, node: &str) -> Self {
         Self::start_as(fixture, node, 1, "conformance", None).await
     }
@@ -272,7 +274,7 @@ impl Node {
         }
     }
 
-    /// Answers every stream with its own bytes until the node ends.
+    /// Echoes every stream until the node stops.
     async fn echo(&mut self) {
         while let Some(incoming) = self.incoming.recv().await {
             if let Incoming::Stream { mut stream, .. } = incoming {

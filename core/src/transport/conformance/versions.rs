@@ -1,4 +1,4 @@
-//! Cases about nodes of different releases.
+//! Cases about protocol version negotiation.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! A network within the process, for unit tests: no sockets, no certificates, faults on demand.
+//! An in-process network for unit tests: no sockets, no certificates, and fault injection.
 //!
 //! ```
 //! use funk::transport::memory::MemoryNetwork;
@@ -10,7 +10,7 @@
 //! network.heal_all();
 //! ```
 //!
-//! The network believes the names that nodes start with: within a process there is nobody to doubt.
+//! The network authenticates nothing: it trusts the names that nodes start with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -35,9 +35,9 @@ use crate::types::limits::MAX_DATAGRAM_BYTES;
 
 /// Datagrams and streams that wait for a node; further datagrams are dropped and counted, further streams wait.
 const INCOMING_QUEUE: usize = 1_024;
-/// How long connecting to a node behind a cut takes until it fails.
+/// Timeout of a connection attempt across a partition.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Streams on the books before the ended ones are first struck off.
+/// Number of tracked streams at which closed ones are first pruned.
 const FIRST_SWEEP: usize = 64;
 
 /// A network between nodes in one process, for tests, with faults on demand. Clones are the same network.
@@ -51,9 +51,9 @@ pub struct MemoryTransport {
 }
 
 struct State {
-    /// Every transport that was not dropped, also after its end.
+    /// Every transport that was not dropped, including closed ones.
     nodes: BTreeMap<u64, Node>,
-    /// Those that hold an address.
+    /// The transports that hold an address.
     listening: BTreeMap<SocketAddr, u64>,
     /// Pairs that cannot reach each other, smaller address first.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
@@ -74,11 +74,11 @@ struct Node {
 struct Running {
     local: LocalNode,
     incoming: mpsc::Sender<Incoming>,
-    /// Newest run heard of, for each name.
+    /// Newest incarnation seen, for each name.
     newest: BTreeMap<NodeId, BootId>,
 }
 
-/// A stream on the books, so that faults find it.
+/// A tracked stream, so that faults can be applied to it.
 struct Open {
     ends: [End; 2],
     pipes: Weak<Pipes>,
@@ -91,9 +91,9 @@ struct End {
     kind: PeerKind,
 }
 
-/// Why a message does not reach its addressee.
+/// Why a message does not reach its destination.
 enum Obstacle {
-    /// It would hear and see nothing.
+    /// A partition: the sender gets no error.
     Silence,
     Error(TransportError),
 }
@@ -173,8 +173,8 @@ impl MemoryNetwork {
         })
     }
 
-    /// Gives the node at one address another one while it runs, as from a DHCP server. What is open at the former one stands
-    /// still for good. Nothing happens if the new one is in use.
+    /// Changes the address of a running node, as a DHCP server might. Streams at the old address stall permanently. Does
+    /// nothing if the new address is in use.
     pub fn move_node(&self, from: SocketAddr, to: SocketAddr) {
         let mut state = self.lock();
         if !state.listening.contains_key(&to)
@@ -188,7 +188,8 @@ impl MemoryNetwork {
         }
     }
 
-    /// Cuts two addresses off from each other, in both directions: datagrams are lost, streams stand still.
+    /// Partitions two addresses from each other, in both directions: datagrams are lost, and streams stall.
+    #[doc(alias = "partition")]
     pub fn cut(&self, a: SocketAddr, b: SocketAddr) {
         let mut state = self.lock();
         state.cuts.insert(pair(a, b));
@@ -204,7 +205,7 @@ impl MemoryNetwork {
         state.update_streams();
     }
 
-    /// Ends the cut between two addresses. Streams between them go on where they stood.
+    /// Ends the cut between two addresses. Streams between them resume.
     pub fn heal(&self, a: SocketAddr, b: SocketAddr) {
         let mut state = self.lock();
         state.cuts.remove(&pair(a, b));
@@ -243,8 +244,8 @@ impl State {
         }
     }
 
-    /// The node that `from` reaches at `to`, after both have seen who the other is.
-    fn meet(&mut self, from: u64, to: &PeerAddr) -> Result<u64, Obstacle> {
+    /// Performs the handshake from `from` to `to`, and returns the node that was reached.
+    fn handshake(&mut self, from: u64, to: &PeerAddr) -> Result<u64, Obstacle> {
         let addr = to.addr;
         let caller = self
             .running(from)
@@ -256,7 +257,7 @@ impl State {
         }
         let found = self.listening.get(&addr).copied();
         let Some((id, callee)) = found.and_then(|id| Some((id, self.running(id)?))) else {
-            let reason = "nobody listens there".to_owned();
+            let reason = "no transport listens there".to_owned();
             return Err(Obstacle::Error(TransportError::Unreachable {
                 addr,
                 reason,
@@ -264,7 +265,7 @@ impl State {
         };
         let callee_local = callee.local.clone();
         if callee_local.kind == PeerKind::Client {
-            let reason = "a client listens to nobody".to_owned();
+            let reason = "a client accepts no connections".to_owned();
             return Err(Obstacle::Error(TransportError::Unreachable {
                 addr,
                 reason,
@@ -287,7 +288,7 @@ impl State {
                 let newest = running.newest.get(&caller_local.instance.node);
                 newest.copied()
             });
-            self.tell_superseded(from, by);
+            self.notify_superseded(from, by);
         }
         let stale = superseded || self.is_stale(from, &callee_local.instance);
         let spoken = caller_local.versions.common(callee_local.versions);
@@ -304,9 +305,9 @@ impl State {
         } else if stale {
             ("a newer run of the same name was seen".to_owned(), true)
         } else {
-            self.introduce(from, &callee_local.instance);
+            self.record_incarnation(from, &callee_local.instance);
             if is_node {
-                self.introduce(id, &caller_local.instance);
+                self.record_incarnation(id, &caller_local.instance);
             }
             return Ok(id);
         };
@@ -324,15 +325,15 @@ impl State {
         newest.is_some_and(|newest| peer.boot < *newest)
     }
 
-    fn tell_superseded(&self, at: u64, by: Option<BootId>) {
+    fn notify_superseded(&self, at: u64, by: Option<BootId>) {
         if let Some(running) = self.running(at) {
-            // With a full queue it is told again at its next attempt.
+            // If the queue is full, the node is notified at its next attempt.
             let _ = running.incoming.try_send(Incoming::Superseded { by });
         }
     }
 
-    /// Notes the run of a peer; streams with its earlier runs break.
-    fn introduce(&mut self, at: u64, peer: &Instance) {
+    /// Records a peer's incarnation, and resets the streams with its earlier ones.
+    fn record_incarnation(&mut self, at: u64, peer: &Instance) {
         let node = self.nodes.get_mut(&at);
         let Some(running) = node.and_then(|node| node.running.as_mut()) else {
             return;
@@ -393,7 +394,7 @@ impl State {
         let is_lost = self.loss > 0.0 && self.chance.random_bool(self.loss);
         let fits = payload.len() <= MAX_DATAGRAM_BYTES;
         let reached = if fits && !is_lost {
-            self.meet(from, to).ok()
+            self.handshake(from, to).ok()
         } else {
             None
         };
@@ -415,7 +416,7 @@ impl State {
 
     /// Our end of a new stream, and where its other end has to go.
     fn connect(&mut self, from: u64, to: &PeerAddr) -> Result<Connected, Obstacle> {
-        let id = self.meet(from, to)?;
+        let id = self.handshake(from, to)?;
         let gone = || Obstacle::Error(TransportError::Closed);
         let (opener, peer) = self
             .peer(from, id)
@@ -504,11 +505,11 @@ impl Transport for MemoryTransport {
     }
 
     fn local_addr(&self) -> SocketAddr {
-        // On the books until it is dropped.
+        // The entry exists until the transport is dropped.
         self.network.lock().nodes[&self.id].addr
     }
 
-    /// Within a process there is nobody to doubt.
+    /// The in-memory network trusts every peer.
     fn may_operate(&self, _: &Peer) -> bool {
         true
     }
@@ -542,7 +543,7 @@ impl Transport for MemoryTransport {
                 Obstacle::Error(error) => error,
             })?;
             let offered = connected.incoming.send(connected.offer).await;
-            offered.map_err(|_| unreachable("it went away"))?;
+            offered.map_err(|_| unreachable("the peer has closed"))?;
             Ok((connected.peer, connected.ours))
         })
     }
