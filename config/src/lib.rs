@@ -15,6 +15,8 @@
 //! A value that is given by flag, or in the program, takes precedence over one of a variable, and that over one of the file. Nothing has to
 //! be given: nodes without any settings find each other if one user runs them on one machine.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod checked;
 #[doc(hidden)]
 pub mod credentials;

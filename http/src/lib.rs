@@ -38,6 +38,8 @@
 //! After a change of owner a request is sent again by itself if its method is idempotent (RFC 9110) or it has an
 //! `Idempotency-Key`, and its body has at most [`WHOLE_BYTES`]. A body without `Content-Length` must also end within 250 ms.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod application;
 mod body;
 #[cfg(feature = "health")]
