@@ -163,9 +163,9 @@ pub use api::guard::ShardGuard;
 pub use api::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 #[cfg(feature = "signal")]
 pub use api::signals::Signals;
+pub use node::Ending;
 pub use node::rpc::cordon::CordonError;
 pub use node::rpc::weights::WeightsError;
-pub use node::{Ending, TrafficCounts};
 pub use storage::{Durability, Storage, StorageError};
 pub use telemetry::event_log::PastEvent;
 pub use telemetry::health::Health;
@@ -173,6 +173,7 @@ pub use telemetry::map_history::{MapChange, PhaseTimes, ShardMove};
 pub use telemetry::plan::{Plan, PlanError, Planned};
 pub use telemetry::spans::{Propagator, set_propagator};
 pub use telemetry::status::NodeStatus;
+pub use telemetry::traffic::TrafficCounts;
 pub use types::call::{Answer, CallError, ProposeError, Proposed, Request};
 pub use types::context::{Caller, Metadata};
 pub use types::cordons::Cordon;

@@ -660,7 +660,7 @@ impl Cluster {
     ///
     /// It is meant for monitoring and troubleshooting. To list nodes, use [`nodes`](Self::nodes) or [`members`](Self::members).
     pub fn status(&self) -> crate::telemetry::status::NodeStatus {
-        crate::telemetry::status::of(&self.node)
+        crate::node::rpc::status::of(&self.node)
     }
 
     /// Requests the [`status`](Self::status) of every node. Nodes that do not respond within a second are omitted.
@@ -671,7 +671,7 @@ impl Cluster {
     pub async fn statuses(
         &self,
     ) -> std::collections::BTreeMap<NodeId, crate::telemetry::status::NodeStatus> {
-        let asked = crate::telemetry::status::of_all(&self.node);
+        let asked = crate::node::rpc::status::of_all(&self.node);
         self.node.environment.scope(asked).await
     }
 
@@ -684,6 +684,6 @@ impl Cluster {
     /// Counters of rare events since this node started, by name, for metrics and for troubleshooting: dropped or
     /// malformed messages, rejected grants, expired leases and the like.
     pub fn counters(&self) -> std::collections::BTreeMap<&'static str, u64> {
-        crate::telemetry::status::counters(&self.node)
+        crate::node::rpc::status::counters(&self.node)
     }
 }

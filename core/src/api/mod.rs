@@ -4,8 +4,10 @@ pub mod builder;
 pub mod client;
 pub mod cluster;
 pub(crate) mod endpoints;
+mod extension;
 pub(crate) mod fenced_dir;
 pub mod guard;
+mod health;
 pub mod service;
 pub(crate) mod shutdown;
 #[cfg(feature = "signal")]

@@ -1,24 +1,23 @@
 //! One node's shared state: written by the driver, read by handles, guards and calls.
 
 mod calls;
+mod command;
 pub(crate) mod config;
 mod counters;
 pub(crate) mod driver;
 pub mod extension;
 pub(crate) mod routing;
 pub(crate) mod rpc;
-mod traffic;
 mod unacquired;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 use crate::api::service::ErasedService;
 use crate::engine::membership::Member;
@@ -29,24 +28,23 @@ use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::{History, Phase};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::CallStats;
+use crate::telemetry::traffic::{Responder, Traffic};
 use crate::transport::{ClusterGate, Transport};
 use crate::types::call::{Answer, CallError};
-use crate::types::cordons::Cordon;
 use crate::types::events::{Event, NodeState, Role};
 use crate::types::ids::{ClusterId, ClusterName, Instance, NodeId, Term};
-use crate::types::orders::{Order, Progress};
 use crate::types::stall::Standstill;
 use crate::types::tags::Tags;
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 use crate::wire::{Rpc, StreamPool};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
+pub(crate) use command::Command;
+pub use command::Ending;
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
 use routing::{CallIds, ClockReading, Clocks, DedupTable, LeaseCell, ServingTable};
 use rpc::proposals::OpenWrites;
-pub use traffic::TrafficCounts;
-pub(crate) use traffic::{Responder, ShardLoad, Traffic};
 pub(crate) use unacquired::Unacquired;
 
 /// Everything about a node that more than one task needs.
@@ -148,7 +146,8 @@ impl Node {
     pub(crate) fn record_call(&self, result: &Result<Answer, CallError>, stats: &CallStats) {
         let responder = Responder::of(result, stats);
         self.traffic.record_call(responder);
-        self.metrics.record_call(self, responder, result, stats);
+        self.metrics
+            .record_call(&self.environment, responder, result, stats);
     }
 
     /// Some of this node's shards have been through a phase of a hand-over.
@@ -166,76 +165,6 @@ impl Node {
             let _ = events.send(event);
         }
     }
-}
-
-/// How far [`Cluster::shutdown`](crate::Cluster::shutdown) got.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum Ending {
-    /// The node has left the cluster. [`release`](crate::Service::release) has run for all its shards, and other nodes
-    /// have them, unless all nodes have left.
-    Left,
-    /// Time ran out before the node could leave, but `release` has run for all its shards. The other nodes take them
-    /// over as after a crash.
-    Released,
-    /// Time ran out while some shards were still in use, or being released. The node was stopped all the same.
-    CutShort {
-        /// Number of these shards.
-        shards: usize,
-    },
-    /// The node had stopped before, or stopped for another reason: see [`Cluster::failure`](crate::Cluster::failure).
-    Stopped,
-}
-
-/// A short sentence, for logs and for people.
-impl fmt::Display for Ending {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Left => f.write_str("the node has left the cluster"),
-            Self::Released => f.write_str("time ran out, but all shards were released"),
-            Self::CutShort { shards: 1 } => f.write_str("time ran out with 1 shard still in use"),
-            Self::CutShort { shards } => {
-                write!(f, "time ran out with {shards} shards still in use")
-            }
-            Self::Stopped => f.write_str("the node had stopped already"),
-        }
-    }
-}
-
-/// What handles ask of the driver.
-pub(crate) enum Command {
-    SetTag {
-        name: String,
-        value: Option<String>,
-        done: oneshot::Sender<Result<(), crate::engine::membership::TagError>>,
-    },
-    /// Weights of the shards; done when the engine has heard of them.
-    SetWeights(Option<Arc<[u32]>>, oneshot::Sender<()>),
-    /// A node's cordon; done when the engine has heard of it.
-    SetCordon(NodeId, Option<Cordon>, oneshot::Sender<()>),
-    /// How much work each shard makes.
-    SetLoads(Arc<[u32]>),
-    /// Nodes of the cluster may be at these addresses.
-    SetSeedAddresses(Vec<SocketAddr>),
-    /// An operator's order, or only a look at it; how far it is.
-    Order {
-        order: Order,
-        query_only: bool,
-        done: oneshot::Sender<Progress>,
-    },
-    /// Whether all services are ready.
-    Ready(bool),
-    StepDown,
-    /// Done when the node has stopped.
-    Leave(oneshot::Sender<Ending>),
-    /// The time to leave is up at this moment.
-    ReleaseShards {
-        until: Time,
-    },
-    /// Of the calls that a node that goes has waited for.
-    LastCallEnded,
-    /// `None`: the last handle was dropped.
-    Stop(Option<oneshot::Sender<()>>),
 }
 
 /// What a node is at one moment.
@@ -284,6 +213,7 @@ mod tests {
 
     use super::*;
     use crate::engine::membership::MemberState;
+    use crate::types::cordons::Cordon;
     use crate::types::ids::{BootId, Epoch, ShardId};
 
     fn is_the_word_of_serde<T: DeserializeOwned + fmt::Display + PartialEq>(value: T) -> bool {

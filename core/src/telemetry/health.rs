@@ -1,7 +1,6 @@
 //! Whether a node is well, as orchestrators, load balancers and rolling restarts ask it.
 
 use super::status::{MemberStatus, NodeStatus};
-use crate::api::cluster::Cluster;
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::MemberKind;
@@ -9,7 +8,7 @@ use crate::types::ids::MemberKind;
 /// The answer to a question about a node's health: the reason if it is no.
 pub type Verdict = Result<(), String>;
 
-/// The health of a node at one moment: see [`Cluster::health`].
+/// The health of a node at one moment: see [`Cluster::health`](crate::Cluster::health).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Health {
@@ -19,18 +18,6 @@ pub struct Health {
     pub ready: Verdict,
     /// Whether a rolling restart may stop the next node: see [`NodeStatus::settled`].
     pub settled: Verdict,
-}
-
-impl Cluster {
-    /// The node's health at this moment.
-    pub fn health(&self) -> Health {
-        let status = self.status();
-        Health {
-            live: self.failure().map_or(Ok(()), |why| Err(why.to_owned())),
-            ready: status.ready(),
-            settled: status.settled(),
-        }
-    }
 }
 
 impl NodeStatus {

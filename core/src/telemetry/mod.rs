@@ -7,3 +7,4 @@ pub(crate) mod metrics;
 pub(crate) mod plan;
 pub(crate) mod spans;
 pub mod status;
+pub(crate) mod traffic;

@@ -2,27 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::node::rpc::send::query_with;
-use crate::node::{Node, Status, TrafficCounts};
+use super::traffic::TrafficCounts;
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::{
-    BootId, ClusterId, ClusterName, Instance, LogIndex, MemberKind, NodeId, PeerAddr, Term,
-    WorkerId,
+    BootId, ClusterId, ClusterName, LogIndex, MemberKind, NodeId, Term, WorkerId,
 };
 use crate::types::orders::Orders;
 use crate::types::versions::VersionRange;
-use crate::wire::{StreamKind, decode, encode};
-
-/// How long a node may take to tell another one its status.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::wire::{decode, encode};
 
 /// A node's status at one moment, with its view of the other nodes. Those may see things differently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -170,144 +162,8 @@ mod cluster_id {
     }
 }
 
-/// The node at this moment.
-pub(crate) fn of(node: &Node) -> NodeStatus {
-    let status = node.status.load();
-    let routes = node.routes.load();
-    let counts = routes.map.counts();
-    let owned = |instance: &Instance| {
-        let members = routes.map.members().iter();
-        let mut counted = members.zip(&counts);
-        let found = counted.find(|(member, _)| member.instance == *instance);
-        found.map_or(0, |(_, count)| *count)
-    };
-    let now = node.environment.now();
-    let waits = |name: &NodeId| {
-        let until = status.held_back.get(name);
-        let until = until.filter(|_| routes.map.member(name).is_none());
-        until.map_or(0, |until| until.since(now).as_millis() as u64)
-    };
-    let members = status.members.values().map(|member| {
-        let name = &member.instance.node;
-        let role = if *name == node.instance.node {
-            status.role
-        } else if status.leader.as_ref() == Some(name) {
-            Role::Leader
-        } else if member.kind == MemberKind::NonMember {
-            Role::NonMember
-        } else if status.voters.contains(name) {
-            Role::Follower
-        } else if status.raft_members.contains(name) {
-            Role::NonVoter
-        } else {
-            Role::Unknown
-        };
-        MemberStatus {
-            node: name.clone(),
-            boot: member.instance.boot,
-            addr: member.addr,
-            kind: member.kind,
-            role,
-            versions: member.versions,
-            state: member.state,
-            worker: routes.map.member(name).map(|member| member.worker),
-            capacity: member.capacity,
-            shards: owned(&member.instance),
-            cordon: routes.cordons.get(name).copied(),
-            ready: member.ready,
-            waits_ms: waits(name),
-        }
-    });
-    let lease_left = node.lease.end().since(now);
-    NodeStatus {
-        cluster: node.cluster.clone(),
-        cluster_id: status.cluster,
-        node: node.instance.node.clone(),
-        boot: node.instance.boot,
-        addr: node.transport.local_addr(),
-        state: status.state,
-        role: status.role,
-        versions: node.versions,
-        cluster_version: status.cluster_version,
-        leader: status.leader.clone(),
-        term: status.term,
-        shards: routes.map.shards(),
-        map_index: routes.map.index(),
-        pending: routes.pending,
-        lease_left_ms: u64::try_from(lease_left.as_millis()).unwrap_or(u64::MAX),
-        members: members.collect(),
-        counters: counters(node)
-            .into_iter()
-            .map(|(name, count)| (name.to_owned(), count))
-            .collect(),
-        waits_for: status.standstill.as_ref().map(ToString::to_string),
-        warnings: [node.transport.warnings(), node.calls.detours().warnings()].concat(),
-        endpoints: endpoints(&status),
-        orders: Orders::clone(&routes.orders),
-        traffic: node.traffic.counts(),
-        fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
-        quorum_risk: status
-            .quorum
-            .as_ref()
-            .and_then(|quorum| quorum.risk.clone()),
-    }
-}
-
-/// The node's own counters and those of its transport.
-pub(crate) fn counters(node: &Node) -> BTreeMap<&'static str, u64> {
-    let mut all = node.counters.all();
-    let transport = node.transport.counters();
-    all.insert("connections refused", transport.refused);
-    all.insert("datagrams dropped", transport.datagrams_dropped);
-    all.insert("malformed packets", transport.malformed);
-    all
-}
-
-fn endpoints(status: &Status) -> BTreeMap<String, BTreeMap<NodeId, String>> {
-    let mut endpoints: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
-    for member in status.members.values().filter(|member| member.is_present()) {
-        for (name, endpoint) in member.tags.endpoints() {
-            let offers = endpoints.entry(name.to_owned()).or_default();
-            offers.insert(member.instance.node.clone(), endpoint.to_owned());
-        }
-    }
-    endpoints
-}
-
-/// What all nodes say of themselves that answer.
-pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
-    let members = node.status.load().members.clone();
-    let others = members.values().filter(|member| {
-        // Who is suspected may still answer, and who was lost does not.
-        member.is_present() && member.instance != node.instance
-    });
-    let queries = others.map(|member| async {
-        let to = PeerAddr {
-            node: Some(member.instance.node.clone()),
-            addr: member.addr,
-        };
-        let response = query_with(
-            &node.rpc,
-            &to,
-            StreamKind::Status,
-            &(),
-            RESPONSE_TIMEOUT,
-            read,
-        );
-        Some((member.instance.node.clone(), response.await.ok()?))
-    });
-    let mut all: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect();
-    all.insert(node.instance.node.clone(), of(node));
-    all
-}
-
-/// The answer to whoever asks.
-pub(crate) fn serve(node: &Node, version: u8) -> Bytes {
-    encode_for(of(node), version)
-}
-
 /// Later versions append fields, each of which is a zero byte when it is empty. A peer gets those that it knows.
-fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
+pub(crate) fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
     let unknown = clear_fields_after(version, &mut status);
     let bytes = encode(&status);
     bytes.slice(..bytes.len() - unknown)

@@ -19,3 +19,4 @@ pub mod time;
 pub mod timeout_scale;
 pub mod timing;
 pub mod versions;
+pub(crate) mod work;

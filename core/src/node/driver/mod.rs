@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 pub(crate) use start::start;
 
 use super::routing::ServingTable;
-use super::rpc::pull_tags;
+use super::rpc::{pull_tags, status};
 use super::{Command, Ending, Node, Status};
 use crate::engine::{Engine, Input, LeaseView, Output};
 use crate::runtime::Timer;
@@ -242,11 +242,15 @@ impl Driver {
     }
 
     fn sample(&self) {
-        let sample = Sample {
+        let node = &self.node;
+        node.metrics.sample(&node.environment, || Sample {
             engine: &self.engine,
+            instance: &node.instance,
+            status: status::of(node),
+            map: node.routes.load().map.clone(),
+            connections: node.transport.connections(),
             held: self.hooks.held(),
-        };
-        self.node.metrics.sample(&self.node, &sample);
+        });
     }
 
     fn handle(&mut self, input: Input) {

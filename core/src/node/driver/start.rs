@@ -17,7 +17,7 @@ use crate::node::extension::Extensions;
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
 use crate::node::rpc::{load, observe};
-use crate::node::{Node, OpenCalls, SharedCounters, Status, Traffic, Unacquired, WaitingCalls};
+use crate::node::{Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
 use crate::raft::{
     Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
 };
@@ -26,6 +26,7 @@ use crate::storage::Storage;
 use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::History;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::traffic::Traffic;
 use crate::transport::{BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Transport};
 use crate::types::ids::{
     ClusterId, ClusterName, Instance, LogIndex, MemberKind, PeerAddr, StoreId,
@@ -154,14 +155,14 @@ async fn start_node(
         }),
         changes: watch::Sender::new(0),
         raft: ArcSwapOption::from(raft.as_ref().map(|raft| Arc::new(raft.device.clone()))),
-        commands: commands_sender,
+        commands: commands_sender.clone(),
         events: Mutex::new(Some(broadcast::Sender::new(EVENT_BUFFER))),
         waiting_calls: WaitingCalls::default(),
         caller: CallIds::new(&environment),
         clocks: Clocks::new(settings.timing.clock_error),
         dedup: Arc::default(),
         open_writes: OpenWrites::new(&environment),
-        open_calls: OpenCalls::default(),
+        open_calls: OpenCalls::new(commands_sender),
         proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
         counters: SharedCounters::default(),
         metrics,

@@ -26,6 +26,7 @@ use crate::types::context::{Caller, Context, Metadata};
 use crate::types::ids::{Epoch, NodeId, ShardId};
 use crate::types::limits::MAX_REQUEST_BYTES;
 use crate::types::time::Time;
+use crate::types::work::Worked;
 use crate::wire::{decode, decode_shared, encode};
 
 /// How long a call waits on a node that should serve its shard and does not yet. Short, because a caller whose
@@ -230,21 +231,6 @@ pub(super) async fn execute(
             "the owner lost the shard while it worked on the request".to_owned(),
         ),
     }
-}
-
-/// How work under a guard ended.
-#[derive(Debug)]
-pub enum Worked<T> {
-    /// It was done.
-    Done(T),
-    /// It panicked.
-    Panicked,
-    /// Nothing was begun: the shard's earlier writes were not settled in time.
-    NotBegun,
-    /// It was broken off at its deadline.
-    TimeUp,
-    /// It was broken off because the guard lapsed, or a hand-over had waited for long.
-    ShardLost,
 }
 
 /// Works under the guard, no longer than the guard allows, and not after `until`.

@@ -27,15 +27,16 @@ mod messages;
 mod outgoing;
 pub(crate) mod relay;
 mod serving_table;
+mod timeouts;
 
 pub(crate) use call_ids::{CallId, CallIds, CallerId};
 pub(crate) use clients::serve as serve_client;
 pub(crate) use clocks::{ClockReading, Clocks, query_clock};
 pub(crate) use dedup::DedupTable;
 pub(crate) use extension_streams::open as open_extension_stream;
-pub use incoming::Worked;
 pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;
 pub(crate) use messages::EXACT_CALLS_VERSION;
-pub(crate) use outgoing::{FINAL_RESPONSE_TIMEOUT, SERVICE_REGISTRATION_TIMEOUT, call};
+pub(crate) use outgoing::call;
 pub(crate) use serving_table::{Entry, ServingTable};
+pub(crate) use timeouts::{FINAL_RESPONSE_TIMEOUT, SERVICE_REGISTRATION_TIMEOUT};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::atomic::Word;
-use crate::node::ShardLoad;
+use crate::telemetry::traffic::ShardLoad;
 use crate::types::ids::{Epoch, ShardId};
 
 /// Guards may be handed out.

@@ -8,6 +8,7 @@ pub(crate) mod observe;
 pub mod orders;
 pub(crate) mod proposals;
 pub(crate) mod send;
+pub(crate) mod status;
 mod tags;
 pub mod weights;
 
@@ -18,9 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
+use super::Node;
 use super::routing::{self, EXACT_CALLS_VERSION, relay};
-use super::{Node, OpenCalls};
-use crate::telemetry::status;
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::wire::{self, FrameError, StreamKind, decode, encode};
@@ -147,7 +147,7 @@ async fn respond(
     let is_call = matches!(kind, StreamKind::Call | StreamKind::ClientCall);
     // A node that goes waits until this is answered.
     let is_waited_for = is_call || kind == StreamKind::Order;
-    let _open = is_waited_for.then(|| OpenCalls::enter(node));
+    let _open = is_waited_for.then(|| node.open_calls.enter());
     // Each with memory of its own: as part of this future the largest would be moved about with every request.
     let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
         // Served above, on streams that go on.

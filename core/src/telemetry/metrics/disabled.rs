@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::Sample;
-use crate::node::routing::Worked;
-use crate::node::{Node, Responder};
 use crate::runtime::Environment;
 use crate::telemetry::map_history::Phase;
 use crate::telemetry::spans::CallStats;
+use crate::telemetry::traffic::Responder;
 use crate::types::call::{Answer, CallError};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
+use crate::types::work::Worked;
 
 pub(crate) struct Metrics;
 
@@ -21,7 +21,7 @@ impl Metrics {
 
     pub(crate) fn record_call(
         &self,
-        _: &Node,
+        _: &Environment,
         _: Responder,
         _: &Result<Answer, CallError>,
         _: &CallStats,
@@ -36,5 +36,5 @@ impl Metrics {
 
     pub(crate) fn record_phase(&self, _: Phase, _: Duration) {}
 
-    pub(crate) fn sample(&self, _: &Node, _: &Sample<'_>) {}
+    pub(crate) fn sample<'a>(&self, _: &Environment, _: impl FnOnce() -> Sample<'a>) {}
 }

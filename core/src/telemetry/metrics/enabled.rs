@@ -11,16 +11,16 @@ use metrics::{
 };
 
 use super::Sample;
-use crate::node::routing::Worked;
-use crate::node::{Node, Responder};
 use crate::runtime::Environment;
 use crate::telemetry::map_history::Phase;
 use crate::telemetry::spans::CallStats;
-use crate::telemetry::status;
+use crate::telemetry::traffic::Responder;
 use crate::types::call::{Answer, CallError};
 use crate::types::events::{MemberState, NodeState, Role};
-use crate::types::ids::NodeId;
+use crate::types::ids::{Instance, NodeId};
+use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
+use crate::types::work::Worked;
 
 /// How often the state is looked up. Exporters are seldom asked more often.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Metrics {
     /// A call that this node has delivered has ended, its own or a client's.
     pub(crate) fn record_call(
         &self,
-        node: &Node,
+        environment: &Environment,
         responder: Responder,
         result: &Result<Answer, CallError>,
         stats: &CallStats,
@@ -122,7 +122,7 @@ impl Metrics {
             Responder::None => &self.calls[2],
         };
         calls.ended[outcome(result)].increment(1);
-        calls.seconds.record(stats.elapsed(&node.environment));
+        calls.seconds.record(stats.elapsed(environment));
         if stats.attempts > 1 {
             self.wait_seconds.record(stats.waited);
         }
@@ -156,14 +156,19 @@ impl Metrics {
     }
 
     /// Records what the node is, if it is time for that.
-    pub(crate) fn sample(&self, node: &Node, sample: &Sample<'_>) {
-        let now = node.environment.monotonic().as_nanos() as u64;
+    pub(crate) fn sample<'a>(
+        &self,
+        environment: &Environment,
+        collect: impl FnOnce() -> Sample<'a>,
+    ) {
+        let now = environment.monotonic().as_nanos() as u64;
         let last = self.sampled.load(Ordering::Relaxed);
         if last != 0 && now.saturating_sub(last) < SAMPLE_INTERVAL.as_nanos() as u64 {
             return;
         }
         self.sampled.store(now, Ordering::Relaxed);
-        let status = status::of(node);
+        let sample = collect();
+        let status = sample.status;
         let set = |name: &'static str, value: f64| {
             gauge!(name, "node" => self.node.clone()).set(value);
         };
@@ -214,13 +219,13 @@ impl Metrics {
         set("funk_shards", f64::from(status.shards));
         set("funk_shards_owned", own.map_or(0, |own| own.shards) as f64);
         set("funk_shards_held", sample.held as f64);
-        set("funk_load_owned", load_owned(node));
+        set("funk_load_owned", load_owned(&sample.map, sample.instance));
         set(
             "funk_lease_left_seconds",
             status.lease_left_ms as f64 / 1_000.0,
         );
         set("funk_warnings", status.warnings.len() as f64);
-        set("funk_connections", node.transport.connections() as f64);
+        set("funk_connections", sample.connections as f64);
         let (round_trip, disk) = sample.engine.latencies();
         set("funk_round_trip_seconds", round_trip.as_secs_f64());
         set("funk_log_write_seconds", disk.as_secs_f64());
@@ -232,9 +237,8 @@ impl Metrics {
 }
 
 /// The weight of the shards that the node owns.
-fn load_owned(node: &Node) -> f64 {
-    let map = &node.routes.load().map;
-    let owned = map.owned_by(&node.instance);
+fn load_owned(map: &ShardMap, instance: &Instance) -> f64 {
+    let owned = map.owned_by(instance);
     match map.weights() {
         Some(weights) => owned
             .map(|(shard, _)| f64::from(weights[shard.0 as usize]))

@@ -10,7 +10,12 @@ pub(crate) use disabled::Metrics;
 #[cfg(feature = "metrics")]
 pub(crate) use enabled::Metrics;
 
+use std::sync::Arc;
+
+use super::status::NodeStatus;
 use crate::engine::Engine;
+use crate::types::ids::Instance;
+use crate::types::shard_map::ShardMap;
 
 /// What only the engine knows.
 #[cfg_attr(
@@ -19,6 +24,10 @@ use crate::engine::Engine;
 )]
 pub(crate) struct Sample<'a> {
     pub(crate) engine: &'a Engine,
+    pub(crate) instance: &'a Instance,
+    pub(crate) status: NodeStatus,
+    pub(crate) map: Arc<ShardMap>,
+    pub(crate) connections: usize,
     /// Shards that are held, or on their way in or out.
     pub(crate) held: usize,
 }

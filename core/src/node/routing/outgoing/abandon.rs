@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{CLOCK_QUERY_TIMEOUT, FINAL_RESPONSE_TIMEOUT, Owner};
+use super::Owner;
 use crate::node::Node;
 use crate::node::routing::links;
+use crate::node::routing::timeouts::{CLOCK_QUERY_TIMEOUT, FINAL_RESPONSE_TIMEOUT};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{PeerAddr, ShardId};
 use crate::types::time::Time;

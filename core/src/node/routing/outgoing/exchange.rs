@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::abandon::is_outdated;
-use super::{CLOCK_QUERY_TIMEOUT, Delivery, Owner};
+use super::{Delivery, Owner};
 use crate::node::Node;
 use crate::node::routing::call_ids::CallId;
 use crate::node::routing::messages::{
@@ -11,6 +11,7 @@ use crate::node::routing::messages::{
 };
 use crate::node::routing::query_clock;
 use crate::node::routing::relay::{self, Purpose};
+use crate::node::routing::timeouts::CLOCK_QUERY_TIMEOUT;
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::wire::{PooledStream, RpcError, decode, decode_shared, encode};

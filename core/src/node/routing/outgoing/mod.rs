@@ -16,8 +16,9 @@ use super::clocks::latest_after;
 use super::incoming::{ServiceCall, acquire_failure, execute, execute_once};
 use super::links::{self, CHECK_AFTER};
 use super::messages::{CallRequest, CallResponse, CallTicket};
+use super::timeouts::SERVICE_REGISTRATION_TIMEOUT;
 use crate::api::guard::ShardGuard;
-use crate::node::{Node, OpenCalls};
+use crate::node::Node;
 use crate::runtime::SpawnOnDrop;
 use crate::telemetry::spans::{self, CallStats};
 use crate::testing::mutants::{Mutant, mutated};
@@ -38,14 +39,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 /// The same while the shard is being handed over: the next map ends it. Thousands of calls may wait for that.
 const HAND_OVER_BACKOFF: Duration = Duration::from_millis(500);
-/// How long an owner that has no service of the call's name is asked again: after a restart its program may register it a little
-/// later than its node serves shards (rule C6).
-pub(crate) const SERVICE_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an owner may take to say what its clock shows, before it is asked again.
-const CLOCK_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the answer of a former owner is waited for. It has drained before the shard got another epoch: if it lives, its
-/// answer is on its way. The same goes for a node that got another address: what it had sent from the former one is on its way.
-pub(crate) const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A call that this node delivers.
 pub(super) struct Delivery<'a> {
@@ -244,7 +237,7 @@ pub(super) async fn deliver(
     delivery: &Delivery<'_>,
     progress: &mut Progress,
 ) -> Delivered {
-    let Some(_open) = OpenCalls::enter(node) else {
+    let Some(_open) = node.open_calls.enter() else {
         return Delivered::Result(Err(CallError::Stopped));
     };
     let mut changes = node.changes.subscribe();

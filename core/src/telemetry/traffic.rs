@@ -32,7 +32,7 @@ pub(crate) enum Responder {
 }
 
 impl Responder {
-    pub(super) fn of(result: &Result<Answer, CallError>, stats: &CallStats) -> Self {
+    pub(crate) fn of(result: &Result<Answer, CallError>, stats: &CallStats) -> Self {
         match result {
             Ok(_) | Err(CallError::Service(_)) if stats.is_local => Self::Local,
             Ok(_) | Err(CallError::Service(_)) => Self::Remote,
@@ -51,7 +51,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    pub(super) fn record_call(&self, responder: Responder) {
+    pub(crate) fn record_call(&self, responder: Responder) {
         let counter = match responder {
             Responder::Local => &self.local,
             Responder::Remote => &self.forwarded,

@@ -1,0 +1,109 @@
+//! Hidden methods of [`Cluster`] for crates that build on this library, such as `funk-http`. They may change in any release.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::cluster::Cluster;
+use super::guard::ShardGuard;
+use crate::node::extension::{Extension, Watched, Worked};
+use crate::node::routing::open_extension_stream;
+use crate::node::{Command, Node};
+use crate::runtime::Environment;
+use crate::transport::Stream;
+use crate::types::ids::{NodeId, PeerAddr};
+use crate::wire::encode;
+
+/// Bytes on their way in each direction of a stream from a node to itself.
+const PIPE_BYTES: usize = 64 << 10;
+
+impl Cluster {
+    /// Registers an extension under the name of a service. `false`: the node has one of this name already.
+    ///
+    /// The node holds the extension until it stops. If that has a handle of the node in turn, only
+    /// [`shutdown`](Self::shutdown) and [`stop`](Self::stop) end the node.
+    #[doc(hidden)]
+    pub fn extend(&self, name: &str, extension: Arc<dyn Extension>) -> bool {
+        let node = self.node();
+        !node.services.contains_key(name) && node.extensions.add(name, &extension)
+    }
+
+    /// Tells the node where others of its cluster may be, instead of what was said before. Not for one that was given the names of hosts.
+    #[doc(hidden)]
+    pub fn look_at(&self, addresses: Vec<SocketAddr>) {
+        let _ = self
+            .node()
+            .commands
+            .send(Command::SetSeedAddresses(addresses));
+    }
+
+    /// The node, for whoever must not keep it running.
+    #[doc(hidden)]
+    pub fn watch(&self) -> Watched {
+        Watched(Arc::downgrade(self.node()))
+    }
+
+    /// The node's clock, tasks and chance.
+    #[doc(hidden)]
+    pub fn environment(&self) -> &Environment {
+        &self.node().environment
+    }
+
+    /// Opens a byte stream to the extension of this name on a node, which may be this one.
+    ///
+    /// If the route to the node changes before its first byte has arrived, the stream is opened again. The extension may then
+    /// get the same `head` twice, and only one of its two streams works.
+    #[doc(hidden)]
+    pub async fn open_stream(
+        &self,
+        to: &NodeId,
+        name: &str,
+        head: Bytes,
+    ) -> Result<Stream, String> {
+        let node = self.node();
+        if *to == node.instance.node {
+            let extension = node.extensions.get(name);
+            let extension = extension.ok_or_else(|| format!("this node has no {name:?}"))?;
+            let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+            node.environment
+                .spawn(extension.stream(head, halves(theirs)));
+            return Ok(halves(ours));
+        }
+        let addr = node.status.load().members.get(to).map(|member| member.addr);
+        let addr = PeerAddr {
+            node: Some(to.clone()),
+            addr: addr.ok_or_else(|| format!("the address of {to} is not known"))?,
+        };
+        // Streams may last for long: they have places of their own, and leave some to calls.
+        let share = format!("{name} streams");
+        let permit = node.rpc.acquire(&addr, Some(&share)).await;
+        let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
+        Ok(permit.held_by(opened.await?))
+    }
+
+    /// Works under a guard as the library does for a [`Service`](crate::Service): begins once earlier writes on the shard are
+    /// settled, and ends when the guard lapses, a hand-over has waited for long, or `within` has passed.
+    #[doc(hidden)]
+    pub async fn work<F: Future>(
+        &self,
+        guard: ShardGuard,
+        within: Duration,
+        begin: impl FnOnce(ShardGuard) -> F,
+    ) -> Worked<F::Output> {
+        let node: &Arc<Node> = self.node();
+        let until = node.environment.now() + within;
+        let work = crate::node::routing::work(node, guard, until, begin);
+        let work = std::pin::pin!(node.environment.scope(work));
+        node.environment.time_sliced(work).await
+    }
+}
+
+fn halves(pipe: tokio::io::DuplexStream) -> Stream {
+    let (recv, send) = tokio::io::split(pipe);
+    Stream {
+        send: Box::new(send),
+        recv: Box::new(recv),
+    }
+}
