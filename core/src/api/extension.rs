@@ -16,13 +16,13 @@ use crate::transport::Stream;
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::wire::encode;
 
-/// Bytes on their way in each direction of a stream from a node to itself.
+/// Buffer size in each direction of a stream from a node to itself.
 const PIPE_BYTES: usize = 64 << 10;
 
 impl Cluster {
-    /// Registers an extension under the name of a service. `false`: the node has one of this name already.
+    /// Registers an extension under a service name. Returns `false` if that name is taken.
     ///
-    /// The node holds the extension until it stops. If that has a handle of the node in turn, only
+    /// The node holds the extension until it stops. If the extension holds a handle to the node in turn, only
     /// [`shutdown`](Self::shutdown) and [`stop`](Self::stop) end the node.
     #[doc(hidden)]
     pub fn extend(&self, name: &str, extension: Arc<dyn Extension>) -> bool {
@@ -30,7 +30,7 @@ impl Cluster {
         !node.services.contains_key(name) && node.extensions.add(name, &extension)
     }
 
-    /// Tells the node where others of its cluster may be, instead of what was said before. Not for one that was given the names of hosts.
+    /// Replaces the addresses at which the node looks for peers. Do not use it on a node that has hostnames as seeds.
     #[doc(hidden)]
     pub fn look_at(&self, addresses: Vec<SocketAddr>) {
         let _ = self
@@ -39,19 +39,19 @@ impl Cluster {
             .send(Command::SetSeedAddresses(addresses));
     }
 
-    /// The node, for whoever must not keep it running.
+    /// Returns a weak reference to the node.
     #[doc(hidden)]
     pub fn watch(&self) -> Watched {
         Watched(Arc::downgrade(self.node()))
     }
 
-    /// The node's clock, tasks and chance.
+    /// The node's clock, task spawner and source of randomness.
     #[doc(hidden)]
     pub fn environment(&self) -> &Environment {
         &self.node().environment
     }
 
-    /// Opens a byte stream to the extension of this name on a node, which may be this one.
+    /// Opens a byte stream to the named extension on a node, which may be this one.
     ///
     /// If the route to the node changes before its first byte has arrived, the stream is opened again. The extension may then
     /// get the same `head` twice, and only one of its two streams works.
@@ -65,7 +65,8 @@ impl Cluster {
         let node = self.node();
         if *to == node.instance.node {
             let extension = node.extensions.get(name);
-            let extension = extension.ok_or_else(|| format!("this node has no {name:?}"))?;
+            let extension =
+                extension.ok_or_else(|| format!("this node has no extension {name:?}"))?;
             let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
             node.environment
                 .spawn(extension.stream(head, halves(theirs)));
@@ -76,24 +77,24 @@ impl Cluster {
             node: Some(to.clone()),
             addr: addr.ok_or_else(|| format!("the address of {to} is not known"))?,
         };
-        // Streams may last for long: they have places of their own, and leave some to calls.
+        // Streams can be long-lived, so they have their own share of the permits and leave some for calls.
         let share = format!("{name} streams");
         let permit = node.rpc.acquire(&addr, Some(&share)).await;
         let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
         Ok(permit.held_by(opened.await?))
     }
 
-    /// Works under a guard as the library does for a [`Service`](crate::Service): begins once earlier writes on the shard are
-    /// settled, and ends when the guard lapses, a hand-over has waited for long, or `within` has passed.
+    /// Runs a future under a guard, as the library does for a [`Service`](crate::Service). It starts once the shard's open
+    /// writes are settled, and is cancelled when the lease expires, the shard's drain times out, or `timeout` has passed.
     #[doc(hidden)]
     pub async fn work<F: Future>(
         &self,
         guard: ShardGuard,
-        within: Duration,
+        timeout: Duration,
         begin: impl FnOnce(ShardGuard) -> F,
     ) -> Worked<F::Output> {
         let node: &Arc<Node> = self.node();
-        let until = node.environment.now() + within;
+        let until = node.environment.now() + timeout;
         let work = crate::node::routing::work(node, guard, until, begin);
         let work = std::pin::pin!(node.environment.scope(work));
         node.environment.time_sliced(work).await

@@ -1,4 +1,4 @@
-//! How many calls a node has to do with.
+//! Counts of a node's waiting and open calls, for backpressure and for shutdown.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ pub(crate) struct WaitingCalls(Arc<AtomicUsize>);
 pub(crate) struct WaitingCall(Arc<AtomicUsize>);
 
 impl WaitingCalls {
-    /// `None`: too many wait already.
+    /// Returns `None` if too many calls are already waiting.
     pub(crate) fn enter(&self) -> Option<WaitingCall> {
         if self.0.fetch_add(1, Ordering::Relaxed) >= MAX_WAITING_CALLS {
             self.0.fetch_sub(1, Ordering::Relaxed);
@@ -32,16 +32,16 @@ impl Drop for WaitingCall {
     }
 }
 
-/// The calls that this node delivers or answers. One that goes takes no more, and waits for the last.
+/// The calls that this node is delivering or serving. A node that is leaving accepts no more, and waits for the last one.
 pub(crate) struct OpenCalls {
     count: AtomicUsize,
     commands: mpsc::UnboundedSender<Command>,
 }
 
-/// No more are taken; the other bits count those that are open.
+/// Set once no more calls are accepted. The other bits count the open calls.
 const CLOSED: usize = 1 << (usize::BITS - 1);
 
-/// One call, until it is dropped.
+/// Counts as one open call until it is dropped.
 pub(crate) struct OpenCall<'a>(&'a OpenCalls);
 
 impl OpenCalls {
@@ -50,19 +50,19 @@ impl OpenCalls {
         Self { count, commands }
     }
 
-    /// `None`: the node goes.
+    /// Returns `None` if no more calls are accepted.
     pub(crate) fn enter(&self) -> Option<OpenCall<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
         let call = OpenCall(self);
         (before & CLOSED == 0).then_some(call)
     }
 
-    /// Whether no more calls are taken.
+    /// Whether no more calls are accepted.
     pub(crate) fn are_closed(&self) -> bool {
         self.count.load(Ordering::Relaxed) & CLOSED != 0
     }
 
-    /// Takes no more; whether the last has ended. If not, the driver is told when it does.
+    /// Stops accepting calls, and returns whether none is open. Otherwise the driver is notified when the last one ends.
     pub(crate) fn close(&self) -> bool {
         self.count.fetch_or(CLOSED, Ordering::AcqRel) & !CLOSED == 0
     }

@@ -12,26 +12,27 @@ use crate::types::orders::{Order, Progress};
 use crate::types::tags::TagError;
 use crate::types::time::Time;
 
-/// How far [`Cluster::shutdown`](crate::Cluster::shutdown) got.
+/// The outcome of [`Cluster::shutdown`](crate::Cluster::shutdown).
+#[doc(alias = "ShutdownOutcome")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Ending {
     /// The node has left the cluster. [`release`](crate::Service::release) has run for all its shards, and other nodes
     /// have them, unless all nodes have left.
     Left,
-    /// Time ran out before the node could leave, but `release` has run for all its shards. The other nodes take them
-    /// over as after a crash.
+    /// The timeout passed before the node could leave, but `release` has run for all its shards. The other nodes take them over
+    /// as after a crash.
     Released,
-    /// Time ran out while some shards were still in use, or being released. The node was stopped all the same.
+    /// The timeout passed while some shards were still in use or being released. The node was stopped anyway.
     CutShort {
         /// Number of these shards.
         shards: usize,
     },
-    /// The node had stopped before, or stopped for another reason: see [`Cluster::failure`](crate::Cluster::failure).
+    /// The node had already stopped, or stopped for another reason: see [`Cluster::failure`](crate::Cluster::failure).
     Stopped,
 }
 
-/// A short sentence, for logs and for people.
+/// A short sentence for logs and users.
 impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -46,22 +47,22 @@ impl fmt::Display for Ending {
     }
 }
 
-/// What handles ask of the driver.
+/// A request to the driver.
 pub(crate) enum Command {
     SetTag {
         name: String,
         value: Option<String>,
         done: oneshot::Sender<Result<(), TagError>>,
     },
-    /// Weights of the shards; done when the engine has heard of them.
+    /// Sets the shards' weights. Acknowledged once the engine has received them.
     SetWeights(Option<Arc<[u32]>>, oneshot::Sender<()>),
-    /// A node's cordon; done when the engine has heard of it.
+    /// Sets or lifts a node's cordon. Acknowledged once the engine has received it.
     SetCordon(NodeId, Option<Cordon>, oneshot::Sender<()>),
-    /// How much work each shard makes.
+    /// The measured load of each shard.
     SetLoads(Arc<[u32]>),
-    /// Nodes of the cluster may be at these addresses.
+    /// Addresses at which peers may be found.
     SetSeedAddresses(Vec<SocketAddr>),
-    /// An operator's order, or only a look at it; how far it is.
+    /// Executes an operator's order, unless `query_only` is set, and reports its progress.
     Order {
         order: Order,
         query_only: bool,
@@ -70,14 +71,14 @@ pub(crate) enum Command {
     /// Whether all services are ready.
     Ready(bool),
     StepDown,
-    /// Done when the node has stopped.
+    /// Leaves the cluster. Acknowledged once the node has stopped.
     Leave(oneshot::Sender<Ending>),
-    /// The time to leave is up at this moment.
+    /// The shutdown timeout is close: release all shards by `until`, without waiting for a hand-over.
     ReleaseShards {
         until: Time,
     },
-    /// Of the calls that a node that goes has waited for.
+    /// The last open call of a leaving node has ended.
     LastCallEnded,
-    /// `None`: the last handle was dropped.
+    /// Stops the node without leaving. `None` if no caller waits, as when the last handle is dropped.
     Stop(Option<oneshot::Sender<()>>),
 }

@@ -1,4 +1,4 @@
-//! A node's configuration once it is checked, and the errors that the check finds.
+//! A node's validated configuration, and the errors of validation and startup.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::types::settings::Settings;
 use crate::types::state::ReplicatedState;
 use crate::types::tags::Tags;
 
-/// A configuration value that was refused.
+/// An invalid configuration value.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ConfigError {
     /// The setting: a method of the builder, a field of [`Timing`](crate::Timing), or an argument.
@@ -33,7 +33,7 @@ impl fmt::Display for ConfigError {
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration was refused. All errors are listed.
+    /// The configuration is invalid. All errors are listed.
     #[error("{}", list(.0))]
     Config(Vec<ConfigError>),
     /// The transport did not start.
@@ -55,7 +55,7 @@ fn list(errors: &[ConfigError]) -> String {
     lines.join("; ")
 }
 
-/// The parts of a node's configuration that are more than plain values.
+/// The parts of a node's configuration that are not plain values.
 pub(crate) struct Parts {
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) state: Option<Box<dyn ReplicatedState>>,

@@ -1,14 +1,14 @@
-//! What a node has counted.
+//! A node's counters of rare events.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// Counts of what went wrong, for people.
+/// Counts of errors and other rare events, by name, for the status and the metrics.
 #[derive(Default)]
 pub(crate) struct SharedCounters(Mutex<BTreeMap<&'static str, u64>>);
 
 impl SharedCounters {
-    /// Counts one more; how often it happened now.
+    /// Increments a counter and returns its new value.
     pub(crate) fn add(&self, name: &'static str) -> u64 {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(name).or_default();

@@ -1,6 +1,6 @@
-//! What crates that build on this library, such as `funk-http`, need of a node that runs already.
+//! Extensions: services that crates such as `funk-http` register on a running node.
 //!
-//! Hidden: it may change in any release.
+//! Hidden: this may change in any release.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -15,20 +15,19 @@ use crate::transport::{BoxFuture, Stream};
 
 pub use crate::types::work::Worked;
 
-/// A service that is registered while its node runs. It answers calls and takes byte streams, and has nothing to do with
-/// shards on their way in or out.
+/// A service that is registered while its node runs. It serves calls and accepts byte streams, but has no hand-over hooks.
 pub trait Extension: Send + Sync + 'static {
-    /// Answers a call, like [`Service::call`](crate::Service::call).
+    /// Serves a call, like [`Service::call`](crate::Service::call).
     fn call(
         self: Arc<Self>,
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>>;
 
-    /// Takes a stream that another node has opened with [`Cluster::open_stream`].
+    /// Accepts a stream that a node has opened with [`Cluster::open_stream`].
     fn stream(self: Arc<Self>, head: Bytes, stream: Stream) -> BoxFuture<'static, ()>;
 }
 
-/// The extensions of one node, by the name of the service that each is called as.
+/// A node's extensions, by service name.
 #[derive(Default)]
 pub(crate) struct Extensions(ArcSwap<BTreeMap<String, Arc<dyn Extension>>>);
 
@@ -47,25 +46,25 @@ impl Extensions {
         !before.contains_key(name)
     }
 
-    /// The node has stopped. What an extension holds may hold the node.
+    /// Drops all extensions when the node stops. An extension may hold the node, which would be a reference cycle.
     pub(crate) fn clear(&self) {
         self.0.store(Arc::default());
     }
 }
 
-/// A node that ends when nobody but this knows it.
+/// A weak reference to a node, which does not keep it running.
 #[derive(Clone, Debug)]
 pub struct Watched(pub(crate) Weak<Node>);
 
 impl Watched {
-    /// A handle that does not keep the node running; `None`: it has ended.
+    /// Returns a handle that does not keep the node running, or `None` if the node has stopped.
     pub fn upgrade(&self) -> Option<Cluster> {
         let node = self.0.upgrade().filter(|node| !node.is_stopped())?;
         Some(Cluster::for_service(&node))
     }
 }
 
-/// An extension as the service that calls find.
+/// Adapts an extension to the service interface.
 pub(crate) struct AsService(pub(crate) Arc<dyn Extension>);
 
 impl ErasedService for AsService {

@@ -1,4 +1,5 @@
-//! One node's shared state: written by the driver, read by handles, guards and calls.
+//! A running node: its shared state ([`Node`]), the `driver` that writes it, and the request paths that read it (`routing` for
+//! calls, `rpc` for everything else).
 
 mod calls;
 mod command;
@@ -47,13 +48,13 @@ use routing::{CallIds, ClockReading, Clocks, DedupTable, LeaseCell, ServingTable
 use rpc::proposals::OpenWrites;
 pub(crate) use unacquired::Unacquired;
 
-/// Everything about a node that more than one task needs.
+/// The state of a node that more than one task needs.
 ///
-/// Invariant: only the driver writes, except for the counters and what calls and proposals leave behind.
+/// Invariant: only the driver writes it, except for the counters and the bookkeeping of calls and proposals.
 pub(crate) struct Node {
     pub(crate) cluster: ClusterName,
     pub(crate) instance: Instance,
-    /// The versions of the protocol that it speaks.
+    /// The protocol versions that this node supports.
     pub(crate) versions: VersionRange,
     /// For ordinary tasks, which may call the application.
     pub(crate) environment: Environment,
@@ -61,47 +62,47 @@ pub(crate) struct Node {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) gate: ClusterGate,
     pub(crate) rpc: Rpc,
-    /// Streams to owners.
+    /// Pooled streams for calls to other nodes.
     pub(crate) calls: StreamPool,
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) extensions: Extensions,
 
-    /// Where requests go.
+    /// The committed shard map, the leader and the peers' addresses.
     pub(crate) routes: Arc<ArcSwap<Routes>>,
-    /// What is answered here.
+    /// The shards that this node serves.
     pub(crate) table: ArcSwap<ServingTable>,
-    /// Until when.
+    /// Until when it may serve them.
     pub(crate) lease: LeaseCell,
-    /// What the node is, for people and handles.
+    /// The snapshot that handles and status requests read.
     pub(crate) status: ArcSwap<Status>,
-    /// Counts changes of routes, serving set and lease that a waiting call wants to see.
+    /// Incremented when routes, serving set, lease or status change in a way that a waiting task must see.
     pub(crate) changes: watch::Sender<u64>,
-    /// The raft member of this node; a non-member has none.
+    /// This node's raft member. A non-member has none.
     pub(crate) raft: ArcSwapOption<RaftHandle>,
 
     pub(crate) commands: mpsc::UnboundedSender<Command>,
     pub(crate) events: Mutex<Option<broadcast::Sender<Event>>>,
     pub(crate) waiting_calls: WaitingCalls,
-    /// Identities of this node's own calls.
+    /// Allocates the ids of this node's own calls.
     pub(crate) caller: Arc<CallIds>,
     pub(crate) clocks: Clocks,
-    /// What is executed here for others.
+    /// Deduplicates the calls that this node executes for others.
     pub(crate) dedup: Arc<DedupTable>,
     pub(crate) open_calls: OpenCalls,
     pub(crate) proposals: Semaphore,
     pub(crate) open_writes: OpenWrites,
     pub(crate) counters: SharedCounters,
     pub(crate) metrics: Metrics,
-    /// What has changed the shard map.
+    /// Recent changes of the shard map.
     pub(crate) history: History,
-    /// What has happened.
+    /// Recent events.
     pub(crate) event_log: EventLog,
-    /// Calls and requests.
+    /// Counts of calls and requests.
     pub(crate) traffic: Traffic,
-    /// What it owns and cannot serve, and why.
+    /// The shards that this node owns but failed to acquire.
     pub(crate) unacquired: Unacquired,
     pub(crate) stopped: AtomicBool,
-    /// Why it stops by itself.
+    /// The error that stops the node, if any.
     pub(crate) failure: OnceLock<String>,
 }
 
@@ -127,7 +128,7 @@ impl Node {
         self.environment.spawn(watched)
     }
 
-    /// Who answers calls to the service of this name.
+    /// The service or extension of this name.
     pub(crate) fn service(&self, name: &str) -> Option<Arc<dyn ErasedService>> {
         let extension = || Some(Arc::new(AsService(self.extensions.get(name)?)) as _);
         self.services.get(name).cloned().or_else(extension)
@@ -137,12 +138,12 @@ impl Node {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// What this node's clock shows, for those who send it calls.
+    /// The clock reading that this node reports to callers.
     pub(crate) fn clock_reading(&self) -> ClockReading {
         self.clocks.own_reading(self.environment.now())
     }
 
-    /// A call that this node has delivered has ended, its own or a client's.
+    /// Records the outcome of a call that this node delivered, for itself or for a client.
     pub(crate) fn record_call(&self, result: &Result<Answer, CallError>, stats: &CallStats) {
         let responder = Responder::of(result, stats);
         self.traffic.record_call(responder);
@@ -150,7 +151,7 @@ impl Node {
             .record_call(&self.environment, responder, result, stats);
     }
 
-    /// Some of this node's shards have been through a phase of a hand-over.
+    /// Records how long a hand-over phase took for some of this node's shards.
     pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         self.history.record_phase(phase, took);
         self.metrics.record_phase(phase, took);
@@ -161,13 +162,13 @@ impl Node {
             .record(&event, self.environment.wall_nanos() / 1_000_000);
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(events) = events.as_ref() {
-            // An error only says that nobody listens.
+            // Fails only if there are no subscribers.
             let _ = events.send(event);
         }
     }
 }
 
-/// What a node is at one moment.
+/// A snapshot of the engine's state, published by the driver.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
     pub(crate) state: NodeState,
@@ -177,19 +178,19 @@ pub(crate) struct Status {
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) members: Arc<BTreeMap<NodeId, Member>>,
     pub(crate) voters: BTreeSet<NodeId>,
-    /// Everybody in the raft group.
+    /// All members of the raft group.
     pub(crate) raft_members: BTreeSet<NodeId>,
     pub(crate) tags: Arc<Tags>,
-    /// Nodes that came and went too often, and until when on this node's clock they get no shards.
+    /// Flapping nodes, each with the local time until which it gets no shards.
     pub(crate) held_back: BTreeMap<NodeId, Time>,
-    /// See [`Engine::cluster_version`](crate::engine::Engine::cluster_version); 0 before the driver has begun.
+    /// See [`Engine::cluster_version`](crate::engine::Engine::cluster_version). 0 until the driver has started.
     pub(crate) cluster_version: u8,
-    /// What it waits for, if it has waited for long.
+    /// Why the node is stalled, if it is.
     pub(crate) standstill: Option<Standstill>,
     pub(crate) quorum: Option<Quorum>,
 }
 
-/// As long as one of these exists the node runs.
+/// Keeps the node running. Dropping it stops the node.
 pub(crate) struct KeepRunning {
     node: Arc<Node>,
 }

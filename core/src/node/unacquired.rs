@@ -1,4 +1,4 @@
-//! Which shards a node owns and cannot serve, and why.
+//! The shards that a node owns but failed to acquire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::types::ids::ShardId;
 use crate::types::limits::{MAX_REASON_BYTES, MAX_UNACQUIRED};
 
-/// Why shards of this node could not be acquired, for whoever waits for them.
+/// Why each shard could not be acquired. Calls that wait for the shard report the reason.
 #[derive(Default)]
 pub(crate) struct Unacquired(Mutex<BTreeMap<ShardId, Arc<str>>>);
 
@@ -43,12 +43,12 @@ impl Unacquired {
         }
     }
 
-    /// They were acquired, or are not to be any more.
+    /// These shards were acquired, or no longer need to be.
     pub(crate) fn forget(&self, shards: &BTreeSet<ShardId>) {
         self.reasons().retain(|shard, _| !shards.contains(shard));
     }
 
-    /// Which hook failed for the shard at its latest run, and what it said.
+    /// Why the latest attempt to acquire the shard failed.
     pub(crate) fn reason(&self, shard: ShardId) -> Option<Arc<str>> {
         self.reasons().get(&shard).cloned()
     }

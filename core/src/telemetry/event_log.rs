@@ -1,4 +1,4 @@
-//! What has happened on a node lately, for people who ask later.
+//! A bounded log of a node's recent events, which clients can query.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,16 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::events::Event;
 
-/// Events that a node remembers.
+/// Maximum number of events kept.
 const MAX_EVENTS: usize = 1_000;
 
-/// Something that has happened on a node. See [`Client::events`](crate::Client::events).
+/// An entry in a node's event log. See [`Client::events`](crate::Client::events).
+#[doc(alias = "EventRecord")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PastEvent {
-    /// Its number on this node: the first since the start is 1.
+    /// Its sequence number, counted from 1 since the node started.
     pub number: u64,
-    /// When it happened by the node's clock, in milliseconds since 1970.
+    /// When it happened by the node's clock, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// What kind of event it is: see [`Event::name`].
     pub event: String,
@@ -24,7 +25,7 @@ pub struct PastEvent {
     pub text: String,
 }
 
-/// The last events, the oldest first.
+/// The most recent events, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog(Mutex<VecDeque<PastEvent>>);
 
@@ -43,7 +44,7 @@ impl EventLog {
         });
     }
 
-    /// Those after the one of this number.
+    /// The events with a higher sequence number than `number`.
     pub(crate) fn after(&self, number: u64) -> Vec<PastEvent> {
         let events = self.events();
         let first = events.partition_point(|event| event.number <= number);

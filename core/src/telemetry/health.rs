@@ -1,31 +1,36 @@
-//! Whether a node is well, as orchestrators, load balancers and rolling restarts ask it.
+//! Health checks for orchestrators, load balancers and rolling restarts.
 
 use super::status::{MemberStatus, NodeStatus};
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::MemberKind;
 
-/// The answer to a question about a node's health: the reason if it is no.
+/// The result of a health check, with the reason if it fails.
+#[doc(alias = "HealthCheck")]
 pub type Verdict = Result<(), String>;
 
 /// The health of a node at one moment: see [`Cluster::health`](crate::Cluster::health).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether the node runs, or was told to stop. If not, it has stopped because of an error: restart the process.
+    /// Liveness: fails only if the node has stopped because of an error. Restart the process then.
+    #[doc(alias("liveness", "livez"))]
     pub live: Verdict,
-    /// Whether requests should be sent to it: see [`NodeStatus::ready`].
+    /// Readiness: whether the node should receive requests. See [`NodeStatus::ready`].
+    #[doc(alias("readiness", "readyz"))]
     pub ready: Verdict,
-    /// Whether a rolling restart may stop the next node: see [`NodeStatus::settled`].
+    /// Whether a rolling restart may stop the next node. See [`NodeStatus::settled`].
+    #[doc(alias = "settledz")]
     pub settled: Verdict,
 }
 
 impl NodeStatus {
-    /// Whether calls that arrive at the node are served, by it or by others. While shards move, those that stay are.
+    /// Checks that the node can serve or forward calls. It stays ready during a hand-over, since the other shards are still
+    /// served.
     ///
     /// # Errors
     ///
-    /// The reason why not.
+    /// Returns the reason if the node is not ready.
     pub fn ready(&self) -> Verdict {
         let is_up = matches!(self.state, NodeState::Operational | NodeState::Resharding);
         if is_up && (self.lease_left_ms > 0 || self.role == Role::NonMember) {
@@ -34,25 +39,29 @@ impl NodeStatus {
         let Some(waits_for) = &self.waits_for else {
             return Err(format!("the node is {}", self.state));
         };
-        // The transport may know the cause, such as a refused certificate or a small MTU.
+        // The transport may know the cause, such as a rejected certificate or a small MTU.
         let reasons = std::iter::once(waits_for).chain(&self.warnings);
         Err(reasons.map(String::as_str).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Whether it is safe to stop the next node, as far as this one knows. A rolling restart waits for that.
+    /// Checks that it is safe to stop the next node, as far as this node knows. A rolling restart waits for that.
     ///
-    /// No shard has to move: each node that may own shards has its share, and no other has any. And the cluster
-    /// [tolerates](Self::fault_tolerance) the loss of a voter, or has only one or two, which are all there.
+    /// Two conditions must hold:
+    ///
+    /// - No shard has to move: every node that may own shards has its share, and no other node has any.
+    /// - The cluster [tolerates](Self::fault_tolerance) the loss of a voter, or has only one or two voters and all are alive.
     ///
     /// # Errors
     ///
-    /// The reason why not.
+    /// Returns the reason if the cluster is not settled.
     pub fn settled(&self) -> Verdict {
         if self.leader.is_none() {
             return Err("no leader is known".to_owned());
         }
         if let Some(pending) = self.pending {
-            return Err(format!("shards move until map {pending} is in force"));
+            return Err(format!(
+                "shards are moving until map {pending} is committed"
+            ));
         }
         for member in &self.members {
             if let Some(why) = unsettled(member) {

@@ -1,4 +1,4 @@
-//! What has changed the shard map, and why: for people who ask why a shard moved.
+//! A bounded history of shard map changes and their reasons, which explains why a shard moved.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,12 +10,13 @@ use crate::engine::log::state::Change;
 use crate::types::ids::{LogIndex, NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{MapMember, ShardMap};
 
-/// Changes that a node remembers.
+/// Maximum number of changes kept.
 const MAX_CHANGES: usize = 1_000;
-/// Shards that are listed in all of them together. Older changes say only how many moved.
+/// Maximum number of shards listed in all changes together. Older changes keep only their count.
 const MAX_LISTED: usize = 1 << 15;
 
 /// A change of the shard map. See [`Cluster::history`](crate::Cluster::history).
+#[doc(alias = "rebalance")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MapChange {
@@ -23,46 +24,46 @@ pub struct MapChange {
     pub map: LogIndex,
     /// Why the leader proposed it.
     pub reason: String,
-    /// When this node heard of it, in milliseconds since 1970.
+    /// When this node learned of the proposal, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// How long it took until the map was in force, in milliseconds: until then the former owners put down what they lose.
-    /// `None` if it is not in force, or never was.
+    /// Time from the proposal to the commit, in milliseconds. In that time the former owners release the shards that they lose.
+    /// `None` if the map is still pending or was superseded.
     pub took_ms: Option<u64>,
     /// How long the hand-over of shards took on this node.
     pub phases: PhaseTimes,
-    /// The later map that was proposed before this one was in force, and took its place.
+    /// The later map that replaced this one before it was committed.
     pub superseded_by: Option<LogIndex>,
     /// Number of shards that change their owner.
     pub moved: usize,
-    /// Which ones. Empty if that is long ago, or if there are more than 32,768.
+    /// The shards that move. Empty if this change and the later ones together move more than 32,768 shards.
     pub moves: Vec<ShardMove>,
 }
 
-/// How long a node took for its part of a change, in microseconds: for the slowest of its shards in each phase, 0 if it had none.
+/// The duration of each hand-over phase on one node, in microseconds: that of its slowest shard, or 0 if it had none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PhaseTimes {
-    /// Until the last requests on the shards that it loses had ended.
+    /// Waiting for the last requests on the shards that the node loses.
     pub drain_us: u64,
-    /// Until its services had put them down.
+    /// Running the services' `release` hooks for those shards.
     pub release_us: u64,
-    /// Until its services had taken up the shards that it gains.
+    /// Running the services' `acquire` hooks for the shards that the node gains.
     pub acquire_us: u64,
 }
 
-/// What is done to a shard on its way from one node to another.
+/// A phase of a hand-over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
-    /// The last requests come to an end.
+    /// The last requests finish.
     Drain,
-    /// The service puts it down.
+    /// The `release` hooks run.
     Release,
-    /// The service takes it up.
+    /// The `acquire` hooks run.
     Acquire,
 }
 
 impl PhaseTimes {
-    /// The longer of both times for each phase.
+    /// The maximum of both durations, for each phase.
     pub fn longest(self, other: Self) -> Self {
         Self {
             drain_us: self.drain_us.max(other.drain_us),
@@ -72,21 +73,21 @@ impl PhaseTimes {
     }
 }
 
-/// Shards that go from one node to another.
+/// Shards that move from one node to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardMove {
-    /// Who has them; `None`: nobody.
+    /// The former owner, if any.
     pub from: Option<NodeId>,
-    /// Who gets them; `None`: nobody.
+    /// The new owner, if any.
     pub to: Option<NodeId>,
     /// The shards, in order.
     pub shards: Vec<ShardId>,
 }
 
-/// The shards that have another owner in the second map, by both owners. A node that was restarted is the same one.
+/// The shards whose owner differs between the maps, grouped by old and new owner. A restarted node counts as the same owner.
 pub(crate) fn moves(before: &ShardMap, after: &ShardMap) -> Vec<ShardMove> {
-    // Worker ids go by name: whoever stays keeps his. That of a node that goes may pass to one that comes.
+    // A node that stays keeps its worker id, but a new node may inherit the id of one that has left.
     let node = |map: &ShardMap, shard| map.owner(shard).map(|owner| owner.node.clone());
     let is_new = |member: &&MapMember| before.member(&member.instance.node).is_none();
     let new = after.members().iter().filter(is_new);
@@ -106,12 +107,12 @@ pub(crate) fn moves(before: &ShardMap, after: &ShardMap) -> Vec<ShardMove> {
     moves.collect()
 }
 
-/// The last changes, the oldest first.
+/// The most recent changes, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<VecDeque<MapChange>>);
 
 impl History {
-    /// An entry of the log was applied while `before` was in force.
+    /// Records the effect of a log entry that was applied while `before` was the committed map.
     pub(crate) fn record(&self, before: &ShardMap, change: &Change, now_ms: u64) {
         match change {
             Change::Proposed {
@@ -146,7 +147,7 @@ impl History {
         }
     }
 
-    /// This node has been through a phase of the latest change with some of its shards.
+    /// Records the duration of a phase for the latest change or, for [`Phase::Acquire`], the latest committed one.
     pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         let mut changes = self.changes();
         let is_meant =
@@ -162,7 +163,7 @@ impl History {
         *longest = (*longest).max(took.as_micros() as u64);
     }
 
-    /// All that are remembered, the oldest first.
+    /// All recorded changes, oldest first.
     pub(crate) fn all(&self) -> Vec<MapChange> {
         self.changes().iter().cloned().collect()
     }
@@ -244,7 +245,7 @@ mod tests {
         );
         let restarted = map(&first, 2, &[("a", 1), ("b", 2)], &[1, 1, 2, 2]);
         assert_eq!(moves(&first, &restarted), []);
-        // The new node has the number of the one that went.
+        // The new node has the worker id of the one that left.
         let replaced = map(&first, 3, &[("a", 1), ("c", 2)], &[1, 2, 2, 2]);
         assert_eq!(said(&moves(&first, &replaced)), ["a c [1]", "b c [2, 3]"]);
     }

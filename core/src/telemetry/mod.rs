@@ -1,4 +1,5 @@
-//! What a node reports to operators. The protocol decides nothing by it.
+//! What a node reports to operators. No protocol decision depends on it, except that the leader can balance shards by their
+//! measured cost (rule M16).
 
 pub(crate) mod event_log;
 pub mod health;

@@ -1,4 +1,4 @@
-//! What would move if nodes came, went, or got another capacity. Nothing moves for it.
+//! Dry runs of shard placement: what would move if nodes joined, left or changed their capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::types::ids::{BootId, Instance, LogIndex, NodeId, ShardId};
 use crate::types::limits::MAX_CAPACITY;
 use crate::types::shard_map::ShardMap;
 
-/// A question: which shards would move if the cluster had other nodes?
+/// A dry run: computes which shards would move if the cluster had other nodes, without moving any.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,39 +23,42 @@ use crate::types::shard_map::ShardMap;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias("dry_run", "what_if"))]
 pub struct Plan {
     map: ShardMap,
     nodes: BTreeMap<NodeId, u32>,
     cordoned: BTreeSet<NodeId>,
 }
 
-/// What a [`Plan`] leads to.
+/// The outcome of a [`Plan`].
+#[doc(alias = "PlanOutcome")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Planned {
     /// The shards that would move.
     pub moves: Vec<ShardMove>,
-    /// How many shards each node has now, and would have then.
+    /// Each node's number of shards, before and after.
     pub shards: BTreeMap<NodeId, (usize, usize)>,
 }
 
-/// Why a [`Plan`] leads nowhere.
+/// Why a [`Plan`] is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// A node is to go that owns no shards.
+    /// The node to remove owns no shards.
     #[error("{0} owns no shards: check the name")]
     Unknown(NodeId),
-    /// Not 1 to [`MAX_CAPACITY`].
-    #[error("a capacity of {0}; 1 to {max} are possible", max = MAX_CAPACITY)]
+    /// The capacity is not between 1 and [`MAX_CAPACITY`].
+    #[error("the capacity is {0}, but must be 1 to {max}", max = MAX_CAPACITY)]
     Capacity(u32),
-    /// No node would be left that may have shards.
+    /// No node would be left that may take shards.
+    #[doc(alias = "NoNodesLeft")]
     #[error("no node would be left for the shards")]
     NobodyLeft,
 }
 
 impl Plan {
-    /// Begins with the nodes that own shards now.
+    /// Starts from the nodes that own shards in `map`.
     pub fn new(map: &ShardMap) -> Self {
         let nodes = map.members().iter();
         Self {
@@ -67,7 +70,12 @@ impl Plan {
         }
     }
 
-    /// A node goes, or is drained.
+    /// Removes or drains a node.
+    ///
+    /// # Errors
+    ///
+    /// [`PlanError::Unknown`] if the node is not in the plan.
+    #[doc(alias("remove", "drain"))]
     pub fn without(&mut self, node: &NodeId) -> Result<&mut Self, PlanError> {
         let unknown = || PlanError::Unknown(node.clone());
         self.nodes.remove(node).ok_or_else(unknown)?;
@@ -75,7 +83,12 @@ impl Plan {
         Ok(self)
     }
 
-    /// A node comes, or gets another capacity.
+    /// Adds a node, or changes its capacity.
+    ///
+    /// # Errors
+    ///
+    /// [`PlanError::Capacity`] if the capacity is out of range.
+    #[doc(alias = "add")]
     pub fn with(&mut self, node: &NodeId, capacity: u32) -> Result<&mut Self, PlanError> {
         if !(1..=MAX_CAPACITY).contains(&capacity) {
             return Err(PlanError::Capacity(capacity));
@@ -84,7 +97,7 @@ impl Plan {
         Ok(self)
     }
 
-    /// A node is cordoned: it keeps the shards that it has, and gets no others.
+    /// Cordons a node: it keeps its shards and gets no others.
     pub fn cordoned(&mut self, node: &NodeId) -> &mut Self {
         if self.nodes.contains_key(node) {
             self.cordoned.insert(node.clone());
@@ -92,7 +105,11 @@ impl Plan {
         self
     }
 
-    /// What would move, in one step or in several.
+    /// Computes all moves, which the cluster may make in several steps.
+    ///
+    /// # Errors
+    ///
+    /// [`PlanError::NobodyLeft`] if every node is removed or cordoned.
     pub fn outcome(&self) -> Result<Planned, PlanError> {
         let map = &self.map;
         let taking = self

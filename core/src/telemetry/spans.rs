@@ -1,7 +1,7 @@
-//! Spans of calls for `tracing`, and how those of one call become one trace across nodes.
+//! `tracing` spans of calls, and their propagation across nodes.
 //!
-//! There is a span `call` where a call is made, and a span `serve` where the service works on it. Both have the target
-//! `funk::calls` and the level `DEBUG`, so they cost next to nothing until a subscriber asks for them.
+//! A call has a `call` span at its origin and a `serve` span on its owner. Both have the target `funk::calls` and the level
+//! `DEBUG`, so they cost almost nothing unless a subscriber enables them.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -19,31 +19,31 @@ use crate::types::time::Time;
 
 static PROPAGATOR: OnceLock<Box<dyn Propagator>> = OnceLock::new();
 
-/// Takes traces from one node to the next, as that of OpenTelemetry does. Set with [`set_propagator`].
+/// Carries trace context between nodes, like an OpenTelemetry propagator. Set with [`set_propagator`].
 pub trait Propagator: Send + Sync + 'static {
-    /// Says to which trace a span belongs, in names and values that travel in the [metadata](Metadata) of its call.
+    /// Returns the span's trace context, as names and values for the call's [metadata](Metadata).
     fn inject(&self, span: &Span) -> Vec<(String, String)>;
 
-    /// Makes a new span, which nobody has entered yet, part of the trace that a call's metadata names.
+    /// Adds a new span, which has not been entered yet, to the trace named in a call's metadata.
     fn extract(&self, span: &Span, metadata: &Metadata);
 }
 
 /// Joins the spans of each call into one trace from now on, across all nodes and clients that have a propagator.
 ///
-/// Like a subscriber of `tracing`, it counts for the whole process. `false`: there is one already, and it stays. The example
+/// Like a `tracing` subscriber, it applies to the whole process. Returns `false`, and changes nothing, if one is already set.
 /// `examples/opentelemetry` has one for OpenTelemetry.
 pub fn set_propagator(propagator: impl Propagator) -> bool {
     PROPAGATOR.set(Box::new(propagator)).is_ok()
 }
 
-/// What a call has taken so far.
+/// Statistics of one call, for its span and the metrics.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallStats {
     started_at: Time,
     pub(crate) attempts: u32,
-    /// How long after its beginning the last attempt was made.
+    /// Time from the start of the call to its last attempt.
     pub(crate) waited: Duration,
-    /// The last attempt was made on the node itself.
+    /// Whether the last attempt ran on this node.
     pub(crate) is_local: bool,
 }
 
@@ -57,7 +57,7 @@ impl CallStats {
         }
     }
 
-    /// How long it has been going on.
+    /// Time since the start of the call.
     #[cfg(feature = "metrics")]
     pub(crate) fn elapsed(&self, environment: &Environment) -> Duration {
         environment.now().since(self.started_at)
@@ -66,15 +66,15 @@ impl CallStats {
     pub(crate) fn record_attempt(&mut self, environment: &Environment) {
         self.attempts += 1;
         self.is_local = false;
-        // Most calls need one attempt, and need not look at the clock.
+        // Most calls need only one attempt, and skip reading the clock.
         if self.attempts > 1 {
             self.waited = environment.now().since(self.started_at);
         }
     }
 }
 
-/// The span of a call that `origin` makes, for another one if it is made by a service. The request says from now on which trace
-/// it belongs to. If it has said so before, its span is part of that trace as well.
+/// Creates the span of a call from `origin`, and writes its trace context into the request's metadata. If the request already
+/// names a trace, the span joins that one. `parent` is the call that the calling service is serving, if any.
 pub(crate) fn call(origin: &NodeId, request: &mut Request, parent: Option<&Context>) -> Span {
     let span = debug_span!(
         target: "funk::calls",
@@ -104,7 +104,7 @@ pub(crate) fn call(origin: &NodeId, request: &mut Request, parent: Option<&Conte
         for (name, value) in injected {
             joined.set(&name, value.into());
         }
-        // No call fails for its trace.
+        // A call must not fail because of its trace context.
         if joined.len() <= MAX_METADATA_BYTES {
             request.metadata = joined;
         }
@@ -116,10 +116,10 @@ pub(crate) fn call(origin: &NodeId, request: &mut Request, parent: Option<&Conte
     span
 }
 
-/// Makes a new span part of the trace that a request names, if any. Within that trace already, it stays below the present span,
-/// which is nearer to it than the one that the request names.
+/// Adds a new span to the trace that a request names, if any. If the current span is already in that trace, it remains the
+/// parent, since it is a closer ancestor than the span that the request names.
 fn follow(propagator: &dyn Propagator, span: &Span, metadata: &Metadata) {
-    // Version, trace and span, with dashes in between.
+    // The format is `version-trace-span-flags`.
     let trace = |parent: &[u8]| {
         parent
             .split(|&byte| byte == b'-')
@@ -137,7 +137,7 @@ fn follow(propagator: &dyn Propagator, span: &Span, metadata: &Metadata) {
     }
 }
 
-/// Notes on its span how a call has ended.
+/// Records a call's outcome on its span.
 pub(crate) fn record_outcome(span: &Span, result: &Result<Answer, CallError>, stats: CallStats) {
     if span.is_disabled() {
         return;
@@ -158,7 +158,7 @@ pub(crate) fn record_outcome(span: &Span, result: &Result<Answer, CallError>, st
     }
 }
 
-/// The span of the work on a call.
+/// Creates the `serve` span of a call.
 pub(crate) fn serve(owner: &NodeId, shard: ShardId, epoch: Epoch, context: &Context) -> Span {
     let span = work(owner, shard, epoch, &context.caller.name);
     if !span.is_disabled()
@@ -181,10 +181,11 @@ fn work(owner: &NodeId, shard: ShardId, epoch: Epoch, caller: &NodeId) -> Span {
     )
 }
 
-/// For `funk-http`, whose requests have their trace in headers. Hidden: this may change in any release.
+/// For `funk-http`, whose requests carry their trace context in headers. Hidden: this may change in any release.
 #[doc(hidden)]
 impl Metadata {
-    /// What headers say of a request's trace. Nothing if they are too long to travel: no request fails for its trace.
+    /// Reads the trace context from headers. Empty if it is too long to send, since a request must not fail because of its
+    /// trace.
     pub fn of_trace(header: impl Fn(&str) -> Option<Bytes>) -> Self {
         let mut metadata = Self::default();
         if header(TRACE_CONTEXT[0]).is_some() {
@@ -197,7 +198,7 @@ impl Metadata {
         metadata
     }
 
-    /// The span of the work on a request that came to the owner itself.
+    /// Creates the `serve` span of a request that arrived directly at its owner.
     pub fn serve_here(
         owner: &NodeId,
         shard: ShardId,
@@ -213,7 +214,7 @@ impl Metadata {
         span
     }
 
-    /// Headers by which others join the trace below the present span. None if there is no propagator, or no trace.
+    /// Headers that continue the trace below the current span. Empty without a propagator or a trace.
     pub fn trace_below() -> Vec<(String, String)> {
         let propagator = PROPAGATOR.get();
         propagator.map_or_else(Vec::new, |propagator| propagator.inject(&Span::current()))

@@ -1,4 +1,4 @@
-//! [`NodeStatus`], a node's view of itself and of the cluster, for people and for monitoring.
+//! [`NodeStatus`], a node's view of itself and of the cluster, for operators and monitoring.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,8 @@ pub struct NodeStatus {
     pub cluster_id: Option<ClusterId>,
     /// Name of the node.
     pub node: NodeId,
-    /// Number of its current run.
+    /// The id of its current incarnation, which changes with every restart.
+    #[doc(alias = "incarnation")]
     #[serde(with = "boot_id")]
     pub boot: BootId,
     /// The address where peers reach it.
@@ -35,10 +36,10 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// Its current role.
     pub role: Role,
-    /// The protocol versions that it speaks.
+    /// The protocol versions that it supports.
     pub versions: VersionRange,
-    /// The protocol version that the cluster has reached: nothing newer is in its log. The leader raises it once all
-    /// nodes speak the next one.
+    /// The protocol version that the cluster has reached: nothing newer is in its log. The leader raises it once all nodes
+    /// support the next one.
     pub cluster_version: u8,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
@@ -46,74 +47,77 @@ pub struct NodeStatus {
     pub term: Term,
     /// Number of shards of the cluster; 0 until the node knows a shard map.
     pub shards: u32,
-    /// Log index of the shard map in force; 0 until the node knows one.
+    /// Log index of the committed shard map; 0 until the node knows one.
     pub map_index: LogIndex,
     /// Log index of the pending shard map, if there is one: shards are then being handed over.
     pub pending: Option<LogIndex>,
-    /// How long the node's lease still lasts, in milliseconds. At 0 it must not serve.
+    /// Time left on the node's lease, in milliseconds. At 0 it must not serve.
     pub lease_left_ms: u64,
     /// All nodes that gossip knows, this one included, sorted by name.
     pub members: Vec<MemberStatus>,
     /// Counters of rare events since the node started, by name.
     pub counters: BTreeMap<String, u64>,
-    /// What the node waits for, and what helps, if it has not become operational for a while.
+    /// Why the node is stalled, and the remedy, if it has not become operational for a while.
+    #[doc(alias = "stalled")]
     #[serde(default)]
     pub waits_for: Option<String>,
-    /// What an operator should see to before it stops the node, for example a certificate that ends soon.
+    /// Problems that an operator should fix before they stop the node, such as a certificate that expires soon.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// Endpoints that the nodes offer: by the endpoint's name, where each node offers it. See
+    /// The endpoints that the nodes offer, by endpoint name and then by node. See
     /// [`Cluster::set_endpoint`](crate::Cluster::set_endpoint).
     #[serde(default)]
     pub endpoints: BTreeMap<String, BTreeMap<NodeId, String>>,
-    /// The operator's standing orders.
+    /// The operator's standing orders: policies that apply until they are revoked.
+    #[doc(alias = "policies")]
     #[serde(default)]
     pub orders: Orders,
     /// Numbers of calls and requests since the node started.
     #[serde(default)]
     pub traffic: TrafficCounts,
     /// How many more voters can fail before the cluster stops (rule M17). `None` if the node does not know the voters: it is a
-    /// non-member, has not joined yet, or speaks protocol version 3 or older.
+    /// non-member, has not joined yet, or uses protocol version 3 or older.
     #[serde(default)]
     pub fault_tolerance: Option<u32>,
-    /// Why no voter should be stopped now, and what helps. See [`settled`](Self::settled).
+    /// Why no voter should be stopped now, and the remedy. See [`settled`](Self::settled).
     #[serde(default)]
     pub quorum_risk: Option<String>,
 }
 
-/// A member of the cluster, as the node that answers sees it.
+/// A member of the cluster, as the reporting node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The member's name.
     pub node: NodeId,
-    /// Number of its latest run.
+    /// The id of its latest incarnation.
+    #[doc(alias = "incarnation")]
     #[serde(with = "boot_id")]
     pub boot: BootId,
     /// The address where peers reach it.
     pub addr: SocketAddr,
     /// Whether it was started as a voter, a non-voter or a non-member.
     pub kind: MemberKind,
-    /// Its role, according to the raft configuration that the answering node has.
+    /// Its role, according to the reporting node's raft configuration.
     pub role: Role,
-    /// The protocol versions that it speaks.
+    /// The protocol versions that it supports.
     pub versions: VersionRange,
     /// Whether it is alive, according to gossip.
     pub state: MemberState,
-    /// Its worker id, if it is in the shard map in force.
+    /// Its worker id, if it is in the committed shard map.
     pub worker: Option<WorkerId>,
     /// Its share of the load relative to the other nodes.
     pub capacity: u32,
-    /// Number of shards that its latest run owns in the map in force.
+    /// Number of shards that its latest incarnation owns in the committed map.
     pub shards: usize,
     /// The operator's cordon on this node, if any.
     pub cordon: Option<Cordon>,
     /// Whether its services are ready for shards.
     pub ready: bool,
-    /// How long it still gets no shards because it flaps, in milliseconds; 0 if it does not (rule M11).
+    /// Time until it may get shards again after flapping, in milliseconds; 0 if it is not held back (rule M11).
     pub waits_ms: u64,
 }
 
-/// As text, as people see it elsewhere: numbers of 64 bits lose digits in JSON.
+/// Serializes a boot id as the hexadecimal text that logs show. JSON readers lose digits of 64-bit numbers.
 mod boot_id {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -135,7 +139,7 @@ mod boot_id {
     }
 }
 
-/// As text, as people see it elsewhere: formats for people have no room for numbers of 128 bits.
+/// Serializes a cluster id as the hexadecimal text that logs show. Text formats do not support 128-bit numbers.
 mod cluster_id {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -162,14 +166,15 @@ mod cluster_id {
     }
 }
 
-/// Later versions append fields, each of which is a zero byte when it is empty. A peer gets those that it knows.
+/// Encodes only the fields that protocol `version` knows. Later versions append fields, which encode as zero bytes when empty,
+/// so they are emptied and cut off.
 pub(crate) fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
     let unknown = clear_fields_after(version, &mut status);
     let bytes = encode(&status);
     bytes.slice(..bytes.len() - unknown)
 }
 
-/// Empties the fields that `version` does not know, and returns how many bytes they take then.
+/// Empties the fields that `version` does not know, and returns their encoded size.
 fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     if version >= 4 {
         return 0;
@@ -187,7 +192,7 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     BYTES_SINCE_VERSION_2
 }
 
-/// The answer of a node of any version.
+/// Decodes a status of any protocol version.
 pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
     let padded = |missing| decode(&[response, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
     decode(response)

@@ -1,5 +1,4 @@
-//! How many calls and requests a node has to do with, and how much work each shard makes. Written by every request: no lock, no
-//! allocation.
+//! Counts of a node's calls and requests, and the cost of each shard. Every request updates them, without locks or allocation.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,17 +12,17 @@ use crate::types::call::{Answer, CallError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TrafficCounts {
-    /// Calls that the node has delivered to itself, since it owned the shard.
+    /// Calls that the node served itself, as the shard's owner.
     pub local: u64,
-    /// Calls that it has delivered to other nodes.
+    /// Calls that it forwarded to another node, which responded.
     pub forwarded: u64,
-    /// Calls that nobody has answered.
+    /// Calls that got no response from a service. A service's own error counts as a response.
     pub failed: u64,
-    /// Requests that its services have worked on, whoever delivered them.
+    /// Requests that its services have worked on, from any origin.
     pub served: u64,
 }
 
-/// Who has answered a call that this node has delivered.
+/// Which node's service responded to a call that this node delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Responder {
     Local,
@@ -41,7 +40,7 @@ impl Responder {
     }
 }
 
-/// The same while they are counted.
+/// The atomic counters behind [`TrafficCounts`].
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     local: AtomicU64,
@@ -75,7 +74,7 @@ impl Traffic {
     }
 }
 
-/// What a shard's requests have cost on this node since it started.
+/// The cost of a shard's requests since this node started.
 #[derive(Debug, Default)]
 pub(crate) struct ShardLoad {
     requests: AtomicU64,
@@ -86,13 +85,13 @@ impl ShardLoad {
     pub(crate) fn add(&self, busy: Duration) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let nanos = busy.as_nanos() as u64;
-        // In a simulation, and for what is answered at once, it is nothing.
+        // Zero in simulations and for instant responses, which saves the atomic operation.
         if nanos > 0 {
             self.busy_nanos.fetch_add(nanos, Ordering::Relaxed);
         }
     }
 
-    /// Requests, and the time in which the service worked on them.
+    /// The request count and the total busy time.
     pub(crate) fn totals(&self) -> (u64, Duration) {
         let busy = Duration::from_nanos(self.busy_nanos.load(Ordering::Relaxed));
         (self.requests.load(Ordering::Relaxed), busy)

@@ -1,16 +1,16 @@
 //! The outcome of work under a shard guard.
 
-/// How work under a guard ended.
+/// How a future that ran under a shard guard ended.
 #[derive(Debug)]
 pub enum Worked<T> {
-    /// It was done.
+    /// It completed.
     Done(T),
     /// It panicked.
     Panicked,
-    /// Nothing was begun: the shard's earlier writes were not settled in time.
+    /// It never started: the shard's open writes were not settled in time.
     NotBegun,
-    /// It was broken off at its deadline.
+    /// It was cancelled at its deadline.
     TimeUp,
-    /// It was broken off because the guard lapsed, or a hand-over had waited for long.
+    /// It was cancelled because the lease expired or the shard's drain timed out.
     ShardLost,
 }

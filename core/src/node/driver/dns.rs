@@ -1,4 +1,4 @@
-//! The names of hosts among a node's seeds.
+//! DNS resolution of a node's seed hostnames.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::runtime::dns;
 use crate::types::events::{MemberState, NodeState};
 
-/// Tells the engine the addresses behind the names, for as long as the node runs.
+/// Passes the hostnames' addresses to the engine, for as long as the node runs.
 pub(super) async fn follow(
     node: Arc<Node>,
     names: Vec<String>,
@@ -17,13 +17,13 @@ pub(super) async fn follow(
 ) {
     let peer_missing = || (!node.is_stopped()).then(|| is_peer_missing(&node));
     let followed = dns::watch_hostnames(&node.environment, names, peer_missing, |addresses| {
-        // Nobody hears it any more: then the node is stopping.
+        // Fails only when the node is stopping.
         let _ = inputs.send(Input::SeedsResolved(addresses.iter().copied().collect()));
     });
     followed.await;
 }
 
-/// Whoever fell silent or left may be back at another address, which a name leads to.
+/// Whether a peer is missing. One that failed or left may be back at a new address, which DNS would reveal.
 fn is_peer_missing(node: &Node) -> bool {
     let status = node.status.load();
     let mut members = status.members.values();

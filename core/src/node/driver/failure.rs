@@ -1,4 +1,5 @@
-//! The driver's life from start to end: whatever fails or panics, the node stops visibly and releases its store and its port.
+//! Runs the driver and cleans up after it. After any error or panic, the node stops visibly and releases its store and its
+//! port.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ fn log_failure(node: &Node) {
     }
 }
 
-/// Runs a step of the driver. `None` if it panicked, which is the node's failure then.
+/// Runs a step of the driver. If it panics, records that as the node's failure and returns `None`.
 async fn contain<T>(node: &Node, step: impl Future<Output = T>) -> Option<T> {
     if node.environment.is_simulated() {
         // The simulation reports the panic.

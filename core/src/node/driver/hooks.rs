@@ -1,4 +1,4 @@
-//! Shards on their way in and out: guards run out, `release` and `acquire` hooks run, the engine is told.
+//! The local side of a hand-over: drains guards, runs the `release` and `acquire` hooks, and reports to the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -16,44 +16,44 @@ use crate::transport::BoxFuture;
 use crate::types::ids::{Epoch, ShardId};
 use crate::types::time::Time;
 
-/// How often an `acquire` hook runs in a row when it names some of its shards each time.
+/// Maximum consecutive runs of an `acquire` hook that keeps failing for only some of its shards.
 const MAX_ACQUIRE_ATTEMPTS: u32 = 8;
 
-/// What a run of hooks ended with.
+/// The outcome of a batch of hooks.
 pub(super) enum HookOutcome {
-    /// All `acquire` hooks; those that failed are named.
+    /// All `acquire` hooks have run. `failed` lists the shards that were not acquired.
     Acquired {
         shards: Vec<(ShardId, Epoch)>,
         failed: BTreeSet<ShardId>,
     },
-    /// All `release` hooks.
+    /// All `release` hooks have run.
     Released { shards: Vec<(ShardId, Epoch)> },
 }
 
-/// Where a shard stands.
+/// A shard's stage in its life cycle on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Acquiring,
-    /// Closed while `acquire` still runs: it is released when that ends.
+    /// Closed while `acquire` is running. It is released when that returns.
     ClosedWhileAcquiring,
     /// `acquire` has succeeded.
     Held,
-    /// Closed at the first time; guards may be in flight. At the second one the library's own futures are dropped.
+    /// Closed, and guards may be in flight. Holds when it was closed, and when the library's futures on it are cancelled.
     Draining(Time, Time),
-    /// As before, and they were dropped.
+    /// Still draining after the cancellation. Holds when it was closed.
     Overdue(Time),
     Releasing,
 }
 
-/// All shards that are held, on their way in or on their way out.
+/// Tracks all shards that are being acquired, held or released.
 pub(super) struct Hooks {
     stages: BTreeMap<ShardId, (Epoch, Stage)>,
-    /// Invariant: the shards that stand at [`Stage::Draining`], by their time. There may be a million stages, and the next time is
-    /// asked for after every event.
+    /// Invariant: the shards in [`Stage::Draining`], by deadline. An index, because there may be a million shards and the
+    /// driver needs the next deadline after every event.
     deadlines: BTreeSet<(Time, ShardId)>,
     to_acquire: Vec<(ShardId, Epoch)>,
     to_release: Vec<(ShardId, Epoch)>,
-    /// What the engine must be told.
+    /// Results to report to the engine.
     drained: Vec<(ShardId, Epoch)>,
     acquired: Vec<(ShardId, Epoch)>,
     failed: Vec<(ShardId, Epoch)>,
@@ -74,7 +74,7 @@ impl Hooks {
         }
     }
 
-    /// The engine wants these acquired.
+    /// Queues the shards for their `acquire` hooks.
     pub(super) fn acquire(&mut self, shards: Vec<(ShardId, Epoch)>) {
         for &(shard, epoch) in &shards {
             let before = self.stages.insert(shard, (epoch, Stage::Acquiring));
@@ -86,7 +86,7 @@ impl Hooks {
         self.to_acquire.extend(shards);
     }
 
-    /// They are served from now on.
+    /// Checks that shards which are now served were acquired.
     pub(super) fn opened(&mut self, shards: &[(ShardId, Epoch)]) {
         for (shard, _) in shards {
             debug_assert!(
@@ -96,7 +96,7 @@ impl Hooks {
         }
     }
 
-    /// The engine wants these put down; from `deadline` on with force.
+    /// Closes the shards and starts to drain them. Requests that still run at `deadline` are cancelled.
     pub(super) fn close(&mut self, node: &Node, shards: Vec<(ShardId, Epoch)>, deadline: Time) {
         let (table, now) = (node.table.load_full(), node.environment.now());
         for (shard, epoch) in shards {
@@ -107,7 +107,7 @@ impl Hooks {
                     self.deadlines.insert((deadline, shard));
                     table.close(shard);
                 }
-                // `acquire` has failed and waits to be tried again: nothing is held.
+                // `acquire` has failed and awaits a retry, so there is nothing to release.
                 None => {
                     node.unacquired.forget(&BTreeSet::from([shard]));
                     self.drained.push((shard, epoch));
@@ -119,7 +119,7 @@ impl Hooks {
         }
     }
 
-    /// What drains is put down with force from `deadline` on, if not earlier.
+    /// Moves every later drain deadline forward to `deadline`.
     pub(super) fn shorten_drains(&mut self, deadline: Time) {
         for (_, shard) in self.deadlines.split_off(&(deadline, ShardId(0))) {
             if let Some((_, Stage::Draining(_, until))) = self.stages.get_mut(&shard) {
@@ -129,12 +129,12 @@ impl Hooks {
         }
     }
 
-    /// Shards that are held, or on their way in or out.
+    /// The number of shards that are being acquired, held or released.
     pub(super) fn held(&self) -> usize {
         self.stages.len()
     }
 
-    /// The serving table says that the last guard of a closed shard may have gone.
+    /// Handles the serving table's notice that a closed shard may have drained.
     pub(super) fn on_drained(&mut self, node: &Node, shard: ShardId) {
         if let Some((epoch, stage)) = self.stages.get_mut(&shard)
             && let Stage::Draining(since, _) | Stage::Overdue(since) = *stage
@@ -150,7 +150,7 @@ impl Hooks {
         }
     }
 
-    /// Drains that take too long: the futures that the library runs are dropped.
+    /// Cancels the library's futures on shards whose drain deadline has passed.
     pub(super) fn handle_timeout(&mut self, node: &Node) {
         let now = node.environment.now();
         let table = node.table.load_full();
@@ -167,7 +167,7 @@ impl Hooks {
             };
             tracing::warn!(
                 node = %node.instance, %shard, %epoch,
-                "requests hold up the hand-over of a shard: they are cancelled"
+                "cancelling requests that delay the hand-over of a shard"
             );
             node.counters.add("drains forced");
             *stage = Stage::Overdue(since);
@@ -183,7 +183,7 @@ impl Hooks {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// A run of hooks has ended.
+    /// Handles the outcome of a batch of hooks.
     pub(super) fn ended(&mut self, node: &Node, ended: HookOutcome) {
         match ended {
             HookOutcome::Acquired { shards, failed } => {
@@ -226,7 +226,7 @@ impl Hooks {
         }
     }
 
-    /// What the engine must be told.
+    /// The next result to report to the engine.
     pub(super) fn poll_input(&mut self) -> Option<Input> {
         if !self.drained.is_empty() {
             return Some(Input::Drained(std::mem::take(&mut self.drained)));
@@ -240,7 +240,7 @@ impl Hooks {
         })
     }
 
-    /// Hooks that are due: releases first, since somebody else waits for those shards.
+    /// The next batch of hooks to run. Releases come first, since other nodes wait for those shards.
     pub(super) fn poll_job(&mut self, node: &Arc<Node>) -> Option<BoxFuture<'static, HookOutcome>> {
         if !self.to_release.is_empty() {
             let shards = std::mem::take(&mut self.to_release);
@@ -294,8 +294,10 @@ async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Durati
     HookOutcome::Acquired { shards, failed }
 }
 
-/// Those of the shards that a service has made ready. Only `Ok` says so: of shards that an error does not name nobody
-/// knows whether the hook came to them before it gave up. It runs again for them, without those that are named.
+/// Runs one service's `acquire` hook, and returns the shards that it acquired.
+///
+/// Only `Ok` counts as success: after an error, the hook may not have reached the shards that the error does not name. So it
+/// runs again for those.
 async fn make_ready(
     node: &Arc<Node>,
     service: &str,

@@ -9,7 +9,7 @@ use crate::types::events::{MemberState, Role};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 
-/// Shortest time between two warnings. The next one says how many expiries were left out.
+/// Minimum interval between two warnings. The next warning reports how many were suppressed.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a lease was not renewed.
@@ -22,7 +22,7 @@ enum Cause {
         alive: usize,
         voters: usize,
     },
-    /// This node leads, but its heartbeats were not answered in time.
+    /// This node leads, but its heartbeats were not acknowledged in time.
     HeartbeatsUnanswered,
     /// Nothing came from the last known leader.
     LeaderSilent(NodeId),
@@ -47,7 +47,7 @@ impl fmt::Display for Cause {
             ),
             Self::HeartbeatsUnanswered => write!(
                 f,
-                "this node leads, but no quorum answered its heartbeats in time. Check the other voters and the network; if they \
+                "this node leads, but no quorum acknowledged its heartbeats in time. Check the other voters and the network; if they \
                  are only slow, {LONGER}"
             ),
             Self::LeaderSilent(leader) => write!(
@@ -68,7 +68,7 @@ impl fmt::Display for Cause {
     }
 }
 
-/// What the driver has seen that can explain an expiry.
+/// The driver's observations that can explain an expiry.
 #[derive(Default)]
 pub(super) struct LeaseExpiries {
     /// When the driver's timer is due.
@@ -98,7 +98,7 @@ impl LeaseExpiries {
         }
     }
 
-    /// To be called whenever the driver wakes, before the engine can renew the lease.
+    /// Logs a new expiry. Must be called whenever the driver wakes, before the engine can renew the lease.
     pub(super) fn check(&mut self, node: &Node, engine: &Engine) {
         let (now, lease) = (node.environment.now(), engine.lease());
         let late = self.due.map_or(Duration::ZERO, |due| now.since(due));

@@ -1,7 +1,7 @@
-//! The one loop that joins engine, raft and transport.
+//! The event loop that connects engine, raft and transport.
 //!
-//! It owns the engine. Whatever happens becomes an input; after each input the outputs are drained and carried out in
-//! order, then one timer is armed. Requests do not pass through here: they read what the loop publishes.
+//! The driver owns the engine and turns every event into an input. After each input it executes all outputs in order, then arms
+//! one timer. Requests do not pass through it: they read the state that it publishes.
 
 mod dns;
 mod failure;
@@ -39,10 +39,10 @@ use hooks::{HookOutcome, Hooks};
 use lease_expiry::LeaseExpiries;
 use start::RaftMember;
 
-/// How far the lease clock and the monotonic clock may part before the machine counts as having slept (rule L0).
+/// If the lease clock gains more than this on the monotonic clock, the machine was suspended (rule L0).
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(5);
 
-/// What a job of the driver's own ended with.
+/// The result of a background job.
 enum Done {
     Input(Input),
     Hook(HookOutcome),
@@ -56,42 +56,42 @@ struct Driver {
     hooks: Hooks,
     jobs: JoinSet<Done>,
     drained_sender: mpsc::UnboundedSender<ShardId>,
-    /// Who waits for the node to have left, or stopped.
+    /// Callers that wait for the node to leave, and to stop.
     leaving: Vec<oneshot::Sender<Ending>>,
     stopping: Vec<oneshot::Sender<()>>,
-    /// The engine says that the node may go.
+    /// The engine has finished leaving, so the node may stop.
     has_left: bool,
-    /// When the time to leave is up.
+    /// The deadline of the shutdown.
     leave_deadline: Option<Time>,
-    /// The engine wants to begin with an empty log.
+    /// The engine has asked to restart with an empty log.
     abandons_log: bool,
-    /// It goes because a newer run of its name is there.
+    /// The node stops because a newer incarnation of it has appeared.
     is_superseded: bool,
-    /// How far the lease clock was ahead of the monotonic clock at the last look.
+    /// How far the lease clock was ahead of the monotonic clock at the last check.
     clock_offset: Duration,
     members_changed: bool,
     published_lease: LeaseView,
     lease_expiries: LeaseExpiries,
-    /// To be told once all that the engine wants is carried out: whoever hears of a change finds it when it looks.
+    /// Emitted only after all outputs are executed and published, so that a subscriber sees the state that an event announces.
     pending_events: Vec<Event>,
     tag_replies: Vec<TagReply>,
 }
 
-/// Somebody who waits for a tag to be set, and what came of it.
+/// A caller that waits for a tag change, and its result.
 type TagReply = (oneshot::Sender<Result<(), TagError>>, Result<(), TagError>);
 
-/// Everything that the loop listens to.
+/// The channels that the loop receives from.
 struct Sources {
     commands: mpsc::UnboundedReceiver<Command>,
-    /// Raft's facts, and for a non-member what its peers tell.
+    /// Inputs from other tasks: raft's events, DNS results and, on a non-member, the observed leader and map.
     inputs: mpsc::UnboundedReceiver<Input>,
     datagrams: mpsc::Receiver<(Peer, Bytes)>,
     drained: mpsc::UnboundedReceiver<ShardId>,
-    /// Nodes of other clusters that the transport has refused.
+    /// Nodes of other clusters whose connections the transport has refused.
     refused: mpsc::Receiver<(NodeId, ClusterId)>,
 }
 
-/// What the loop woke up for.
+/// Why the loop woke up.
 enum Wake {
     Command(Command),
     Input(Input),
@@ -136,7 +136,7 @@ impl Driver {
         }
     }
 
-    /// Runs until the node is to stop.
+    /// Runs until the node must stop.
     async fn serve(&mut self, sources: &mut Sources) {
         let found = self.raft.as_ref().and_then(|raft| raft.device.found());
         self.handle(found.unwrap_or(Input::Tick));
@@ -168,7 +168,7 @@ impl Driver {
                     Ok(message) => self.handle(Input::Message { from, message }),
                     Err(error) => {
                         self.node.counters.add("malformed datagrams");
-                        tracing::debug!(from = %from.instance, %error, "dropped a datagram that cannot be read");
+                        tracing::debug!(from = %from.instance, %error, "dropped a malformed datagram");
                     }
                 },
                 Wake::Drained(shard) => {
@@ -225,7 +225,7 @@ impl Driver {
             Some(shard) = sources.drained.recv() => Wake::Drained(shard),
             Some(done) = self.jobs.join_next() => match done {
                 Ok(done) => Wake::Done(done),
-                // Jobs catch their panics; only an abort ends here, at the stop.
+                // Jobs catch their panics, so this is an abort during the stop.
                 Err(_) => Wake::Timer,
             },
             Some(input) = sources.inputs.recv() => Wake::Input(input),
@@ -270,7 +270,7 @@ impl Driver {
         }
     }
 
-    /// Rule L0: a machine that slept does not know for how long it was gone.
+    /// Rule L0: reports a suspension of the machine to the engine, since its duration is not reliably known.
     fn detect_suspend(&mut self) {
         let monotonic = Time::default() + self.node.environment.monotonic();
         let clock_offset = self.now().since(monotonic);
@@ -284,7 +284,7 @@ impl Driver {
         self.clock_offset = clock_offset;
     }
 
-    /// The machine may have been given another one.
+    /// Reports a new local address to the engine.
     fn detect_address_change(&mut self) {
         let addr = self.node.transport.local_addr();
         if addr != self.engine.config().addr {
@@ -342,13 +342,13 @@ impl Driver {
                 self.hooks.shorten_drains(now + left);
                 self.handle(Input::ShutdownTimeout);
             }
-            // It is looked at after every command.
+            // Only wakes the loop, which checks the open calls after every event.
             Command::LastCallEnded => {}
             Command::Stop(_) => unreachable!("the loop has ended"),
         }
     }
 
-    /// Starts the hooks that are due, and tells the engine what they have done: `true`, if there was anything to tell.
+    /// Passes the hooks' results to the engine and starts the hooks that are due. Returns whether there were any results.
     fn run_hooks(&mut self) -> bool {
         let mut had_input = false;
         while let Some(input) = self.hooks.poll_input() {
@@ -367,7 +367,7 @@ impl Driver {
         self.jobs.spawn(self.node.environment.scope(job.boxed()));
     }
 
-    /// Drains the engine, and what the hooks make of that, until nothing is left.
+    /// Executes the engine's outputs and feeds hook results back until none are left, then publishes the new state.
     async fn drain_outputs(&mut self) {
         loop {
             while let Some(output) = self.engine.poll_output() {
@@ -455,13 +455,13 @@ impl Driver {
                 let timeout = left.map_or(drain, |left| left.min(drain));
                 let deadline = now + timeout.mul_f64(CANCEL_AT);
                 self.hooks.close(&self.node, shards, deadline);
-                // For work that wants to come to an end by itself.
+                // Wakes requests that watch for the drain to finish early.
                 self.node.notify_change();
             }
             Output::Lease(view) => {
                 self.node.lease.store(view);
                 let before = std::mem::replace(&mut self.published_lease, view);
-                // Whoever waits for its end must hear that it comes sooner; that it was put off is found out in time.
+                // Waiters must be woken if the lease ends sooner. They notice an extension when their timer fires.
                 if view.generation != before.generation || view.until < before.until {
                     self.node.notify_change();
                 }
@@ -494,7 +494,7 @@ impl Driver {
         }
     }
 
-    /// The serving table, made anew when the number of shards becomes known.
+    /// The serving table. It is replaced when the number of shards becomes known.
     fn table(&mut self) -> Arc<ServingTable> {
         let table = self.node.table.load_full();
         let shards = self
@@ -512,7 +512,7 @@ impl Driver {
         table
     }
 
-    /// Begins with an empty log, unless a leader's entries have just arrived: then the engine is about to hear of them.
+    /// Restarts raft with an empty log, unless a leader's entries have just arrived. The engine is then about to learn of them.
     async fn abandon_log(&mut self, inputs: &mut mpsc::UnboundedReceiver<Input>) {
         let Some(raft) = &mut self.raft else { return };
         if raft.holds_entries() {
@@ -536,20 +536,20 @@ impl Driver {
         }
     }
 
-    /// Whether nothing is left to be done for others: the calls that were handed to this node have been answered. It takes
-    /// no more.
+    /// Stops accepting calls, and returns whether the node may stop: all open calls have ended, or it has failed or is
+    /// superseded.
     fn close_calls(&self) -> bool {
         let fails = self.is_superseded || self.node.failure.get().is_some();
         let was_open = !self.node.open_calls.are_closed();
         let is_last = self.node.open_calls.close();
         if was_open {
-            // Who waits for an owner has to look for itself from now on whether that is still there.
+            // From now on, waiting calls must probe their owners themselves.
             self.node.notify_change();
         }
         is_last || fails
     }
 
-    /// Shows handles what the node is.
+    /// Publishes a new status snapshot if anything in it has changed.
     fn publish(&mut self) {
         self.node
             .gate
@@ -589,14 +589,14 @@ impl Driver {
             standstill: self.engine.standstill().cloned(),
             quorum,
         }));
-        // For those who wait for what it shows.
+        // Wakes tasks that wait for a status change.
         self.node.notify_change();
     }
 
-    /// Stops serving, and tells the engine and the subscribers.
+    /// Stops serving, and notifies the engine and the subscribers.
     async fn stop(&mut self) -> Ending {
         if self.has_left && !self.is_superseded {
-            // The goodbye is on its way; a connection that closes at once would take it along.
+            // The leave message is still in flight, and closing the connections now would drop it.
             self.node
                 .environment
                 .sleep(self.engine.config().settings.timing.ping)
@@ -610,7 +610,7 @@ impl Driver {
         ending
     }
 
-    /// The last step: wakes everything that waits for the node's end.
+    /// The last step: wakes everything that waits for the node to stop.
     fn finish(self, ending: Ending) {
         self.node.raft.store(None);
         self.node.extensions.clear();
@@ -625,7 +625,7 @@ impl Driver {
         }
     }
 
-    /// How it came out, for whoever wanted it to leave.
+    /// The outcome of the shutdown.
     fn ending(&self) -> Ending {
         if self.is_superseded || self.node.failure.get().is_some() {
             return Ending::Stopped;
@@ -638,7 +638,7 @@ impl Driver {
     }
 }
 
-/// When in the drain timeout the futures that the library runs are dropped: early enough that the drain still ends
+/// The fraction of the drain timeout after which the library's futures are cancelled. Early enough for the drain to finish
 /// before the leader gives up on it.
 const CANCEL_AT: f64 = 0.75;
 
@@ -655,7 +655,10 @@ fn log(node: &Node, event: &Event) {
             tracing::error!(node = %node.instance, "the node stops: {event}");
         }
         Event::Superseded { by } => {
-            let by = by.map_or_else(|| "run".to_owned(), |by| format!("run {by}"));
+            let by = by.map_or_else(
+                || "incarnation".to_owned(),
+                |by| format!("incarnation {by}"),
+            );
             tracing::error!(
                 node = %node.instance,
                 "a newer {by} of node `{}` is in the cluster, so this one stops. Give each process a node name of its own. If \

@@ -1,4 +1,4 @@
-//! Whether the services say that they are ready: asked again and again, outside the driver (rule M10).
+//! Polls the services' `ready` hooks, on a task separate from the driver (rule M10).
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use futures_util::FutureExt;
 
 use crate::node::{Command, Node};
 
-/// Pause between two questions.
+/// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A service that does not answer within this is not ready.
+/// A service whose hook takes longer than this is not ready.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks all services, for as long as the node runs, and tells the driver when the answer changes.
+/// Polls all services for as long as the node runs, and notifies the driver when the result changes.
 pub(super) async fn watch(node: Arc<Node>) {
     let mut reported = true;
     while !node.is_stopped() {
@@ -33,9 +33,9 @@ async fn all_are_ready(node: &Node) -> bool {
         let hook = AssertUnwindSafe(service.clone().ready()).catch_unwind();
         let reason = match node.environment.timeout(HOOK_TIMEOUT, hook).await {
             Some(Ok(true)) => continue,
-            Some(Ok(false)) => "its ready hook says so",
+            Some(Ok(false)) => "its ready hook returned false",
             Some(Err(_)) => "its ready hook panicked",
-            None => "its ready hook did not answer in time",
+            None => "its ready hook timed out",
         };
         tracing::debug!(node = %node.instance, service = %name, reason, "a service is not ready");
         return false;

@@ -1,4 +1,4 @@
-//! Putting a node together.
+//! Node startup: opens the store, starts transport and raft, and spawns the driver.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -39,7 +39,7 @@ use crate::types::versions::FIRST;
 use crate::wire::{Lost, NotSent, Rpc, RpcError, StreamKind, StreamPool};
 
 /// Starts the node in the environment of the running task.
-// Not an async function: those are compiled into the crates that await them, and with this one the driver and all of raft.
+// Not an `async fn`: that would be compiled into every crate that awaits it, together with the driver and all of raft.
 #[inline(never)]
 pub(crate) fn start(checked: Checked) -> BoxFuture<'static, Result<Cluster, StartError>> {
     Box::pin(start_here(checked))
@@ -51,7 +51,7 @@ async fn start_here(checked: Checked) -> Result<Cluster, StartError> {
     }
     let environment = Environment::current();
     let supervisor = Supervisor::new(&environment);
-    // The transport and raft take the environment in which they are started.
+    // The transport and raft inherit the environment in which they are started.
     let essential = environment.essential(&supervisor);
     let started = start_node(essential.clone(), supervisor, checked);
     essential.scope(started).await
@@ -205,8 +205,8 @@ async fn start_node(
 
 /// Opens the store and starts the transport.
 ///
-/// A store that exists comes first: peers must learn the node's cluster together with its name (rule B4). A new one comes second,
-/// so that a start with the wrong credentials leaves no directory behind.
+/// An existing store is opened first, because peers must learn the node's cluster together with its name (rule B4). A new store
+/// is created last, so that a start with the wrong credentials leaves no directory behind.
 async fn open_and_listen(
     environment: &Environment,
     storage: &Storage,
@@ -237,7 +237,7 @@ async fn open_and_listen(
     }
 }
 
-/// The tasks beside the driver: what peers ask, what services are ready for, and what a non-member is told of the cluster.
+/// Spawns the tasks that serve peers, poll the services' readiness and, on a non-member, follow the cluster.
 fn spawn_listeners(
     node: &Arc<Node>,
     essential: &Environment,
@@ -262,7 +262,7 @@ fn spawn_listeners(
     datagrams
 }
 
-/// The raft member of this node, with what it takes to make another one.
+/// This node's raft member, and everything needed to restart it.
 pub(super) struct RaftMember {
     pub(super) device: RaftHandle,
     config: RaftConfig,
@@ -340,9 +340,8 @@ impl RaftMember {
         self.storage.close(&self.environment).await;
     }
 
-    /// Stops the raft member, throws its log and state away and starts another one with an empty store, whose id is
-    /// returned. What the old one had to say is forgotten. If a leader's entries arrived at the last moment, the log
-    /// is kept, and `None` returned.
+    /// Restarts the raft member with an empty store, and returns that store's id. The old log, state and pending events are
+    /// discarded. If a leader's entries arrived at the last moment, keeps the log and returns `None`.
     pub(super) async fn reset(
         &mut self,
         inputs: &mut mpsc::UnboundedReceiver<Input>,
@@ -351,7 +350,7 @@ impl RaftMember {
         let keep = self.holds_entries();
         let state = self.state.clone();
         self.environment.blocking(move || state.reset()).await;
-        // Nobody waits for what the old one has not applied.
+        // Releases everything that waits for entries which the old member never applied.
         let _ = self.inputs.send(Input::CaughtUp(LogIndex(u64::MAX)));
         let (environment, node) = (&self.environment, &self.config.instance.node);
         let opened = if keep {
@@ -375,15 +374,15 @@ impl RaftMember {
     }
 }
 
-/// Raft's messages over the node's transport.
+/// Carries raft's RPCs over the node's transport.
 struct PeersOverStreams {
     conversations: StreamPool,
     routes: Arc<ArcSwap<Routes>>,
 }
 
 impl PeersOverStreams {
-    /// Where the member is by its own word, which gossip brings. Its address in the log is as old as the last configuration:
-    /// when all nodes come back at other addresses, nobody could elect a leader who puts the new ones there.
+    /// Prefers the address that the member announces in gossip. The one in the log dates from the last configuration change: if
+    /// all nodes restarted at new addresses, they could not elect a leader to update it.
     fn locate(&self, to: PeerAddr) -> PeerAddr {
         let routes = self.routes.load();
         let gossiped = to.node.as_ref().and_then(|node| routes.addrs.get(node));

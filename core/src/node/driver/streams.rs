@@ -1,4 +1,4 @@
-//! What peers ask over streams: each is served by a task of its own, so that none holds up another.
+//! Receives from the transport. Each stream is served by its own task, so that none blocks another.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::transport::{Incoming, Peer, PeerKind, Stream};
 use crate::types::limits::STREAM_DEADLINE;
 use crate::wire::StreamKind;
 
-/// Tells datagrams from streams, until the transport or the driver ends. An essential task.
+/// Dispatches datagrams and streams until the transport or the driver stops. An essential task.
 #[allow(clippy::disallowed_methods, reason = "within the node's environment")]
 pub(super) async fn receive(
     node: Arc<Node>,
@@ -65,14 +65,14 @@ pub(super) async fn receive(
                 tasks.spawn(node.environment.scope(serve(node.clone(), from, stream)));
             }
             Some(Incoming::Superseded { by }) => {
-                // Nobody listens once the driver has ended.
+                // Fails only once the driver has stopped.
                 let _ = inputs.send(Input::Superseded { by });
             }
         }
     }
 }
 
-/// Whether the stream carries raft's messages, and so needs an essential task. `None` if it broke or stayed silent.
+/// Peeks whether the stream carries raft's messages, and so needs an essential task. Returns `None` if it broke or timed out.
 async fn peek(
     environment: &Environment,
     from: Peer,

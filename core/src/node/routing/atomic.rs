@@ -1,12 +1,12 @@
-//! The words that requests share with the driver.
+//! The atomic integers that requests share with the driver.
 //!
-//! [`ServingTable`](super::ServingTable) and [`LeaseCell`](super::LeaseCell) are written over [`Word`], so that the same
-//! code runs on the machine's atomics and, in the tests beside this file (`model.rs`), on those of loom, which tries every
-//! order in which threads may see each other's writes.
+//! [`ServingTable`](super::ServingTable) and [`LeaseCell`](super::LeaseCell) are generic over [`Word`]. The same code therefore
+//! runs on real atomics and, in `loom_tests.rs`, on loom's, which explore the orders in which threads may see each other's
+//! writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// An atomic integer of 64 bits. The methods are those of [`AtomicU64`].
+/// A 64-bit atomic integer, with the methods of [`AtomicU64`].
 pub(crate) trait Word: Default + Send + Sync {
     fn load(&self, order: Ordering) -> u64;
     fn store(&self, value: u64, order: Ordering);

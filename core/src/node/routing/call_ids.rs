@@ -1,8 +1,8 @@
-//! Identities of calls: by them an owner tells a copy of a call from a new one (rule C1).
+//! Call ids, by which an owner tells a duplicate from a new call (rule C1).
 //!
-//! A caller has numbered slots, as many as it has calls under way, and numbers the calls of each slot. A call that uses a
-//! slot says by its number that all earlier ones of that slot have ended. So an owner remembers one call for each slot,
-//! whatever the rate and however long some calls take. (The idea is that of the sessions of NFS 4.1, RFC 8881.)
+//! A caller has one numbered slot for each call in flight, and numbers the calls in each slot. A call's number implies that all
+//! earlier calls in its slot have ended. So an owner needs to remember only one call per slot, whatever the call rate and
+//! duration. The idea comes from NFS 4.1 sessions (RFC 8881).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::Environment;
 
-/// Who makes calls: one run of a node, or one client. Drawn by chance.
+/// The random id of a caller: one incarnation of a node, or one client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct CallerId(u128);
 
@@ -21,7 +21,7 @@ impl CallerId {
     }
 }
 
-/// One call, however often it is sent.
+/// The id that all attempts of a call share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct CallId {
     pub(crate) caller: CallerId,
@@ -31,7 +31,7 @@ pub(crate) struct CallId {
     pub(crate) number: u64,
 }
 
-/// Hands out the identities of one caller's calls.
+/// Allocates the ids of one caller's calls.
 #[derive(Debug)]
 pub(crate) struct CallIds {
     id: CallerId,
@@ -40,10 +40,10 @@ pub(crate) struct CallIds {
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// Slots without a call, and the number of the next one. The last one that was given back is used first, so that
-    /// owners soon hear that its call has ended.
+    /// Free slots, each with its next call number. Used as a stack, so that owners soon learn that a slot's previous call has
+    /// ended.
     free: Vec<(u32, u64)>,
-    /// How many there are.
+    /// The number of slots, free or in use.
     count: u32,
 }
 
@@ -59,7 +59,7 @@ impl CallIds {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a call. It has ended when the ticket is dropped.
+    /// Allocates a slot for a call. The call ends when the slot is dropped.
     pub(crate) fn begin(self: &Arc<Self>) -> CallSlot {
         let mut slots = self.slots();
         let (slot, number) = slots.free.pop().unwrap_or_else(|| {
@@ -77,7 +77,7 @@ impl CallIds {
     }
 }
 
-/// A call that is under way.
+/// The slot of a call in flight. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct CallSlot {
     caller: Arc<CallIds>,

@@ -1,7 +1,7 @@
-//! Calls of clients: the node that gets one delivers it as if it were its own, and says what became of it.
+//! Calls from clients. The receiving node delivers the call like one of its own and reports the outcome.
 //!
-//! From protocol version 2 on the client remains the origin of its call: it gives it its identity and names the epoch that
-//! it is for. A node that wakes up late can so bring it to no other owner (rule C3).
+//! From protocol version 2, the client remains the origin: it chooses the call's id and epoch. A forwarding node that resumes
+//! after a suspension therefore cannot deliver the call to a later owner (rule C3).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::types::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId};
 use crate::types::time::Time;
 use crate::wire::{decode, decode_shared, encode};
 
-/// Longest time that a client's call is tried and remembered, whatever the client says: it holds a task and a place for so long.
+/// Upper bound on how long a client's call is retried and remembered, since it holds a task and a permit for that time.
 pub(crate) const MAX_CALL_DURATION: Duration = Duration::from_secs(3_600);
 
-/// A call of a client.
+/// A call from a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientRequest {
     target: Target,
@@ -32,34 +32,34 @@ pub(crate) struct ClientRequest {
     #[serde(deserialize_with = "crate::wire::shared")]
     body: Bytes,
     idempotent: bool,
-    /// How long the client waits, in microseconds: clocks are not compared.
+    /// The time left until the deadline, in microseconds. It is relative because clocks are not synchronized.
     time_left_us: u64,
 }
 
-/// What makes a client's call exact. Since version 2, in which `time_left_us` of the request says how long the client waits
-/// for this node before it asks another one.
+/// The id, epoch and deadline that make a client's call exact. Since version 2, in which the request's `time_left_us` is how
+/// long the client waits for this node before it tries another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientTicket {
     pub(crate) id: CallId,
-    /// The client's cluster: another one of the same name has other epochs.
+    /// The client's cluster. Epochs of another cluster with the same name are unrelated.
     pub(crate) cluster: ClusterId,
-    /// The epoch of the call's shard by the client's map.
+    /// The shard's epoch in the client's map.
     pub(crate) epoch: Epoch,
-    /// That map.
+    /// The index of that map.
     pub(crate) map: LogIndex,
-    /// When the call has ended at the latest, on the clock of the node that reads this (rule C4).
+    /// The deadline, on the receiving node's clock (rule C4).
     pub(crate) until: Time,
-    /// How long the client waits for the call yet, whichever node it asks, in microseconds.
+    /// The time left for the whole call, across all nodes that the client tries, in microseconds.
     pub(crate) left_us: u64,
 }
 
-/// A response of version 2.
+/// The response frame from protocol version 2.
 pub(crate) type TimedResponse = (ClockReading, ClientResponse);
 
-/// What became of it.
+/// The outcome of a client's call.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ClientResponse {
-    /// The service's answer.
+    /// The service's response.
     Answer {
         owner: NodeId,
         shard: ShardId,
@@ -69,18 +69,19 @@ pub(crate) enum ClientResponse {
     },
     /// The service's own error.
     ServiceError(Bytes),
-    /// Certainly not executed, for a reason that may be another one elsewhere or later.
+    /// Not executed. A retry, later or through another node, may succeed.
     NotExecuted(String),
-    /// Certainly not executed: no such service on the owner.
+    /// Not executed: the owner has no such service.
     NoSuchService { node: NodeId, service: String },
-    /// Certainly not executed: no such shard.
+    /// Not executed: there is no such shard.
     NoSuchShard { shard: ShardId, shards: u32 },
-    /// It may have been executed. In version 2: it has ended, and nobody can tell more.
+    /// May have executed. From version 2, the call is no longer running and no node can tell its outcome.
     Ambiguous(String),
-    /// Certainly not executed for this copy: the shard has another epoch than the client thinks. With the reason, if an
-    /// earlier copy may have been executed. (Since version 2.)
+    /// This attempt was not executed: the shard's epoch differs from the ticket's. Has a reason if an earlier attempt may have
+    /// executed. Since version 2.
     EpochPassed(Option<String>),
-    /// It may have been executed, or be executed yet. The owner can tell: ask again, any node. (Since version 2.)
+    /// May have executed, or may still execute. The owner knows the outcome, so the client retries through any node. Since
+    /// version 2.
     Open(String),
 }
 
@@ -122,7 +123,7 @@ impl From<Result<Answer, CallError>> for ClientResponse {
                 Self::NoSuchService { node, service }
             }
             Err(CallError::NoSuchShard { shard, shards }) => Self::NoSuchShard { shard, shards },
-            // The client says itself that its deadline passed.
+            // The client builds its own deadline error from this.
             Err(CallError::Deadline { waited_for }) => Self::NotExecuted(waited_for),
             Err(
                 error @ (CallError::Overloaded(_)
@@ -134,7 +135,7 @@ impl From<Result<Answer, CallError>> for ClientResponse {
     }
 }
 
-/// Delivers one call of a client; `None`: the bytes are no call.
+/// Delivers one call from a client. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
     let caller = Caller {
         name: from.instance.node.clone(),
@@ -197,7 +198,7 @@ async fn deliver_for_client(
         },
         Some(Delivered::Result(result)) => result.into(),
         None if maybe_executed.is_some() || progress.is_sent => ClientResponse::Open(
-            maybe_executed.unwrap_or_else(|| "the owner works on it".to_owned()),
+            maybe_executed.unwrap_or_else(|| "the owner is still working on it".to_owned()),
         ),
         None => Err(progress.timed_out()).into(),
     }

@@ -1,7 +1,7 @@
-//! What the clocks of other nodes show, so that a call ends everywhere before its caller gives up (rule C4).
+//! Translates deadlines to other nodes' clocks, so that a call ends on its owner before its origin gives up (rule C4).
 //!
-//! Clocks are never compared. A node says what its own shows; from then on it has gone on at least as fast as ours, but
-//! for the error that both may have. So every moment on our clock has a time on the other's that certainly comes before.
+//! Clocks are not synchronized. A node reports a reading of its clock, and from then on that clock advances at least as fast as
+//! ours, less the rate error of both. This gives a lower bound on the remote clock for every later local time.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,27 +15,27 @@ use crate::types::time::Time;
 use crate::types::timing::MAX_CLOCK_ERROR;
 use crate::wire::{self, FrameError, Lost, RpcError, StreamKind, decode};
 
-/// A reading is asked for anew when its age costs a call more than this part of its time.
+/// A reading is refreshed when the possible drift since would cost a call more than this fraction of its remaining time.
 const MAX_DRIFT_FRACTION: f64 = 0.1;
-/// Most clocks that are remembered: nodes of a cluster, and some that have gone.
+/// Maximum number of remembered clocks: enough for a cluster's nodes and some departed ones.
 const MAX_CLOCKS: usize = 2 * crate::types::limits::MAX_WORKERS;
 
 /// Largest encoded [`ClockReading`].
 const MAX_READING_BYTES: usize = 32;
 
-/// What a node says of its clock.
+/// A node's report of its own clock.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClockReading {
-    /// What it shows.
+    /// The current time on that clock.
     pub(crate) now: Time,
-    /// By how much its rate may err, as the node is configured.
+    /// The maximum rate error that the node is configured with.
     pub(crate) error: f64,
 }
 
-/// The clocks of those that calls are sent to.
+/// Estimates of the clocks of the nodes that calls are sent to.
 #[derive(Debug)]
 pub(crate) struct Clocks {
-    /// By how much our own rate may err.
+    /// The maximum rate error of the local clock.
     error: f64,
     known: Mutex<BTreeMap<NodeId, Estimate>>,
 }
@@ -43,15 +43,15 @@ pub(crate) struct Clocks {
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     boot: BootId,
-    /// What it showed, at the latest when we heard of it.
+    /// A lower bound on the remote clock at `received_at`.
     remote_time: Time,
     received_at: Time,
-    /// How fast it goes at least, in units of our clock.
+    /// A lower bound on its rate, relative to the local clock.
     rate: f64,
 }
 
 impl Estimate {
-    /// What it shows at least when ours shows `at`.
+    /// A lower bound on the remote clock at local time `at`.
     fn at(&self, at: Time) -> Time {
         self.remote_time + at.since(self.received_at).mul_f64(self.rate)
     }
@@ -69,7 +69,7 @@ impl Clocks {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What our own clock shows at `now`, for others.
+    /// The reading that this node reports at `now`.
     pub(crate) fn own_reading(&self, now: Time) -> ClockReading {
         ClockReading {
             now,
@@ -77,7 +77,7 @@ impl Clocks {
         }
     }
 
-    /// A node has said what its clock shows; that reached us at `received_at`.
+    /// Records a reading that arrived at local time `received_at`.
     pub(crate) fn record(&self, of: &Instance, reading: ClockReading, received_at: Time) {
         if !(0.0..=MAX_CLOCK_ERROR).contains(&reading.error) {
             return;
@@ -102,17 +102,18 @@ impl Clocks {
             if received_at < before.received_at {
                 return;
             }
-            // What was known may say more than a reading that was under way for longer.
+            // The previous estimate may be tighter than a reading that was delayed in transit.
             known.remote_time = known.remote_time.max(before.at(received_at));
         }
         *before = known;
     }
 
-    /// The latest time on that node's clock that certainly comes before `deadline` on ours. `None`: ask it what its clock
-    /// shows; it never said so, or too long ago.
+    /// The latest time on that node's clock that is certain to come before the local `deadline`.
+    ///
+    /// Returns `None` if there is no recent reading of that incarnation. The caller then queries the clock.
     pub(crate) fn translate(&self, of: &Instance, now: Time, deadline: Time) -> Option<Time> {
         let known = *self.known().get(&of.node)?;
-        // It may have been heard of after `now` was read.
+        // The reading may have arrived after `now` was taken.
         let left = deadline.since(now.max(known.received_at));
         let lost = now.since(known.received_at).mul_f64(1.0 - known.rate);
         let is_fresh = !left.is_zero() && lost <= left.mul_f64(MAX_DRIFT_FRACTION);
@@ -120,12 +121,12 @@ impl Clocks {
     }
 }
 
-/// What our clock shows at most when `left` has passed on another node's.
+/// An upper bound on the local clock once `left` has passed on another node's.
 pub(super) fn latest_after(now: Time, left: Duration) -> Time {
     now + left.mul_f64((1.0 + MAX_CLOCK_ERROR) / (1.0 - MAX_CLOCK_ERROR))
 }
 
-/// Asks the node at the other end of a fresh stream what its clock shows.
+/// Queries the peer's clock over a new stream.
 pub(crate) async fn query_clock(stream: Stream, peer: &Peer) -> Result<ClockReading, RpcError> {
     let (kind, mut is_sent) = (StreamKind::Clock, false);
     let response = wire::ask(
@@ -194,16 +195,16 @@ mod tests {
             let mut last: f64 = 0.0;
             for (said, travelled) in readings {
                 let reading = ClockReading { now: their_clock(said as f64), error: 0.01 };
-                // Answers may overtake each other: each is noted when it arrives.
+                // Responses may be reordered. Each is recorded when it arrives.
                 last = last.max((said + travelled) as f64);
                 clocks.record(&instance(1), reading, our_clock(last));
             }
-            // Whoever has just asked need not ask again.
+            // A reading that has just arrived is fresh enough.
             let (now, soon) = (our_clock(last), our_clock(last + 1.0));
             prop_assert!(clocks.translate(&instance(1), now, soon).is_some());
             let now = last + wait as f64;
             let deadline = now + timeout as f64;
-            // Rule C2: whatever a later copy names.
+            // Rule C2: this bounds the deadline of any later attempt.
             let left = our_clock(deadline).since(our_clock(now));
             prop_assert!(latest_after(their_clock(now), left) >= their_clock(deadline));
             if let Some(translated) = clocks.translate(&instance(1), our_clock(now), our_clock(deadline)) {

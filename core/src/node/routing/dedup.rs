@@ -1,7 +1,8 @@
-//! The owner's memory of calls: a copy of a call is answered like the call itself, and not executed again (rule C2).
+//! Deduplication on the owner: a duplicate gets the response of the first attempt and does not execute again (rule C2).
 //!
-//! One record for each slot of each caller: see [`call_ids`](super::call_ids). It is kept for as long as a copy could
-//! still come, which the deadline of the call bounds (rule C4); so nothing has to be guessed about what is forgotten.
+//! There is one record per slot of each caller (see [`call_ids`](super::call_ids)). It is kept for as long as an attempt could
+//! still be accepted, which the call's deadline bounds (rule C4). So an accepted attempt that finds no record is never a
+//! duplicate.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,10 +17,10 @@ use crate::types::ids::Epoch;
 use crate::types::limits::{MAX_REMEMBERED_ANSWER_BYTES, MAX_REMEMBERED_CALLS};
 use crate::types::time::Time;
 
-/// How often records of which no copy can come any more are dropped.
+/// How often expired records are dropped.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What was executed here for others, and what is being executed.
+/// The running and completed calls that this node executes for other nodes and for clients.
 #[derive(Debug, Default)]
 pub(crate) struct DedupTable(Mutex<State>);
 
@@ -36,20 +37,20 @@ struct State {
 /// The latest call of a slot.
 #[derive(Debug)]
 struct Slot {
-    /// No copy of any call of this slot is taken from then on.
+    /// When the record expires. No attempt of any call in this slot is accepted after that.
     until: Time,
     response_bytes: usize,
     record: Record,
-    /// Told of the next change of the record. Made by the first one who waits: most calls are over before anybody does.
+    /// Notified when the record changes. Allocated by the first waiter, since most calls complete without one.
     changed: Option<Arc<Notify>>,
 }
 
 #[derive(Debug)]
 struct Record {
     number: u64,
-    /// The epoch for which the latest copy was sent.
+    /// The epoch of the latest attempt.
     epoch: Epoch,
-    /// `None`: it is being executed.
+    /// `None` while the call is executing.
     response: Option<CallResponse>,
 }
 
@@ -59,17 +60,17 @@ impl Record {
     }
 }
 
-/// What is to be done with a copy of a call.
+/// What to do with an arriving attempt.
 pub(super) enum Arrival {
     /// Execute it.
     First(Execution),
-    /// It is being executed: wait for that.
+    /// Wait for the attempt that is already executing.
     InFlight(Duplicate),
-    /// It needs no execution.
+    /// Send this response without executing.
     Respond(CallResponse),
 }
 
-/// A call that is being executed. Dropped without [`complete`](Self::complete), it was interrupted.
+/// An executing call. Dropping it without [`complete`](Self::complete) records an interruption.
 pub(super) struct Execution {
     dedup: Arc<DedupTable>,
     id: CallId,
@@ -77,7 +78,7 @@ pub(super) struct Execution {
     is_complete: bool,
 }
 
-/// A copy that waits for the execution of another one.
+/// A duplicate that waits for the executing attempt.
 pub(super) struct Duplicate {
     dedup: Arc<DedupTable>,
     id: CallId,
@@ -89,8 +90,10 @@ impl DedupTable {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a copy of a call, whose shard is served under the ticket's epoch. The call is remembered until `retain_until`, which
-    /// may be later than the end that this copy names: later ones can know our clock better.
+    /// Registers an attempt. The shard must be served under the ticket's epoch.
+    ///
+    /// The record is kept until `retain_until`. That may be after this attempt's deadline, because a later attempt may be based
+    /// on a better reading of this node's clock.
     pub(super) fn begin(
         self: &Arc<Self>,
         ticket: &CallTicket,
@@ -109,7 +112,7 @@ impl DedupTable {
             epoch,
             response: None,
         };
-        // Made only to be returned: dropped here, it would ask for the table again.
+        // Built only when returned: dropping it here would lock the state again and deadlock.
         let execution = || Execution {
             dedup: self.clone(),
             id,
@@ -146,7 +149,7 @@ impl DedupTable {
                     return Arrival::InFlight(Duplicate { dedup, id, epoch });
                 }
                 Some(CallResponse::Interrupted(_)) if ticket.idempotent => {}
-                // Not executed: the lease lapsed, or time was up, before the shard's earlier writes were settled.
+                // Not executed: the lease expired or the deadline passed before the shard's open writes were settled.
                 Some(CallResponse::NotYetServing(_)) => {}
                 Some(response) => return Arrival::Respond(response.clone()),
             }
@@ -158,7 +161,8 @@ impl DedupTable {
         Arrival::First(execution())
     }
 
-    /// Waits until the record of the call's slot yields something. `None`: it is gone, which it is only once the call has ended.
+    /// Waits until `check` returns a value for the slot's record. Returns `None` if the record is gone, which implies that the
+    /// call has ended.
     async fn wait_for<T>(&self, id: &CallId, check: impl Fn(&Record) -> Option<T>) -> Option<T> {
         loop {
             let changed = {
@@ -167,7 +171,7 @@ impl DedupTable {
                 if let Some(found) = check(&slot.record) {
                     return Some(found);
                 }
-                // Made while nobody can change the record: it hears of whatever comes next.
+                // Created under the lock, so that no change is missed.
                 slot.changed
                     .get_or_insert_default()
                     .clone()
@@ -191,7 +195,7 @@ impl DedupTable {
         let (response, kept) = if has_capacity {
             (response, bytes)
         } else {
-            let reason = "it was executed, but the owner keeps too many answers to keep this one";
+            let reason = "it was executed, but the owner's response cache was full";
             (CallResponse::Interrupted(reason.to_owned()), 0)
         };
         slot.response_bytes = kept;
@@ -234,14 +238,14 @@ impl State {
 }
 
 impl Execution {
-    /// Resolves when the caller has ended the call: another one has its slot, or it was sent anew for a later epoch.
+    /// Resolves when the caller has moved on: it has reused the slot, or resent the call for a later epoch.
     pub(super) async fn superseded(&self) {
         let (id, epoch) = (self.id, self.epoch);
         let is_superseded = |record: &Record| (!record.is(&id, epoch)).then_some(());
         self.dedup.wait_for(&id, is_superseded).await;
     }
 
-    /// What copies are answered from now on.
+    /// Records the response that duplicates get from now on.
     pub(super) fn complete(mut self, response: CallResponse) {
         self.is_complete = true;
         self.dedup.complete(&self.id, self.epoch, response);
@@ -258,7 +262,7 @@ impl Drop for Execution {
 }
 
 impl Duplicate {
-    /// What became of the call.
+    /// Waits for the outcome of the executing attempt.
     pub(super) async fn response(self) -> CallResponse {
         let (id, epoch) = (self.id, self.epoch);
         let response = |record: &Record| match record.is(&id, epoch) {
@@ -293,7 +297,7 @@ mod tests {
         let begin =
             |until, now, retain_until| dedup.begin(&attempt(until), at(now), at(retain_until));
         let Arrival::First(execution) = begin(4_900, 0, 6_000) else {
-            panic!("the first copy is executed");
+            panic!("the first attempt is executed");
         };
         execution.complete(CallResponse::NoSuchService);
         let again = begin(4_990, 4_950, 5_100);
@@ -314,7 +318,7 @@ mod tests {
         };
         let begin = |now| dedup.begin(&ticket, at(now), at(6_000));
         let Arrival::First(execution) = begin(0) else {
-            panic!("the first copy is executed");
+            panic!("the first attempt is executed");
         };
         execution.complete(CallResponse::NotYetServing("earlier writes".to_owned()));
         let Arrival::First(execution) = begin(100) else {

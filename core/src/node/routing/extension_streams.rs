@@ -19,7 +19,7 @@ use crate::transport::{BoxFuture, Stream};
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::wire::{self, StreamKind};
 
-/// Maximum number of bytes that are kept for a replay. An HTTP server writes far fewer before it has heard its client.
+/// Maximum number of bytes kept for a replay. An HTTP server writes far fewer before it first reads from its client.
 const MAX_REPLAY_BYTES: usize = 4 << 10;
 
 type Reader = Box<dyn AsyncRead + Send + Unpin>;
@@ -54,7 +54,7 @@ pub(crate) async fn open(
     })
 }
 
-/// Opens a stream by the present route, and returns that route too.
+/// Opens a stream by the current route, and returns that route too.
 async fn connect(
     node: &Arc<Node>,
     peer: &NodeId,
@@ -96,9 +96,9 @@ struct Sending(Arc<Mutex<SendState>>);
 
 struct SendState {
     send: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Bytes that another stream would have to be sent. `None`: too many, or the half has ended.
+    /// The bytes to replay on a replacement stream. `None` if there are too many, or this half is closed.
     replay: Option<Vec<u8>>,
-    /// The writer, if it waits for `send`.
+    /// The writer's waker, while it is blocked on `send`.
     blocked: Option<Waker>,
 }
 

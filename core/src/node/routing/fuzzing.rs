@@ -1,4 +1,4 @@
-//! For fuzz targets: the messages about calls, as peers and clients send them.
+//! Fuzzing entry point for the call messages that peers and clients send.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -11,7 +11,7 @@ use crate::node::rpc::observe::KnownMap;
 use crate::types::context::{Context, Metadata};
 use crate::wire::{decode, encode};
 
-/// Reads a message whose kind is the first byte, and writes it again; `None` if it is none.
+/// Decodes a message whose kind is the first byte, and encodes it again. Returns `None` if it is malformed.
 pub fn reencode_call_message(bytes: &[u8]) -> Option<Bytes> {
     let (kind, body) = bytes.split_first()?;
     match kind {

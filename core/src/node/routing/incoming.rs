@@ -1,4 +1,4 @@
-//! The owner's side of a call: wait for the shard if it is about to be served, run the service, answer.
+//! The owner's side of a call: waits for the shard if it is about to be served, runs the service, and responds.
 
 use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
@@ -29,11 +29,11 @@ use crate::types::time::Time;
 use crate::types::work::Worked;
 use crate::wire::{decode, decode_shared, encode};
 
-/// How long a call waits on a node that should serve its shard and does not yet. Short, because a caller whose
-/// peer dies meanwhile cannot know that nothing was executed.
+/// How long a call waits for a shard that this node is about to serve. Short, because if this node dies meanwhile, the caller
+/// cannot know that the call did not execute.
 const SHARD_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Answers one call of a peer; `None`: the bytes are no call.
+/// Serves one call from a peer. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
     let sender = &from.instance.node;
     if from.version < EXACT_CALLS_VERSION {
@@ -84,14 +84,14 @@ async fn respond(
     }
 }
 
-/// Takes the shard, waiting for it if this node is about to serve it.
+/// Takes a guard on the shard, waiting for it if this node is about to serve it.
 async fn enter(
     node: &Arc<Node>,
     request: &CallRequest,
     ticket: Option<&CallTicket>,
     until: Time,
 ) -> Result<ShardGuard, CallResponse> {
-    // Rule C3. Under a later epoch than ours the shard comes back to us soon: we are behind.
+    // Rule C3. If the ticket names a later epoch than ours, this node is behind and will soon get the shard again.
     let take = || {
         let guard = ShardGuard::take(node, request.shard)?;
         let epoch = ticket.map_or(guard.epoch(), |ticket| ticket.epoch);
@@ -124,7 +124,7 @@ async fn enter(
                 });
             }
             if is_mine && routes.pending.is_some() && !node.table.load().is_open(request.shard) {
-                // On its way out, most likely: the caller waits for the next map on its own node.
+                // Most likely being handed over. The caller waits for the next map on its own node.
                 return Err(CallResponse::NotServing);
             }
             if changes.changed().await.is_err() {
@@ -140,7 +140,7 @@ async fn enter(
     })
 }
 
-/// What a call waits for whose shard this node should serve, but cannot acquire.
+/// Why this node cannot acquire the shard, worded as what the call is waiting for.
 pub(super) fn acquire_failure(node: &Node, shard: ShardId) -> Option<String> {
     let reason = node.unacquired.reason(shard)?;
     Some(format!(
@@ -148,20 +148,20 @@ pub(super) fn acquire_failure(node: &Node, shard: ShardId) -> Option<String> {
     ))
 }
 
-/// One request for a service, wherever it came from.
+/// A request for a service, local or remote.
 pub(super) struct ServiceCall {
-    /// `None`: this node has no service of that name.
+    /// `None` if this node has no service of that name.
     pub(super) service: Option<Arc<dyn ErasedService>>,
     pub(super) key: Bytes,
     pub(super) body: Bytes,
     pub(super) from: NodeId,
     pub(super) context: Context,
-    /// When it ends, done or not, on this node's clock.
+    /// The deadline, on this node's clock.
     pub(super) until: Time,
 }
 
-/// Runs the service for the first copy of a call; later ones are answered like that one (rule C2). None of them names an end
-/// after `retain_until`.
+/// Runs the service for the first attempt of a call, and gives duplicates the same response (rule C2). No attempt of the call
+/// has a deadline after `retain_until`.
 pub(super) async fn execute_once(
     node: &Arc<Node>,
     guard: ShardGuard,
@@ -173,7 +173,7 @@ pub(super) async fn execute_once(
     match node.dedup.begin(ticket, now, retain_until) {
         Arrival::Respond(response) => response,
         Arrival::InFlight(waiting) => {
-            // The copy that is executed holds the shard.
+            // The executing attempt has its own guard.
             drop(guard);
             let left = call.until.since(node.environment.now());
             let response = node.environment.timeout(left, waiting.response()).await;
@@ -191,7 +191,7 @@ pub(super) async fn execute_once(
     }
 }
 
-/// Runs the service under the guard, no longer than the guard allows and the caller waits.
+/// Runs the service under the guard, until the guard ends or the call's deadline passes.
 pub(super) async fn execute(
     node: &Arc<Node>,
     guard: ShardGuard,
@@ -233,7 +233,8 @@ pub(super) async fn execute(
     }
 }
 
-/// Works under the guard, no longer than the guard allows, and not after `until`.
+/// Runs the future that `begin` returns, until the guard ends or `until` passes. First settles the shard's open writes (rule
+/// C5).
 pub(crate) async fn work<F: Future>(
     node: &Arc<Node>,
     guard: ShardGuard,
@@ -250,11 +251,10 @@ pub(crate) async fn work<F: Future>(
         return Worked::NotBegun;
     }
     let started_at = node.metrics.begin(environment);
-    // A panic before the first await counts like one after it.
+    // `begin` is called inside the future, so that a panic before the first await is caught too.
     let work = AssertUnwindSafe(async move { begin(guard).await }).catch_unwind();
     let mut work = pin!(work);
-    // Looked at whenever the service goes on, since a process that stood still may wake up long after its time: timers
-    // come too late then.
+    // Checked before every poll: a suspended process may resume long after the deadline, and before its timers fire (rule C4).
     let is_expired = |now| now >= until && !mutated(Mutant::CallsWithoutEnd);
     let mut busy = Duration::ZERO;
     let work = poll_fn(|cx| {

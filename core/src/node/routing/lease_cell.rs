@@ -1,4 +1,4 @@
-//! The lease as requests see it: two words, written by the driver alone.
+//! The lease as requests see it: two atomic words that only the driver writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::ShardId;
 use crate::types::time::Time;
 
-/// The lease of this node. A reader that races with a writer sees a lease that is void, never one that is too long.
+/// This node's lease. A reader that races with the writer may see an expired lease, but never one that lasts too long.
 #[derive(Default)]
 pub(crate) struct LeaseCell<W = AtomicU64> {
     generation: W,
@@ -26,27 +26,28 @@ impl<W: Word> LeaseCell<W> {
         self.until.store(view.until.0, Ordering::SeqCst);
     }
 
-    /// Void it for good: the node has stopped.
+    /// Revokes the lease permanently, because the node has stopped.
     pub(crate) fn revoke(&self) {
         self.until.store(0, Ordering::SeqCst);
         self.generation.store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Until when this node may serve; in the past, if it may not.
+    /// When the lease expires. In the past if this node must not serve.
     pub(crate) fn end(&self) -> Time {
         Time(self.until.load(Ordering::Acquire))
     }
 
-    /// Until when guards of this generation hold; `None`: a lapse lay between, they are void for good (rule S6).
+    /// When guards of this generation expire. `None` if the lease has expired since, which invalidates them permanently (rule
+    /// S6).
     #[inline]
     pub(crate) fn until(&self, generation: u64) -> Option<Time> {
         let until = Time(self.until.load(Ordering::Acquire));
-        // Generation second: an end that a later lease brought is never taken for this one's.
+        // Read the generation second, so that a later lease's expiry is never mistaken for this one's.
         (self.generation.load(Ordering::Acquire) == generation).then_some(until)
     }
 
-    /// Rule S4: takes the shard for one request, if it is in the serving set and the lease is valid. Also says to which
-    /// generation of the lease the guard belongs.
+    /// Rule S4: enters the shard for one request, if it is in the serving set and the lease is valid. Also returns the lease's
+    /// generation.
     #[inline]
     pub(crate) fn enter(
         &self,
@@ -54,8 +55,8 @@ impl<W: Word> LeaseCell<W> {
         shard: ShardId,
         now: impl FnOnce() -> Time,
     ) -> Option<(Entry<W>, u64)> {
-        // Generation first. This thread may stand still after it has entered, for so long that the lease lapses, another
-        // node gets the shard, and this node a new lease: that one must not count for the entry.
+        // Read the generation first. After entering, this thread may be suspended while the lease expires, another node gets
+        // the shard, and this node gets a new lease. The new lease must not validate the entry.
         let generation = self.generation.load(Ordering::Acquire);
         let entry = table.enter(shard)?;
         let until = self.until(generation)?;

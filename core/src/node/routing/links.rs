@@ -1,7 +1,7 @@
-//! Finds out which peers cannot be reached directly, and chooses a relay for each (rule C8).
+//! Detects peers that cannot be reached directly, and chooses a relay for each (rule C8).
 //!
-//! A request that fails or stays unanswered starts a check of its link. The check is a task of its own, at most one for each
-//! peer, so no call waits for it. It repeats until the peer answers directly or gossip gives it up.
+//! A request that fails or gets no response starts a check of its link. The check runs as a separate task, at most one per
+//! peer, so no call waits for it. It repeats until the peer responds directly or gossip declares it gone.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -19,11 +19,12 @@ use crate::types::events::MemberState;
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::wire::{NotSent, RpcError};
 
-/// How long a request may stay unanswered before its link is checked. Less than a client gives a node for one attempt.
+/// How long a request may wait for a response before its link is checked. Shorter than a client's timeout for one attempt.
 pub(super) const CHECK_AFTER: Duration = Duration::from_millis(200);
 /// Head start of the direct probe over the first relay, and of each relay over the next.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// How long the direct probe may still take after a relay has succeeded. A peer that was only suspended answers both at once.
+/// How long the direct probe may still take after a relay has succeeded. A peer that was only suspended responds to both at
+/// once.
 const GRACE: Duration = Duration::from_millis(100);
 /// Backoff after a direct probe that failed.
 const PROBE_BACKOFF: Duration = Duration::from_millis(50);
@@ -31,12 +32,12 @@ const PROBE_BACKOFF: Duration = Duration::from_millis(50);
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after a check before the next one may begin, so that many slow calls do not cause many probes.
 const CHECK_COOLDOWN: Duration = Duration::from_millis(200);
-/// Relays that are tried in one round. The next round tries others.
+/// Number of relays tried in one round. The next round tries others.
 const RELAYS_PER_ROUND: usize = 3;
-/// Rounds without a direct answer before the operator is warned: a peer that restarts can fail one.
+/// Rounds without a direct response before the operator is warned. A restarting peer can miss one.
 const WARN_AFTER_ROUNDS: usize = 2;
 
-/// Checks the link to the peer, unless that is being done.
+/// Starts a check of the link to the peer, unless one is running.
 pub(super) fn check(node: &Arc<Node>, peer: &NodeId) {
     if !node.calls.detours().begin_check(peer) {
         return;
@@ -61,7 +62,7 @@ pub(super) fn adopt(node: &Arc<Node>, peer: &NodeId, relay: &NodeId) {
     check(node, peer);
 }
 
-/// For a request that was sent by the route `via`: has the link checked from `after` on, and resolves when the route changes.
+/// Resolves when the route to the peer is no longer `via`. Once `after` has passed, keeps the link under check.
 pub(super) async fn rerouted(
     node: &Arc<Node>,
     peer: &NodeId,
@@ -83,7 +84,7 @@ pub(super) async fn rerouted(
     .await;
 }
 
-/// Whether the peer answers a probe by its present route. Waits as long as the transport does.
+/// Whether the peer responds to a probe by its current route. Only the transport's timeouts apply.
 pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
     let detours = node.calls.detours();
     match to.node.as_ref().and_then(|peer| detours.relay(peer)) {
@@ -94,7 +95,7 @@ pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
 
 async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
     let (peer, stream) = node.rpc.connect(to).await?;
-    // Version 1 has no clock to ask for, so the connection has to do.
+    // Protocol version 1 has no clock query, so a successful connection counts as a response.
     if peer.version >= EXACT_CALLS_VERSION {
         query_clock(stream, &peer).await?;
     }
@@ -106,10 +107,10 @@ async fn check_until_healed(node: &Node, peer: &NodeId) {
     loop {
         run_check(node, peer).await;
         if detours.clear(peer) {
-            tracing::info!(node = %node.instance, %peer, "the warning about the link to the peer has ended");
+            tracing::info!(node = %node.instance, %peer, "cleared the warning about the link to the peer");
         }
         node.environment.sleep(CHECK_COOLDOWN).await;
-        // `adopt` may have set one meanwhile.
+        // `adopt` may have set a relay meanwhile, which needs another check.
         if detours.end_check(peer) {
             return;
         }
@@ -144,7 +145,7 @@ async fn run_check(node: &Node, name: &NodeId) {
     }
 }
 
-/// Resolves when the peer answers directly, or when one side refuses the other: a relay must not get around a refusal.
+/// Resolves when the peer responds directly, or when one side refuses the connection: a relay must not bypass a refusal.
 async fn no_relay_needed(node: &Node, to: &PeerAddr) {
     loop {
         match probe(node, to).await {
@@ -156,7 +157,7 @@ async fn no_relay_needed(node: &Node, to: &PeerAddr) {
     }
 }
 
-/// The first of the relays through which the peer answers. Takes [`SETUP_TIMEOUT`] if there is none.
+/// The first relay through which the peer responds. Takes [`SETUP_TIMEOUT`] if there is none.
 async fn find_relay<'a>(
     node: &Node,
     to: &PeerAddr,
@@ -183,7 +184,7 @@ async fn find_relay<'a>(
     Some(relay)
 }
 
-/// The relays to try in this round, the present one first.
+/// The relays to try in this round, the current one first.
 fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let (own, target) = (&node.instance.node, &peer.instance.node);
     let supports_relays =

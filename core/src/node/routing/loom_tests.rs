@@ -1,8 +1,8 @@
-//! The serving table and the lease cell under loom, which runs each test once for every order in which the threads can
-//! meet and every older value that a read may still see.
+//! Loom tests of the serving table and the lease cell. Loom runs each test for every thread interleaving, and for every stale
+//! value that a read may return.
 //!
-//! The simulations have one thread a node, so that they never put these words to the test. Every property is followed by
-//! a fault that it must see.
+//! The simulations run each node on one thread, so they do not exercise these atomics. Each property is followed by a
+//! deliberate fault that it must detect.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,12 +21,12 @@ use crate::types::time::Time;
 
 const SHARD: ShardId = ShardId(0);
 
-/// Ignores what orders are asked for.
+/// Fault: every operation uses relaxed ordering.
 const UNORDERED: u8 = 0;
-/// Whoever counts himself is told that the shard is open.
+/// Fault: incrementing the guard count always reports the shard as open.
 const HASTY: u8 = 1;
 
-/// A word with a fault.
+/// An atomic with a deliberate fault.
 #[derive(Default)]
 struct Wrong<const FAULT: u8>(AtomicU64);
 
@@ -62,8 +62,8 @@ impl<const FAULT: u8> Word for Wrong<FAULT> {
     }
 }
 
-/// Switches between threads where one could have gone on. Without a bound a test of three threads takes minutes; loom's own
-/// documentation finds two or three enough for most mistakes.
+/// Loom's preemption bound. Without one, a test with three threads takes minutes. Loom's documentation finds two or three
+/// enough for most bugs.
 const PREEMPTIONS: usize = 3;
 
 fn in_every_order(run: impl Fn() + Send + Sync + 'static) {
@@ -79,12 +79,12 @@ fn table<W: Word>() -> (Arc<ServingTable<W>>, mpsc::UnboundedReceiver<ShardId>) 
     (table, receiver)
 }
 
-/// Rule S2: a shard that was closed and has drained is touched by no request any more, until it is opened again, under
-/// another token. The end of every drain is told.
+/// Rule S2: no request touches a closed and drained shard until it is reopened under a new epoch, and every completed drain is
+/// reported.
 fn hand_over<W: Word + 'static>() {
     in_every_order(|| {
         let (table, mut drained) = table::<W>();
-        // What the shard stands for: the token of whoever may touch it now.
+        // Stands in for the shard's data: the epoch that may access it now.
         #[allow(clippy::arc_with_non_send_sync, reason = "loom sees that nobody races")]
         let owner = Arc::new(Cell::new(1));
         let requests = [(); 2].map(|()| {
@@ -97,8 +97,8 @@ fn hand_over<W: Word + 'static>() {
         });
         let mut has_drained = || {
             std::iter::from_fn(|| drained.try_recv().ok()).any(|shard| {
-                // Who gets a message sees all that was done before it was sent. Loom does not know tokio's channel; a change
-                // of the word, which always finds its latest value, stands for that.
+                // Receiving a message synchronizes with its sender, but loom does not model tokio's channel. A
+                // read-modify-write of the word, which always sees the latest value, stands in for that.
                 table.cancel(shard);
                 table.is_drained(shard)
             })
@@ -138,7 +138,7 @@ fn view(generation: u64, until: u64) -> LeaseView {
     LeaseView { generation, until }
 }
 
-/// Rule S6: no guard of a lease that has lapsed is ever shown the end of a later one.
+/// Rule S6: a guard of an expired lease never sees the expiry time of a later lease.
 fn renew<W: Word + 'static>() {
     in_every_order(|| {
         let lease = Arc::new(LeaseCell::<W>::default());
@@ -168,8 +168,8 @@ fn a_lease_cell_without_order_is_seen() {
 type Enter =
     fn(&LeaseCell<AtomicU64>, &Arc<ServingTable<AtomicU64>>) -> Option<(Entry<AtomicU64>, u64)>;
 
-/// Rules S4 and S6: a lease lapses at 100, the shard is closed because another node has it, and a new lease comes. Whoever
-/// entered before must not hold on to the shard under that one.
+/// Rules S4 and S6: the lease expires at 100, the shard is closed because another node owns it, and a new lease arrives. A
+/// request that entered earlier must not keep the shard under the new lease.
 fn lapse(enter: Enter) {
     in_every_order(move || {
         let (table, _drained) = table();

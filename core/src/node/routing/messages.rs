@@ -1,7 +1,8 @@
-//! What caller and owner say to each other: one request frame, one response frame on a stream of its own.
+//! The wire format of a call between nodes: one request frame, then one response frame.
 //!
-//! From protocol version 2 on a request comes with a [`CallTicket`] and a [`Context`](crate::types::context::Context), and a response
-//! with what the owner's clock shows.
+//! From protocol version 2, a request carries a [`CallTicket`] and a [`Context`](crate::types::context::Context), and a
+//! response carries the owner's clock reading. The stream is then pooled and reused for later calls, one at a time, unless it
+//! carried a large message. In version 1, each call has its own stream.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,10 +12,10 @@ use super::clocks::ClockReading;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::time::Time;
 
-/// The first version in which calls have identities.
+/// The first protocol version in which calls have ids.
 pub(crate) const EXACT_CALLS_VERSION: u8 = 2;
 
-/// A call on its way to the owner.
+/// One attempt of a call, as sent to the owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CallRequest {
     pub(super) service: String,
@@ -22,29 +23,30 @@ pub(super) struct CallRequest {
     pub(super) key: Bytes,
     #[serde(deserialize_with = "crate::wire::shared")]
     pub(super) body: Bytes,
-    /// The map by which the caller found the owner: an owner that is behind catches up before it answers.
+    /// The map in which the caller found the owner. An owner that is behind catches up before it responds.
     pub(super) map: LogIndex,
-    /// How long the caller waits, in microseconds: clocks are not compared. In version 2 the origin, a client perhaps: later
-    /// copies may name later ends in their tickets, but none beyond that (rule C2).
+    /// The time left until the deadline, in microseconds. It is relative because clocks are not synchronized. From version 2 it
+    /// is the time left at the origin, which may be a client, and bounds the deadline in the ticket of every later attempt
+    /// (rule C2).
     pub(super) time_left_us: u64,
 }
 
-/// What makes a call exact: see "Calls" in `docs/protocol.md`.
+/// The id, epoch and deadline that make a call exact (rules C1 to C4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CallTicket {
     pub(super) id: CallId,
-    /// The epoch of the shard for which this copy was sent: under another one it is not executed (rule C3).
+    /// The shard's epoch that this attempt is for. It does not execute under any other (rule C3).
     pub(super) epoch: Epoch,
-    /// When the call has ended at the latest, on the clock of whoever reads this (rule C4).
+    /// The deadline, on the receiver's clock (rule C4).
     pub(super) until: Time,
-    /// Whether it may be executed again after it was interrupted.
+    /// Whether the call may execute again after an interruption.
     pub(super) idempotent: bool,
 }
 
-/// What became of it.
+/// The outcome of an attempt.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum CallResponse {
-    /// The service's answer.
+    /// The service's response.
     Answer {
         epoch: Epoch,
         #[serde(deserialize_with = "crate::wire::shared")]
@@ -52,30 +54,30 @@ pub(super) enum CallResponse {
     },
     /// The service's own error.
     ServiceError(Bytes),
-    /// Certainly not executed: another node owns the shard by map `map`.
+    /// Not executed: another node owns the shard according to `map`.
     NotOwner {
         owner: Option<Instance>,
         epoch: Epoch,
         map: LogIndex,
     },
-    /// Certainly not executed: the shard is on its way in or out, or the lease has lapsed. Ask again.
+    /// Not executed: the shard is being handed over, or the lease has expired. The caller retries.
     NotServing,
-    /// Certainly not executed: too many calls wait.
+    /// Not executed: too many calls are waiting.
     Overloaded,
-    /// Certainly not executed: no such service there.
+    /// Not executed: the owner has no such service.
     NoSuchService,
-    /// It may have been executed, perhaps in part. It has ended; executed again, it might succeed.
+    /// May have executed, possibly in part, and is no longer running. A retry might succeed.
     Interrupted(String),
-    /// It was executed, or begun, and has ended; executed again, it would end like this again. (Since version 2.)
+    /// Executed, at least in part, and is no longer running. A retry would fail the same way. Since version 2.
     Failed(String),
-    /// Certainly not executed for this copy: the call had ended when it came. (Since version 2.)
+    /// This attempt was not executed: it arrived after the call had ended. Since version 2.
     Ended,
-    /// As [`NotServing`](Self::NotServing), with the reason. (Since version 2.)
+    /// Like [`NotServing`](Self::NotServing), with the reason. Since version 2.
     NotYetServing(String),
 }
 
 impl CallResponse {
-    /// The same for a caller that speaks version 1.
+    /// Replaces variants that protocol version 1 does not have.
     pub(super) fn for_version_1(self) -> Self {
         match self {
             Self::Failed(reason) => Self::Interrupted(reason),
@@ -85,7 +87,7 @@ impl CallResponse {
     }
 }
 
-/// A response of version 2.
+/// The response frame from protocol version 2.
 pub(super) type TimedResponse = (ClockReading, CallResponse);
 
 #[cfg(test)]

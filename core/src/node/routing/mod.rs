@@ -1,15 +1,16 @@
-//! From a key to the node that answers for it, and to the service there.
+//! Routes a call to the node that owns its shard, and to the service there.
 //!
-//! `serving_table` and `lease_cell` are what the driver publishes and every request reads; `outgoing` sends a call
-//! to the owner of its shard, `incoming` answers on the owner, `messages` is what they say to each other. `clients` does
-//! for a client, which is no member, what `outgoing` does for the node itself. `word` is what the first two are made of, and
-//! `model` tries them in every order in which threads can meet.
+//! - `serving_table` and `lease_cell` hold the state that the driver publishes and every request reads, without locks. They are
+//!   generic over `atomic`, so that `loom_tests` can check their thread interleavings.
+//! - `outgoing` sends a call to the owner, `incoming` executes it there, and `messages` defines their wire format. `clients`
+//!   forwards the calls of clients, which are not cluster members.
+//! - Calls are *exact*: a call that has returned can no longer execute. Each call has an id (`call_ids`), the owner
+//!   deduplicates its attempts (`dedup`), and its deadline is translated to the owner's clock (`clocks`).
+//! - When two nodes cannot reach each other, `links` detects that and picks a third node. `relay` carries calls and
+//!   `extension_streams` through it.
 //!
-//! Calls are exact: one that has returned is not executed any more. For that they have identities (`call_ids`), which the
-//! owner remembers (`dedup`), and end by the owner's own clock (`clocks`).
-//!
-//! When two nodes cannot reach each other, `links` notices and picks a third node, and `relay` carries calls and
-//! `extension_streams` through it.
+//! The *origin* of a call is the node or client that made it. An *attempt* is one transmission of the call. Rules C1 to C8 are
+//! in `docs/protocol.md`.
 
 mod atomic;
 mod call_ids;

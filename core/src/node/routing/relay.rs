@@ -18,9 +18,9 @@ use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::types::versions::VersionRange;
 use crate::wire::{self, FrameError, StreamKind, decode, encode, read_frame, write_frame};
 
-/// The first protocol version with relays. Origin, relay and target must all speak it.
+/// The first protocol version with relays. Origin, relay and target must all support it.
 pub(super) const RELAY_VERSION: u8 = 4;
-/// Time limit for setting up a relayed stream, which may take a new connection on each of its two legs.
+/// Timeout for setting up a relayed stream, which may need a new connection on each of its two legs.
 pub(super) const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of an encoded [`Confirmation`].
 const MAX_CONFIRMATION_BYTES: usize = 256;
@@ -39,7 +39,7 @@ pub(super) enum Purpose {
 pub(super) struct RelayRequest {
     target: NodeId,
     purpose: Purpose,
-    /// Those that the origin speaks.
+    /// The protocol versions that the origin supports.
     versions: VersionRange,
 }
 
@@ -120,7 +120,7 @@ async fn open(
     })
 }
 
-/// The relay's part: connects the origin's stream with a direct one to the target, until both have ended.
+/// The relay's side: connects the origin's stream with a direct one to the target, until both have closed.
 pub(crate) async fn forward(
     node: &Node,
     from: &Peer,
@@ -135,10 +135,10 @@ pub(crate) async fn forward(
     let request = encode::<RelayedRequest>(&(from.instance.clone(), request));
     let opened = open(node, &to, purpose, StreamKind::Relayed, &request);
     let opened = node.environment.timeout(SETUP_TIMEOUT, opened).await;
-    let target = opened.ok_or("no stream to the target in time")??;
+    let target = opened.ok_or("timed out opening a stream to the target")??;
     if purpose == Purpose::Extension {
         node.counters.add("streams relayed for other nodes");
-        // Each direction ends by itself: a side that stops reading may still have bytes in flight.
+        // Each direction closes independently: a side that stops reading may still have bytes in flight.
         tokio::join!(
             copy_bytes(origin.recv, target.send),
             copy_bytes(target.recv, origin.send)
@@ -180,7 +180,7 @@ async fn copy_frames(node: &Node, mut from: Reader, mut to: Writer) -> Result<()
     }
 }
 
-/// The target's part: confirms the stream. Returns it with its origin and kind, unless it was a probe.
+/// The target's side: confirms the stream. Returns it with its origin and kind, unless it was a probe.
 pub(crate) async fn accept(
     node: &Arc<Node>,
     relay: &Peer,

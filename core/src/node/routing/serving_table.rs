@@ -1,4 +1,4 @@
-//! Which shards are answered here, as requests see it: one atomic word for each shard, no lock.
+//! The shards that this node serves, as requests see them: one atomic word per shard, and no lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use crate::types::ids::{Epoch, ShardId};
 
 /// Guards may be handed out.
 const OPEN: u64 = 1 << 63;
-/// The drain took too long: futures that the library runs must end.
+/// The drain timed out, so futures that the library runs on the shard are cancelled.
 const CANCELLED: u64 = 1 << 62;
 /// The other bits count the guards in flight.
 const GUARDS: u64 = CANCELLED - 1;
@@ -28,9 +28,9 @@ struct Cell<W> {
 /// The serving set with the guards in flight. Written by the driver, read by every request.
 pub(crate) struct ServingTable<W = AtomicU64> {
     cells: Box<[Cell<W>]>,
-    /// What the requests of each shard have cost.
+    /// The cost of each shard's requests.
     work: Box<[ShardLoad]>,
-    /// Told about closed shards whose last guard has gone.
+    /// Notified when the last guard of a closed shard is dropped.
     drained: mpsc::UnboundedSender<ShardId>,
 }
 
@@ -62,7 +62,7 @@ impl<W: Word> ServingTable<W> {
         cell.word.fetch_or(OPEN, Ordering::Release);
     }
 
-    /// Hands out no more guards. When the last one has gone, `drained` is told, possibly more than once.
+    /// Stops handing out guards. When the last one is dropped, `drained` is notified, possibly more than once.
     pub(crate) fn close(&self, shard: ShardId) {
         if let Some(cell) = self.cells.get(shard.0 as usize)
             && cell.word.fetch_and(!OPEN, Ordering::AcqRel) & GUARDS == 0
@@ -71,14 +71,14 @@ impl<W: Word> ServingTable<W> {
         }
     }
 
-    /// Ends the futures that the library runs on a closed shard.
+    /// Cancels the futures that the library runs on a closed shard.
     pub(crate) fn cancel(&self, shard: ShardId) {
         if let Some(cell) = self.cells.get(shard.0 as usize) {
             cell.word.fetch_or(CANCELLED, Ordering::AcqRel);
         }
     }
 
-    /// Whether the drain of a closed shard took too long.
+    /// Whether the drain of a closed shard has timed out.
     pub(crate) fn is_cancelled(&self, shard: ShardId) -> bool {
         let cell = self.cells.get(shard.0 as usize);
         cell.is_some_and(|cell| cell.word.load(Ordering::Acquire) & CANCELLED != 0)
@@ -97,14 +97,14 @@ impl<W: Word> ServingTable<W> {
         cell.is_some_and(|cell| cell.word.load(Ordering::Acquire) & OPEN != 0)
     }
 
-    /// A request of the shard has ended, which the service has worked on for so long.
+    /// Records a completed request and the time that the service spent on it.
     pub(crate) fn record_work(&self, shard: ShardId, busy: Duration) {
         if let Some(work) = self.work.get(shard.0 as usize) {
             work.add(busy);
         }
     }
 
-    /// Requests of each shard, and the time in which the service worked on them.
+    /// The request count and busy time of each shard.
     pub(crate) fn work(&self) -> impl Iterator<Item = (ShardId, u64, Duration)> {
         let shards = (0..).map(ShardId).zip(&self.work);
         shards.map(|(shard, work)| {
@@ -113,14 +113,14 @@ impl<W: Word> ServingTable<W> {
         })
     }
 
-    /// Takes the shard for one request, if it is served here. The lease is checked by the caller, afterwards.
+    /// Enters the shard for one request, if it is served here. The caller checks the lease afterwards.
     #[inline]
     pub(crate) fn enter(self: &Arc<Self>, shard: ShardId) -> Option<Entry<W>> {
         let cell = self.cells.get(shard.0 as usize)?;
         if cell.word.load(Ordering::Relaxed) & OPEN == 0 {
             return None;
         }
-        // Counted before the look at the bit: a close that comes between sees this request and waits for it.
+        // Count the guard and check the flag in one operation: a concurrent close either rejects this request or waits for it.
         if cell.word.fetch_add(1, Ordering::AcqRel) & OPEN == 0 {
             self.exit(shard);
             return None;
@@ -143,12 +143,12 @@ impl<W: Word> ServingTable<W> {
     }
 
     fn notify_drained(&self, shard: ShardId) {
-        // Nobody listens once the node has stopped; then nobody waits for a drain either.
+        // The receiver is gone once the node has stopped, and then nothing waits for a drain.
         let _ = self.drained.send(shard);
     }
 }
 
-/// One request in flight on a shard. Dropping it lets the shard go.
+/// One request in flight on a shard. The shard cannot drain until it is dropped.
 pub(crate) struct Entry<W: Word = AtomicU64> {
     table: Arc<ServingTable<W>>,
     pub(crate) shard: ShardId,

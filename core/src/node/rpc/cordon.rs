@@ -1,7 +1,7 @@
 //! Cordoning, draining and uncordoning nodes, from any node or client (rule M9).
 //!
-//! A request says what is to hold for a node, so repeating it does no harm: it goes to the leader again and again,
-//! whoever that is by then, until it is in force here.
+//! A request names the desired state of a node, so it is idempotent. It is resent to the current leader until this node sees it
+//! committed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,13 @@ use crate::types::cordons::Cordon;
 use crate::types::ids::{MemberKind, NodeId, PeerAddr};
 use crate::wire::{Rpc, StreamKind, decode, encode};
 
-/// How long to wait until a cordon is set or lifted: 30 s, longer than an election takes.
+/// Timeout for a cordon to be set or lifted: 30 s, longer than an election takes.
+#[doc(alias = "CORDON_TIMEOUT")]
 pub const CORDON_DEADLINE: Duration = Duration::from_secs(30);
-/// How long to wait until a drained node has no shards left: 60 s, enough for shards whose guards are held for too
-/// long.
+/// Timeout for a drained node to lose all its shards: 60 s, enough for shards whose guards are held for too long.
+#[doc(alias = "DRAIN_TIMEOUT")]
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(60);
-/// After how long the leader is asked again: it may have been deposed before it put it into the log.
+/// How often the request is resent. The leader may have been deposed before it appended the change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client waits for a node: both deadlines, and a generous round trip.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(95);
@@ -33,13 +34,16 @@ pub enum CordonError {
     /// No node of this name is known, or it is a non-member and never owns shards.
     #[error("no node {0} that can own shards is known: check the name")]
     Unknown(NodeId),
-    /// The change was not in force in time: there is no leader, or somebody asked for a different one at the same
-    /// moment. It may still come into force.
-    #[error("the change is not in force after {0:?}, but may still come: is there a leader?")]
+    /// The change was not committed in time: there is no leader, or a conflicting change was requested at the same time. It may
+    /// still be committed.
+    #[doc(alias = "NotCommitted")]
+    #[error(
+        "the change was not committed within {0:?}, but still may be: check that there is a leader"
+    )]
     NotInForce(Duration),
-    /// The drain is in force, but the node still has shards: no other node may have them, or guards are held on them.
-    /// The drain goes on.
-    #[error("{node} still has {shards} shards after {after:?}; the drain goes on")]
+    /// The drain is committed, but the node still has shards: no other node can take them, or guards are held on them. The
+    /// drain continues.
+    #[error("{node} still has {shards} shards after {after:?}; the drain continues")]
     StillOwns {
         /// The node that is being drained.
         node: NodeId,
@@ -48,10 +52,10 @@ pub enum CordonError {
         /// How long the caller has waited.
         after: Duration,
     },
-    /// The node that was asked has stopped.
+    /// The node that received the request has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The node that a client asked did not answer. The change may have been made.
+    /// The node that the client contacted did not respond. The change may have been made.
     #[error("{0}")]
     Unreachable(String),
 }
@@ -62,7 +66,7 @@ struct CordonRequest {
     cordon: Option<Cordon>,
 }
 
-/// Asks for it, and waits until it holds; a drain, until the node has no shards by the map in force here.
+/// Requests the change and waits until it is committed. A drain also waits until the committed map gives the target no shards.
 pub(crate) async fn set(
     node: &Arc<Node>,
     target: &NodeId,
@@ -127,7 +131,7 @@ async fn until_empty(node: &Node, target: &NodeId) -> Result<(), CordonError> {
     }
 }
 
-/// How many shards a node has by the map in force here, whichever run of it.
+/// The number of shards that any incarnation of the target has in the committed map.
 fn owned(node: &Node, target: &NodeId) -> usize {
     let routes = node.routes.load();
     let members = routes.map.members().iter().zip(routes.map.counts());
@@ -142,7 +146,7 @@ fn is_known(node: &Node, target: &NodeId) -> bool {
         || node.routes.load().cordons.contains_key(target)
 }
 
-/// Asks the leader, if one is known. Whether it heard is seen from what holds.
+/// Sends the request to the leader, if one is known. Only the committed cordons show whether it took effect.
 async fn request_change(node: &Node, target: &NodeId, cordon: Option<Cordon>) {
     let request = CordonRequest {
         node: target.clone(),
@@ -159,8 +163,10 @@ async fn submit(node: &Node, target: NodeId, cordon: Option<Cordon>) {
     let _ = submitted.await;
 }
 
-/// The side that is asked; `None`: the bytes are no request. A node is taken for one that asks the leader: it sees
-/// itself what comes of it. A client is told what came of it.
+/// The receiving side. Returns `None` if the request is malformed.
+///
+/// A node sends this only to the leader and watches for the outcome itself, so it gets an immediate response. A client gets the
+/// outcome.
 pub(crate) async fn serve(node: &Arc<Node>, from: PeerKind, request: &[u8]) -> Option<Bytes> {
     let CordonRequest {
         node: target,

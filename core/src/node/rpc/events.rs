@@ -1,4 +1,4 @@
-//! What has happened on a node, for clients that ask again and again.
+//! Long polling of a node's event log by clients.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio::sync::broadcast;
 use crate::node::Node;
 use crate::wire::{decode, encode};
 
-/// How long the node waits for something to happen before it answers that nothing has.
+/// How long the node waits for an event before it responds with none.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Events after the one of this number, at once if there are any; `None`: the bytes are no number.
+/// Responds with the events after the requested number, at once if there are any. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     let after: u64 = decode(request)?;
     let next = {

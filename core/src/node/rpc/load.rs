@@ -1,4 +1,4 @@
-//! How much work each shard makes: the leader asks all owners again and again (rule M16).
+//! Load measurement: the leader polls all owners for the cost of each shard (rule M16).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use crate::types::limits::{MAX_WEIGHT, MAX_WORKERS};
 use crate::types::shard_map::ShardMap;
 use crate::wire::{StreamKind, encode};
 
-/// How often it is measured.
+/// How often the leader polls the owners.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// What a request costs a node beside the service's own work: it is received, delivered and answered.
+/// The cost of receiving, delivering and responding to a request, on top of the service's own work.
 const REQUEST_OVERHEAD: Duration = Duration::from_micros(20);
-/// The load of a shard that makes as much work as the average one; one that makes none has 1.
+/// The load of an average shard. An idle shard has load 1.
 const AVERAGE: u128 = 100;
-/// Less work than this in all, a thousandth of a processor, says nothing about the shards.
+/// Less total work than this per interval, a thousandth of a processor, is too little to compare shards by.
 const IDLE: Duration = Duration::from_millis(5);
 
 /// Requests and busy time of a shard since the node started.
 type Count = (ShardId, u64, Duration);
-/// In the order of the shards.
+/// Sorted by shard.
 type Counts = Vec<Count>;
 
-/// The owner's side: all shards that it has worked for.
+/// The owner's side: responds with the counts of all shards that it has served requests for.
 pub(crate) fn serve(node: &Node) -> Bytes {
     encode(&counts(node))
 }
@@ -41,7 +41,7 @@ fn counts(node: &Node) -> Counts {
     counts.filter(|(_, requests, _)| *requests > 0).collect()
 }
 
-/// Measures for as long as the node runs, and tells the engine while it leads.
+/// Runs as long as the node does. While the node leads, measures the loads and passes them to the engine.
 pub(crate) async fn measure(node: Arc<Node>) {
     let mut measured = Measured::default();
     while !node.is_stopped() {
@@ -58,7 +58,7 @@ pub(crate) async fn measure(node: Arc<Node>) {
     }
 }
 
-/// What owners answer. Those that do not are left out.
+/// The counts of all owners that respond.
 async fn query_owners(node: &Arc<Node>, map: &ShardMap) -> BTreeMap<Instance, Counts> {
     let routes = node.routes.load_full();
     let queries = map.members().iter().map(|member| {
@@ -75,20 +75,20 @@ async fn query_owners(node: &Arc<Node>, map: &ShardMap) -> BTreeMap<Instance, Co
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// What the leader has measured since it leads.
+/// The measurements since this node became the leader.
 #[derive(Default)]
 struct Measured {
-    /// What the owners said last.
+    /// Each owner's latest report.
     reports: BTreeMap<Instance, Counts>,
-    /// What each shard has cost lately, in nanoseconds.
+    /// The moving average of each shard's cost, in nanoseconds.
     work: Vec<u64>,
 }
 
 impl Measured {
-    /// Takes what the owners say now; the loads, if they can be told from that.
+    /// Adds the owners' new reports, and returns the loads if they can be computed.
     ///
-    /// What an owner has worked for since it was last heard counts, so one that is heard for the first time, or again, says nothing
-    /// yet: its shards stay as heavy as they were.
+    /// Only the difference between consecutive reports counts. An owner's first report, or its first after a gap, leaves the
+    /// loads of its shards unchanged.
     fn update(&mut self, now: BTreeMap<Instance, Counts>, map: &ShardMap) -> Option<Arc<[u32]>> {
         let shards = map.shards() as usize;
         let mut delta = vec![0; shards];
@@ -104,8 +104,8 @@ impl Measured {
         }
         self.reports = now;
         if delta.iter().sum::<u64>() < IDLE.as_nanos() as u64 {
-            // What was measured before stands. If nothing was, they stay where an earlier leader has put them by their work, unless
-            // a node waits for its part of them: for that all are alike.
+            // The cluster is idle, so keep the previous loads. If there are none, leave the shards where an earlier leader put
+            // them, unless a node has no shards: then report equal loads, so that it gets its share.
             let is_unknown = self.work.is_empty() && has_reported.contains(&true);
             let may_move = is_unknown && map.counts().contains(&0);
             return may_move.then(|| vec![1; shards].into());
@@ -113,7 +113,7 @@ impl Measured {
         self.work.resize(shards, 0);
         for (shard, (work, delta)) in (0..).map(ShardId).zip(self.work.iter_mut().zip(delta)) {
             if delta > 0 || has_reported[usize::from(map.worker(shard).0)] {
-                // The last minute counts, the last seconds most.
+                // Exponential moving average over about a minute.
                 *work = (*work * 3 + delta) / 4;
             }
         }
@@ -121,7 +121,7 @@ impl Measured {
     }
 }
 
-/// Adds what each shard has cost an owner between two answers, in nanoseconds.
+/// Adds each shard's cost between two reports of one owner, in nanoseconds.
 fn add_since(delta: &mut [u64], earlier: &[Count], now: &[Count]) {
     let cost = |(_, requests, busy): &Count| {
         *busy + REQUEST_OVERHEAD * u32::try_from(*requests).unwrap_or(u32::MAX)
@@ -135,7 +135,7 @@ fn add_since(delta: &mut [u64], earlier: &[Count], now: &[Count]) {
     }
 }
 
-/// The work in proportion to the average, as numbers that can be weights.
+/// Scales the work relative to the average, into the range of weights.
 fn loads(work: &[u64]) -> Arc<[u32]> {
     let all: u128 = work.iter().map(|work| u128::from(*work)).sum();
     let shards = work.len() as u128;
@@ -152,7 +152,7 @@ mod tests {
     use crate::types::ids::LogIndex;
     use crate::types::shard_map::tests::{assignment, member};
 
-    /// What a run of a node says: shards, and for how many milliseconds it has worked on each.
+    /// An incarnation's report: shards, each with its busy time in milliseconds.
     fn owner(name: &str, boot: u64, worked: &[(u32, u64)]) -> (Instance, Counts) {
         let count = |&(shard, ms)| (ShardId(shard), 0, Duration::from_millis(ms));
         let counts = worked.iter().map(count).collect();
@@ -178,7 +178,7 @@ mod tests {
         let idle = measured.update(first.clone(), &joined).unwrap();
         assert_eq!(idle[..], [1, 1, 1], "a node has nothing");
 
-        // Shard 2 has moved from a to c, which is heard for the first time: its hours do not count.
+        // Shard 2 has moved from a to c. This is c's first report, so its total does not count.
         let second = BTreeMap::from([
             owner("a", 1, &[(0, 22), (2, 17)]),
             owner("b", 1, &[(1, 62)]),
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(even[..], [100, 100, 100]);
 
         assert_eq!(measured.update(second, &map), None, "an idle time");
-        // Who does not answer keeps what it had, and then begins anew.
+        // The shards of an owner that does not respond keep their loads, and its next report counts as a first one.
         let without_b = BTreeMap::from([
             owner("a", 1, &[(0, 22), (2, 17)]),
             owner("c", 1, &[(2, 9_012)]),

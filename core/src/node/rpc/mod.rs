@@ -1,5 +1,6 @@
-//! What peers and clients may ask of a node: one request and one response, most of them on a stream of their own. Each kind has a
-//! file with both sides; calls are in [`routing`].
+//! The RPCs that peers and clients send to a node. Each is one request and one response, usually on a stream of its own.
+//!
+//! This file dispatches incoming streams. Each kind of RPC has a file with both its sides, and calls are in [`routing`].
 
 pub mod cordon;
 mod events;
@@ -27,10 +28,10 @@ use crate::wire::{self, FrameError, StreamKind, decode, encode};
 pub(crate) use send::query_with;
 pub(crate) use tags::pull_tags;
 
-/// How often it is seen whether anybody still waits for a response.
+/// How often a handler checks whether the requester has stopped waiting.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What clients have no business with. Logged ever more rarely, so that a client cannot fill the log.
+/// Counts a message that clients may not send. Logs only at powers of two, so that a client cannot flood the log.
 pub(crate) fn reject_client(node: &Node, from: &Peer, what: &str, counter: &'static str) {
     let count = node.counters.add(counter);
     if count.is_power_of_two() {
@@ -39,12 +40,12 @@ pub(crate) fn reject_client(node: &Node, from: &Peer, what: &str, counter: &'sta
             client = %from.instance.node,
             addr = %from.addr,
             count,
-            "refused {what} from a client: only nodes may send that; give the program a node's certificate if it is to be one"
+            "rejected {what} from a client: only nodes may send that. If the program should be a node, give it a node certificate"
         );
     }
 }
 
-/// Answers whatever is asked on a stream.
+/// Serves one incoming stream.
 pub(crate) async fn serve(node: Arc<Node>, from: Peer, stream: Stream) {
     if let Err(error) = try_serve(&node, &from, stream).await {
         node.counters.add("streams that broke");
@@ -75,7 +76,7 @@ async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), 
             STREAM_DEADLINE,
             respond,
         );
-        // Large, and made once for many requests.
+        // Boxed: the future is large, and one allocation serves many requests.
         return Ok(Box::pin(serve).await?);
     }
     let request = wire::read_request(environment, &mut stream, MAX_FRAME_BYTES, STREAM_DEADLINE);
@@ -114,9 +115,10 @@ async fn serve_requests(
 ) -> Result<(), Error> {
     let environment = &node.environment;
     if kind == StreamKind::Extension {
-        let (name, head): (String, Bytes) = decode(&request).ok_or("no extension is named")?;
+        let (name, head): (String, Bytes) =
+            decode(&request).ok_or("malformed extension request")?;
         let extension = node.extensions.get(&name);
-        let extension = extension.ok_or_else(|| format!("there is no extension {name:?} here"))?;
+        let extension = extension.ok_or_else(|| format!("this node has no extension {name:?}"))?;
         extension.stream(head, stream).await;
         return Ok(());
     }
@@ -125,7 +127,7 @@ async fn serve_requests(
         match next.await {
             Ok(next) => (request, stream) = (next, reused),
             Err(error @ FrameError::TooLarge { .. }) => return Err(error.into()),
-            // It ended while nothing was under way.
+            // The stream was closed while idle.
             Err(_) => {
                 let _ = reused.send.shutdown().await;
                 break;
@@ -135,7 +137,7 @@ async fn serve_requests(
     Ok(())
 }
 
-/// Answers one request. Returns the stream if another one may follow on it.
+/// Serves one request. Returns the stream if it can be reused.
 async fn respond(
     node: &Arc<Node>,
     from: &Peer,
@@ -145,12 +147,12 @@ async fn respond(
 ) -> Result<Option<Stream>, Error> {
     let environment = &node.environment;
     let is_call = matches!(kind, StreamKind::Call | StreamKind::ClientCall);
-    // A node that goes waits until this is answered.
+    // A node that is leaving waits for these responses.
     let is_waited_for = is_call || kind == StreamKind::Order;
     let _open = is_waited_for.then(|| node.open_calls.enter());
-    // Each with memory of its own: as part of this future the largest would be moved about with every request.
+    // Boxed individually. Otherwise every request would move a future as large as the largest handler.
     let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
-        // Served above, on streams that go on.
+        // These long-lived streams are served above.
         StreamKind::Raft | StreamKind::Extension | StreamKind::Relay | StreamKind::Relayed => {
             Box::pin(ready(None))
         }
@@ -176,16 +178,16 @@ async fn respond(
         }
         if wire::is_abandoned(&mut stream) {
             if kind == StreamKind::Order {
-                // Whoever gave it would be surprised if it were carried out later.
+                // Cancel it: the operator has given up, and would not expect it to take effect later.
                 return Ok(None);
             }
-            // The stream is free for others. What was asked for goes on, as another copy of it may ask for the outcome.
+            // Free the stream but finish the request: a retry may ask for its outcome.
             drop(stream);
             served.await;
             return Ok(None);
         }
     };
-    let malformed = || format!("{kind:?}: the request cannot be read or is not for this node");
+    let malformed = || format!("{kind:?}: the request is malformed or not for this node");
     let response = response.ok_or_else(malformed)?;
     let is_last = wire::is_last(kind, request) || wire::is_last(kind, &response);
     if is_call && from.version >= EXACT_CALLS_VERSION && !is_last {

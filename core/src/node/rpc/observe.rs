@@ -1,5 +1,7 @@
-//! How those who have no log learn the map. A non-member asks a member for leader and map and is answered when they
-//! change; a client asks when it has none, or an old one.
+//! How non-members and clients, which have no log, learn the shard map.
+//!
+//! A non-member long-polls a member for changes of leader and map. A client queries a node when it has no map or an outdated
+//! one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,39 +18,40 @@ use crate::types::ids::{ClusterId, LogIndex, MemberKind, NodeId, PeerAddr};
 use crate::types::shard_map::ShardMap;
 use crate::wire::{StreamKind, decode, encode};
 
-/// How long a member waits for a change before it answers that there is none.
+/// How long a member waits for a change before it responds without one.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the asker waits: the member's patience and a generous round trip.
+/// [`LONG_POLL_TIMEOUT`] plus a generous round trip.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before another member is asked when nobody answered.
+/// Backoff before the next member is tried after a failure.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// Question and answer.
+/// Both the request and the response of a long poll.
 #[derive(Serialize, Deserialize)]
 struct Observation {
     leader: Option<NodeId>,
-    /// Index of the map that the asker has; in the answer, of the map that is in force.
+    /// In a request, the index of the requester's map. In a response, that of the committed map.
     map_index: LogIndex,
-    /// The map in force, where it is newer than the asker's.
+    /// The committed map, if it is newer than the requester's.
     map: Option<Bytes>,
 }
 
-/// What a client knows of the map.
+/// A client's cached shard map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownMap {
-    /// Of which cluster: another one of the same name counts its maps from the beginning. `None`: it knows no map.
+    /// The cluster that the map belongs to, or `None` if there is no map. Map indexes of another cluster with the same name are
+    /// unrelated.
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) map: Arc<ShardMap>,
 }
 
-/// A client's question: which map it has.
+/// Names the map that the client has.
 #[derive(Serialize, Deserialize)]
 struct MapRequest {
     cluster: Option<ClusterId>,
     map_index: LogIndex,
 }
 
-/// The node's cluster, and the map in force there, if the client has an older one.
+/// The node's cluster, and its committed map if the client's is outdated.
 #[derive(Serialize, Deserialize)]
 struct MapResponse {
     cluster: Option<ClusterId>,
@@ -56,7 +59,7 @@ struct MapResponse {
 }
 
 impl KnownMap {
-    /// Asks for a newer one.
+    /// The request for a newer map.
     pub(crate) fn query(&self) -> impl Serialize + use<> {
         MapRequest {
             cluster: self.cluster,
@@ -64,7 +67,7 @@ impl KnownMap {
         }
     }
 
-    /// What is known after the answer. `None`: the bytes are no answer.
+    /// The cache after applying a response. Returns `None` if the response is malformed.
     pub(crate) fn updated(&self, response: &[u8]) -> Option<Self> {
         let response: MapResponse = decode(response)?;
         let Some(map) = response.map else {
@@ -77,7 +80,7 @@ impl KnownMap {
     }
 }
 
-/// Tells a client the map in force; `None`: the bytes are no question.
+/// Serves a client's request for the committed map. Returns `None` if the request is malformed.
 pub(crate) fn serve_map(node: &Node, request: &[u8]) -> Option<Bytes> {
     let request: MapRequest = decode(request)?;
     let cluster = node.status.load().cluster;
@@ -90,7 +93,7 @@ pub(crate) fn serve_map(node: &Node, request: &[u8]) -> Option<Bytes> {
     }))
 }
 
-/// The member's side; `None`: the bytes are no question.
+/// The member's side of a long poll. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     let request: Observation = decode(request)?;
     let mut changes = node.changes.subscribe();
@@ -105,7 +108,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
             }
         }
     };
-    // In the end it is answered either way, so that a silent member is noticed.
+    // Respond even without a change, so that the requester can detect a dead member.
     let _ = node.environment.timeout(LONG_POLL_TIMEOUT, change).await;
     let routes = node.routes.load();
     let newer = routes.map.index() > request.map_index;
@@ -117,7 +120,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     Some(encode(&response))
 }
 
-/// The non-member's side: asks one member after another, for as long as the node runs.
+/// The non-member's side: long-polls a member for as long as the node runs, and moves to the next one after a failure.
 pub(crate) async fn follow(node: Arc<Node>, inputs: mpsc::UnboundedSender<Input>) {
     let mut at = 0;
     while !node.is_stopped() {
@@ -140,7 +143,7 @@ pub(crate) async fn follow(node: Arc<Node>, inputs: mpsc::UnboundedSender<Input>
     }
 }
 
-/// Those who have a log, and are there.
+/// The present nodes that have a log.
 fn members(node: &Node) -> Vec<PeerAddr> {
     let status = node.status.load();
     let members = status

@@ -1,7 +1,7 @@
-//! Operators' orders, from any node or client (rules M14, M15).
+//! Orders (administrative commands of an operator), from any node or client (rules M14, M15).
 //!
-//! An order says what is to be, so repeating it does no harm: it goes to the leader again and again, whoever that is by then, until it
-//! is in the log. From then on its progress is only looked at: a later order of somebody else stands.
+//! An order names a desired state, so it is idempotent. It is resent to the current leader until it is in the log. After that
+//! only its progress is queried, so that it does not override a later order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,26 +18,27 @@ use crate::types::ids::{NodeId, PeerAddr};
 use crate::types::orders::{Order, OrderError, Progress};
 use crate::wire::{Rpc, StreamKind, decode, encode};
 
-/// How long to wait until an order is carried out: 60 s, enough for the drain of a node whose guards are held for too long.
+/// Timeout for an order to complete: 60 s, enough to drain a node whose guards are held for too long.
+#[doc(alias = "ORDER_TIMEOUT")]
 pub const ORDER_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a client waits for the node that it asks: that, and a generous round trip.
+/// How long a client waits for a node: [`ORDER_DEADLINE`] plus a generous round trip.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
-/// After how long the leader is asked again how far it is.
+/// How often the leader is polled for progress.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long it may take to answer.
+/// Timeout of one request to the leader, or to a node that should leave.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From this version of the protocol on, leaders take orders.
+/// The first protocol version in which leaders accept orders.
 const ORDERS_VERSION: u8 = 2;
 
-/// Has an order carried out, and waits until it is.
+/// Submits an order and waits until it is complete.
 pub(crate) async fn give(node: &Arc<Node>, order: Order) -> Result<(), OrderError> {
     let done = until_done(node, &order);
     let result = node.environment.timeout(ORDER_DEADLINE, done).await;
     result.unwrap_or(Err(OrderError::NotDone(ORDER_DEADLINE)))
 }
 
-/// What a node asks the leader: to carry an order out, or only how far it is.
+/// A node's request to the leader: execute an order, or only report its progress.
 #[derive(Serialize, Deserialize)]
 struct OrderRequest {
     order: Order,
@@ -86,7 +87,7 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
         match progress {
             Progress::Done => return Ok(()),
             Progress::Refused(error) => return Err(error),
-            // Given again, it would take the place of what somebody else has ordered since.
+            // Resending it now could override a later order.
             Progress::Stands => request.query_only = true,
             Progress::Going if request.query_only => return Err(OrderError::Overruled),
             Progress::Going | Progress::Unknown => {}
@@ -97,7 +98,7 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
     }
 }
 
-/// Whether somebody else leads than at first, or the one who is to.
+/// Whether a step-down is complete: the requested node leads or, if none was requested, the leader has changed.
 fn has_stepped_down(order: &Order, first_leader: &NodeId, leader: &NodeId) -> bool {
     match order {
         Order::StepDown { to: Some(to) } => leader == to,
@@ -106,7 +107,7 @@ fn has_stepped_down(order: &Order, first_leader: &NodeId, leader: &NodeId) -> bo
     }
 }
 
-/// The leader's side: begins to carry the order out, and sees how far it is.
+/// The leader's side: starts the order, unless this is only a query, and returns its progress.
 async fn execute(node: &Arc<Node>, request: &OrderRequest) -> Progress {
     let (done, progress) = oneshot::channel();
     let OrderRequest { order, query_only } = request;
@@ -123,7 +124,7 @@ async fn execute(node: &Arc<Node>, request: &OrderRequest) -> Progress {
     progress
 }
 
-/// Has a node that runs hand its shards over and leave by itself. A leader hands leadership over first: the next one goes on.
+/// Tells a running node to hand its shards over and leave. If that is the leader, it steps down and its successor continues.
 async fn request_leave(node: &Arc<Node>, target: &NodeId) {
     if *target == node.instance.node {
         let _ = node.commands.send(Command::StepDown);
@@ -139,11 +140,12 @@ async fn request_leave(node: &Arc<Node>, target: &NodeId) {
     };
     let response = query::<()>(&node.rpc, &to, StreamKind::Leave, &(), PEER_TIMEOUT);
     if let Err(error) = response.await {
-        tracing::debug!(node = %node.instance, %target, %error, "a node that is to leave was not reached");
+        tracing::debug!(node = %node.instance, %target, %error, "could not reach the node that should leave");
     }
 }
 
-/// The side that is asked; `None`: the bytes are no order. A node hands on what somebody else has ordered, to the leader.
+/// The receiving side. A node sends this only to the leader. A client's order is authorized here and then forwarded. Returns
+/// `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
     if from.kind == PeerKind::Node {
         return Some(encode(&execute(node, &decode(request)?).await));
@@ -153,11 +155,11 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Opti
         node.counters.add("orders of others than operators refused");
         return Some(encode(&Err::<(), _>(OrderError::NotAllowed)));
     }
-    tracing::info!(node = %node.instance, operator = %from.instance.node, ?order, "an operator's order");
+    tracing::info!(node = %node.instance, operator = %from.instance.node, ?order, "received an operator's order");
     Some(encode(&give(node, order).await))
 }
 
-/// The leader says that an operator wants this node to leave.
+/// Serves the leader's request that this node leave, on an operator's order.
 pub(crate) fn leave(node: &Node) -> Bytes {
     let (done, _) = oneshot::channel();
     let _ = node.commands.send(Command::Leave(done));

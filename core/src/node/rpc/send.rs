@@ -1,4 +1,4 @@
-//! The side that asks: one question, one answer.
+//! The sending side of simple RPCs.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::wire::{Rpc, RpcError, StreamKind, decode, encode};
 
-/// Why a question has no answer, as people are told it.
+/// Why a query got no response, worded for users.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
-    /// It was not sent.
+    /// The request was not sent.
     #[error("{0}")]
     NotSent(String),
-    /// It may have been heard.
+    /// The request may have been received.
     #[error("{0}")]
     Lost(String),
 }
 
-/// Asks a node one question.
+/// Sends one request and decodes the response.
 pub(crate) async fn query<T: DeserializeOwned>(
     rpc: &Rpc,
     to: &PeerAddr,
@@ -32,7 +32,7 @@ pub(crate) async fn query<T: DeserializeOwned>(
     query_with(rpc, to, kind, request, timeout, |response| decode(response)).await
 }
 
-/// As [`query`], for an answer that is read in a way of its own.
+/// Like [`query`], with a custom decoder.
 pub(crate) async fn query_with<T>(
     rpc: &Rpc,
     to: &PeerAddr,
@@ -46,13 +46,13 @@ pub(crate) async fn query_with<T>(
     let call = rpc.call(to, kind, encode(request), MAX_FRAME_BYTES, timeout);
     match call.await {
         Ok((_, response)) => read(&response)
-            .ok_or_else(|| lost("its answer cannot be read; does it run another release?")),
+            .ok_or_else(|| lost("its response is malformed; it may run an incompatible release")),
         Err(RpcError::NotSent(reason)) => Err(QueryError::NotSent(reason.describe(addr, timeout))),
         Err(RpcError::Lost(reason)) => Err(lost(&reason.to_string())),
     }
 }
 
-/// Tells the leader something, if one is known. Whether it heard is seen from what comes of it. `false`: this node leads.
+/// Sends a request to the leader, if one is known, and ignores the response. Returns `false` if this node is the leader.
 pub(super) async fn send_to_leader(
     node: &Node,
     kind: StreamKind,
@@ -71,7 +71,7 @@ pub(super) async fn send_to_leader(
             .rpc
             .call(peer, kind, encode(request), MAX_FRAME_BYTES, timeout);
         if let Err(error) = call.await {
-            tracing::debug!(node = %node.instance, %leader, ?kind, %error, "the leader was not reached");
+            tracing::debug!(node = %node.instance, %leader, ?kind, %error, "could not reach the leader");
         }
     }
     true

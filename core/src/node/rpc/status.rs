@@ -15,10 +15,10 @@ use crate::types::ids::{Instance, MemberKind, NodeId, PeerAddr};
 use crate::types::orders::Orders;
 use crate::wire::StreamKind;
 
-/// How long a node may take to tell another one its status.
+/// Timeout for another node's status.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The node at this moment.
+/// The node's current status.
 pub(crate) fn of(node: &Node) -> NodeStatus {
     let status = node.status.load();
     let routes = node.routes.load();
@@ -122,11 +122,11 @@ fn endpoints(status: &Status) -> BTreeMap<String, BTreeMap<NodeId, String>> {
     endpoints
 }
 
-/// What all nodes say of themselves that answer.
+/// The status of this node and of every other node that responds.
 pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
     let members = node.status.load().members.clone();
     let others = members.values().filter(|member| {
-        // Who is suspected may still answer, and who was lost does not.
+        // A suspected node may still respond. A failed one does not.
         member.is_present() && member.instance != node.instance
     });
     let queries = others.map(|member| async {
@@ -149,7 +149,7 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
     all
 }
 
-/// The answer to whoever asks.
+/// Responds with the status, encoded for the requester's protocol version.
 pub(crate) fn serve(node: &Node, version: u8) -> Bytes {
     encode_for(of(node), version)
 }

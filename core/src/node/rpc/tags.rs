@@ -1,4 +1,5 @@
-//! A node's tags, which are too large for gossip: that carries their version, and whoever has an older one pulls them.
+//! Pulling a node's tags. They are too large for gossip, which carries only their version. A node with an older version pulls
+//! them.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use crate::types::ids::PeerAddr;
 use crate::types::tags::Tags;
 use crate::wire::{StreamKind, decode, encode};
 
-/// How long fetching a node's tags may take.
+/// Timeout for pulling a node's tags.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Largest answer: [`MAX_TAGS_BYTES`](crate::limits::MAX_TAGS_BYTES) and their framing.
+/// Largest response: [`MAX_TAGS_BYTES`](crate::limits::MAX_TAGS_BYTES) plus framing.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 /// Fetches a node's tags and their version.
@@ -28,7 +29,7 @@ pub(crate) async fn pull_tags(node: &Node, from: &PeerAddr) -> Option<(u64, Tags
     tags
 }
 
-/// This node's own.
+/// Responds with this node's tags and their version.
 pub(super) fn serve(node: &Node) -> Bytes {
     let status = node.status.load();
     let version = status

@@ -1,7 +1,7 @@
-//! Setting the weights of the shards, from any node.
+//! Setting the shards' weights, from any node.
 //!
-//! A request has the weights of all shards, so repeating it does no harm: it goes to the leader again and again,
-//! whoever that is by then, until a map with these weights is in force here.
+//! A request contains the weights of all shards, so it is idempotent. It is resent to the current leader until this node sees a
+//! committed map with these weights.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use crate::types::limits::MAX_WEIGHT;
 use crate::types::shard_map::ShardMap;
 use crate::wire::{StreamKind, decode};
 
-/// How long to wait until new weights are in force: 30 s, longer than a hand-over that waits for drains.
+/// Timeout for new weights to be committed: 30 s, longer than a hand-over that waits for drains.
+#[doc(alias = "WEIGHTS_TIMEOUT")]
 pub const WEIGHTS_DEADLINE: Duration = Duration::from_secs(30);
-/// After how long the leader is asked again: it may have been deposed before it proposed them.
+/// How often the request is resent. The leader may have been deposed before it proposed the weights.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why the weights of the shards could not be set.
@@ -43,9 +44,12 @@ pub enum WeightsError {
         /// Its weight.
         weight: u32,
     },
-    /// The weights were not in force in time, or others replaced them at once. They may still come into force: try
-    /// again, or look at [`ShardMap::weights`].
-    #[error("the weights are not in force after {0:?}, but may still come: is there a leader?")]
+    /// The weights were not committed in time, or others replaced them at once. They may still be committed: retry, or check
+    /// [`ShardMap::weights`].
+    #[doc(alias = "NotCommitted")]
+    #[error(
+        "the weights were not committed within {0:?}, but still may be: check that there is a leader"
+    )]
     NotInForce(Duration),
     /// The node has stopped.
     #[error("the node has stopped")]
@@ -55,7 +59,7 @@ pub enum WeightsError {
 #[derive(Serialize, Deserialize)]
 struct WeightsRequest(Option<Vec<u32>>);
 
-/// Weights that are all equal are the same as none.
+/// Equal weights are the same as no weights.
 fn normalize(weights: &[u32]) -> Option<&[u32]> {
     let all_equal = weights.windows(2).all(|pair| pair[0] == pair[1]);
     (!all_equal).then_some(weights)
@@ -78,7 +82,7 @@ fn check(weights: &[u32], map: &ShardMap) -> Result<(), WeightsError> {
     Ok(())
 }
 
-/// Asks for the weights and waits until a map with them is in force here.
+/// Requests the weights and waits until this node sees a committed map with them.
 pub(crate) async fn set(node: &Arc<Node>, weights: &[u32]) -> Result<(), WeightsError> {
     let result = async {
         let mut changes = node.changes.subscribe();
@@ -114,7 +118,7 @@ fn is_committed(weights: &[u32], map: &ShardMap) -> bool {
     map.shards() != 0 && map.weights().map(|weights| &weights[..]) == normalize(weights)
 }
 
-/// Asks the leader, if one is known. Whether it heard is seen from the map.
+/// Sends the request to the leader, if one is known. Only the map shows whether it took effect.
 async fn request_change(node: &Node, weights: Option<&[u32]>) {
     let request = WeightsRequest(weights.map(<[u32]>::to_vec));
     if !send_to_leader(node, StreamKind::Weights, &request, RETRY_INTERVAL).await {
@@ -128,8 +132,7 @@ async fn submit(node: &Node, weights: Option<Arc<[u32]>>) {
     let _ = submitted.await;
 }
 
-/// The leader's side; `None`: the bytes are no weights. A node that does not lead (any more) answers, too, and does
-/// nothing.
+/// The leader's side. A node that is not the leader responds too, but does nothing. Returns `None` if the request is invalid.
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     let WeightsRequest(weights) = decode(request)?;
     let map = node.routes.load().map.clone();

@@ -1,4 +1,4 @@
-//! The same for programs that want no metrics.
+//! No-op metrics, used without the `metrics` feature.
 
 use std::time::Duration;
 

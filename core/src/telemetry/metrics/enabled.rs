@@ -1,6 +1,6 @@
-//! Metrics by Prometheus' conventions. All have the label `node`, since several nodes may run in one process.
+//! Metrics that follow Prometheus' conventions. All have the label `node`, since several nodes may run in one process.
 //!
-//! What happens often has handles, which cost an atomic addition; what is at the moment is looked up once a second.
+//! Frequent events use cached handles, which cost one atomic addition. Gauges are sampled once a second.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 use crate::types::work::Worked;
 
-/// How often the state is looked up. Exporters are seldom asked more often.
+/// How often the gauges are sampled. Exporters are rarely scraped more often.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const STATES: [NodeState; 7] = [
@@ -49,16 +49,16 @@ const MEMBER_STATES: [MemberState; 5] = [
     MemberState::Failed,
 ];
 
-/// What a node records. The recorder must be there before the node.
+/// A node's metric handles. The recorder must be installed before the node starts.
 pub(crate) struct Metrics {
     node: String,
-    /// Calls that this node has answered itself, those that others have answered, and those that nobody has.
+    /// By [`Responder`], labelled with [`OWNERS`].
     calls: [Calls; 3],
     requests: [Counter; 3],
     request_seconds: Histogram,
     wait_seconds: Histogram,
     phases: [Histogram; 3],
-    /// When the state was looked up last, on the node's clock.
+    /// When the gauges were last sampled, in nanoseconds on the monotonic clock.
     sampled: AtomicU64,
 }
 
@@ -108,7 +108,7 @@ impl Metrics {
         }
     }
 
-    /// A call that this node has delivered has ended, its own or a client's.
+    /// Records the outcome of a call that this node delivered, for itself or for a client.
     pub(crate) fn record_call(
         &self,
         environment: &Environment,
@@ -128,7 +128,7 @@ impl Metrics {
         }
     }
 
-    /// A service begins to work on a request.
+    /// The start time of a request, for [`record_request`](Self::record_request).
     pub(crate) fn begin(&self, environment: &Environment) -> Time {
         environment.now()
     }
@@ -150,12 +150,12 @@ impl Metrics {
             .record(environment.now().since(started_at));
     }
 
-    /// A phase of the hand-over of some shards has ended.
+    /// Records how long a hand-over phase took for some shards.
     pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         self.phases[phase as usize].record(took);
     }
 
-    /// Records what the node is, if it is time for that.
+    /// Updates the gauges, if [`SAMPLE_INTERVAL`] has passed.
     pub(crate) fn sample<'a>(
         &self,
         environment: &Environment,
@@ -270,16 +270,16 @@ fn describe() {
         ),
         ("funk_leader_known", "Whether the node knows a leader"),
         ("funk_raft_term", "Raft term; it grows with each election"),
-        ("funk_map_index", "Log index of the shard map in force"),
+        ("funk_map_index", "Log index of the committed shard map"),
         ("funk_map_pending", "Whether shards are being handed over"),
         ("funk_shards", "Shards of the cluster"),
         (
             "funk_shards_owned",
-            "Shards that the node owns by the map in force",
+            "Shards that the node owns in the committed map",
         ),
         (
             "funk_shards_held",
-            "Shards that the services of the node have, those on their way in or out included",
+            "Shards that the node's services hold, including those being acquired or released",
         ),
         ("funk_load_owned", "Weight of the shards that the node owns"),
         (
@@ -288,20 +288,17 @@ fn describe() {
         ),
         (
             "funk_warnings",
-            "What an operator should see to; the status says what",
+            "Warnings for the operator; the status lists them",
         ),
     ];
     for (name, text) in gauges {
         describe_gauge!(name, text);
     }
     let seconds = [
-        (
-            "funk_lease_left_seconds",
-            "How long the node may serve without hearing from the others",
-        ),
+        ("funk_lease_left_seconds", "Time left on the node's lease"),
         (
             "funk_round_trip_seconds",
-            "Typical time until the slowest other node answers",
+            "Typical time until the slowest other node responds",
         ),
         (
             "funk_log_write_seconds",
@@ -328,11 +325,11 @@ fn describe() {
     let histograms = [
         (
             "funk_call_duration_seconds",
-            "Time from a call to its answer",
+            "Time from a call to its response",
         ),
         (
             "funk_call_wait_seconds",
-            "Time that calls waited for an owner, if the first one that was asked could not take them",
+            "Time that calls waited for an owner, if their first attempt failed",
         ),
         (
             "funk_request_duration_seconds",

@@ -1,4 +1,4 @@
-//! What a node records through the `metrics` facade. Without the feature of that name, nothing.
+//! A node's metrics, recorded through the `metrics` facade. Without the feature of that name they are no-ops.
 
 #[cfg(not(feature = "metrics"))]
 mod disabled;
@@ -17,10 +17,10 @@ use crate::engine::Engine;
 use crate::types::ids::Instance;
 use crate::types::shard_map::ShardMap;
 
-/// What only the engine knows.
+/// The state from which the gauges are set.
 #[cfg_attr(
     not(feature = "metrics"),
-    allow(dead_code, reason = "nobody records it")
+    allow(dead_code, reason = "only the metrics read it")
 )]
 pub(crate) struct Sample<'a> {
     pub(crate) engine: &'a Engine,
@@ -28,6 +28,6 @@ pub(crate) struct Sample<'a> {
     pub(crate) status: NodeStatus,
     pub(crate) map: Arc<ShardMap>,
     pub(crate) connections: usize,
-    /// Shards that are held, or on their way in or out.
+    /// Shards that are being acquired, held or released.
     pub(crate) held: usize,
 }

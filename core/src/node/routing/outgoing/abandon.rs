@@ -10,15 +10,17 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{PeerAddr, ShardId};
 use crate::types::time::Time;
 
-/// Whether the owner has gone, or given the shard up, since it was looked up.
+/// Whether the owner has become unreachable or lost the shard since it was looked up.
 pub(super) fn is_outdated(node: &Node, shard: ShardId, owner: &Owner) -> bool {
     let routes = node.routes.load();
     let is_gone = routes.unreachable.contains(&owner.instance.node);
     (is_gone || routes.map.epoch(shard) > owner.epoch) && !mutated(Mutant::SentToFormerOwner)
 }
 
-/// Resolves when waiting for this owner is no use any more: it is suspect, or it had time for a last word since the shard got a
-/// newer epoch, or the owner has left or got another address (rule C7).
+/// Resolves, with the reason, when the caller should stop waiting for this owner (rule C7).
+///
+/// That is at once if the owner is suspected, or if the call is idempotent and a newer map has dropped the owner as dead. It is
+/// after [`FINAL_RESPONSE_TIMEOUT`] if the shard's epoch has changed, or the owner has left or changed its address.
 pub(super) async fn abandoned(
     node: &Arc<Node>,
     shard: ShardId,
@@ -36,7 +38,7 @@ pub(super) async fn abandoned(
             is_gone && routes.leaving.contains(name) && !mutated(Mutant::GoodbyeEndsCalls);
         let has_passed = routes.map.epoch(shard) > owner.epoch;
         if is_gone && !has_left || is_idempotent && has_passed && routes.has_dropped(name) {
-            return format!("{name} fell silent");
+            return format!("{name} stopped responding");
         }
         let now = node.environment.now();
         let has_moved = routes.has_moved(addr);
@@ -44,9 +46,9 @@ pub(super) async fn abandoned(
             let until: Time = *final_response_until.get_or_insert(now + FINAL_RESPONSE_TIMEOUT);
             if until <= now {
                 return match (has_moved, has_left) {
-                    (true, _) => format!("{name} got another address meanwhile"),
+                    (true, _) => format!("{name} changed its address"),
                     (_, true) => format!("{name} has left"),
-                    _ => format!("shard {shard} went to another owner meanwhile"),
+                    _ => format!("shard {shard} moved to another owner"),
                 };
             }
             let waited = node
@@ -54,10 +56,10 @@ pub(super) async fn abandoned(
                 .timeout(until.since(now), changes.changed());
             waited.await.unwrap_or(Ok(()))
         } else if node.open_calls.are_closed() {
-            // A node that has left hears no gossip any more.
-            // Seldom needed, so it takes no room in the future of every call.
+            // A node that has left receives no gossip, so it probes the owner itself. Boxed to keep the future of every call
+            // small.
             if !Box::pin(is_reachable(node, addr)).await {
-                return format!("{} fell silent", owner.instance.node);
+                return format!("{} stopped responding", owner.instance.node);
             }
             let waited = node
                 .environment
@@ -72,7 +74,7 @@ pub(super) async fn abandoned(
     }
 }
 
-/// Whether the node at this address answers a question that costs it nothing.
+/// Whether the node at this address responds to a probe.
 async fn is_reachable(node: &Node, addr: &PeerAddr) -> bool {
     let responds = links::responds(node, addr);
     node.environment

@@ -1,4 +1,4 @@
-//! One copy of a call on its way to the owner and back, directly or through a relay.
+//! One attempt of a call: the request to the owner and its response, directly or through a relay.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::wire::{PooledStream, RpcError, decode, decode_shared, encode};
 pub(super) struct Exchange<'a> {
     /// The relay, if the owner cannot be reached directly.
     pub(super) via: Option<&'a PeerAddr>,
-    /// Whether the owner can tell copies from new calls; one of version 1 cannot.
+    /// Whether the owner deduplicates attempts. In protocol version 1 it does not.
     pub(super) is_exact: bool,
     pub(super) is_sent: &'a mut bool,
 }
@@ -56,14 +56,14 @@ impl Exchange<'_> {
         };
         let malformed = || {
             node.counters.add("malformed call responses");
-            format!("the answer of {} cannot be read", owner.instance.node)
+            format!("malformed response from {}", owner.instance.node)
         };
         let _permit = node.rpc.acquire(to, Some(&*delivery.request.service)).await;
         loop {
             let mut line = self.line(node, to).await?;
-            // Connecting takes time. Whatever is sent to an owner that has gone meanwhile may end as ambiguous (rule C7).
+            // Connecting takes time. Sending to an owner that has gone meanwhile could make the call ambiguous (rule C7).
             if is_outdated(node, message.shard, owner) {
-                return Err("it has gone, or given the shard up".to_owned());
+                return Err("it is gone or no longer owns the shard".to_owned());
             }
             let (peer, is_used) = (line.peer.clone(), line.is_used());
             let now = node.environment.now();
@@ -94,11 +94,11 @@ impl Exchange<'_> {
                     .environment
                     .timeout(CLOCK_QUERY_TIMEOUT, response)
                     .await;
-                let response = response.ok_or("it did not report its clock in time")?;
+                let response = response.ok_or("the query for its clock timed out")?;
                 let (reading, instance) = response.map_err(describe)?;
                 let received_at = node.environment.now();
                 node.clocks.record(&instance, reading, received_at);
-                // Otherwise it leads to a run that has gone.
+                // Otherwise the stream leads to an earlier incarnation.
                 if peer.instance == instance {
                     node.calls.checkin(to, line);
                 }
@@ -112,7 +112,7 @@ impl Exchange<'_> {
             };
             let request = encode(&(&message, ticket, delivery.context()));
             let response = match line.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
-                // It had ended before.
+                // The pooled stream was already closed.
                 Err(RpcError::NotSent(_)) if is_used => continue,
                 response => response.map_err(describe)?,
             };

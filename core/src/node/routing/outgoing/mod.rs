@@ -1,8 +1,7 @@
-//! The caller's side: find the owner, ask it, follow the shard where it goes, until the deadline.
+//! The caller's side: finds the owner, sends the call, and retries as the shard moves, until the deadline.
 //!
-//! All copies of a call have one identity, and each is sent for one epoch of its shard. While that epoch stands, a lost
-//! answer is asked for again; when it has passed, nothing that was sent for it is executed any more. "Calls" in
-//! `docs/protocol.md` has the rules.
+//! All attempts of a call share one id, and each is sent for one epoch of the shard. While that epoch is current, a retry
+//! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 in `docs/protocol.md`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -33,20 +32,20 @@ use exchange::Exchange;
 mod abandon;
 mod exchange;
 
-/// First pause before the same owner is asked again; doubles up to [`MAX_BACKOFF`]. Any change of routes ends it.
+/// Initial backoff between attempts. It doubles up to [`MAX_BACKOFF`], and any change of routes cuts it short.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-/// Longest pause between two attempts.
+/// Maximum backoff between attempts.
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
-/// The same while the shard is being handed over: the next map ends it. Thousands of calls may wait for that.
+/// Backoff during a hand-over. Long, because thousands of calls may be waiting, and the next map wakes them anyway.
 const HAND_OVER_BACKOFF: Duration = Duration::from_millis(500);
 
 /// A call that this node delivers.
 pub(super) struct Delivery<'a> {
     pub(super) request: &'a Request,
     pub(super) caller: Caller,
-    /// When it ends, done or not, on this node's clock.
+    /// The deadline, on this node's clock.
     pub(super) until: Time,
-    /// A client's call: it comes with an identity, and is delivered for the epoch that the client names, or not at all.
+    /// Set for a client's call, which has its own id and is delivered only for the epoch that the client names.
     pub(super) client: Option<ClientCall>,
 }
 
@@ -59,36 +58,36 @@ impl Delivery<'_> {
     }
 }
 
-/// What a client says of its call.
+/// The parameters that a client chose for its call.
 #[derive(Clone, Copy)]
 pub(super) struct ClientCall {
     pub(super) id: CallId,
     pub(super) cluster: ClusterId,
     pub(super) epoch: Epoch,
-    /// The map by which the client knows the epoch.
+    /// The map from which the client took the epoch.
     pub(super) map: LogIndex,
-    /// How long it waits yet at most.
+    /// The time left until the client's deadline.
     pub(super) left: Duration,
 }
 
-/// How far a call has come.
+/// The state of a call across its attempts.
 pub(super) struct Progress {
     pub(super) waited_for: Cow<'static, str>,
-    /// Whether a copy is on its way or being executed, at this moment.
+    /// Whether an attempt is in flight or executing right now.
     pub(super) is_sent: bool,
-    /// An earlier copy may have been executed.
+    /// Set if an earlier attempt may have executed.
     pub(super) maybe_executed: Option<MaybeExecuted>,
-    /// Identity of a call that was sent to another node.
+    /// The call's id, allocated when it is first sent to another node.
     slot: Option<CallSlot>,
-    /// Once an owner had no service of this name: until when there may yet be one.
+    /// Until when to wait for the service to be registered. Set when an owner first reports it missing.
     service_until: Option<Time>,
     pub(super) stats: CallStats,
 }
 
-/// A copy that may have been executed.
+/// An attempt that may have executed.
 #[derive(Clone, Debug)]
 pub(super) struct MaybeExecuted {
-    /// For which epoch it was sent: while that stands, the owner can still tell.
+    /// The epoch that it was sent for. While that epoch is current, the owner knows the outcome.
     pub(super) epoch: Epoch,
     pub(super) reason: String,
 }
@@ -96,28 +95,28 @@ pub(super) struct MaybeExecuted {
 /// How a delivery ended.
 pub(super) enum Delivered {
     Result(Result<Answer, CallError>),
-    /// The shard has another epoch than the client's call was sent for.
+    /// The shard's epoch differs from the one that the client named.
     EpochPassed,
 }
 
-/// What one attempt led to.
+/// The outcome of one attempt.
 enum Attempt {
     Done(Result<Answer, CallError>),
-    /// Certainly not executed: wait for a change, then look again.
+    /// Not executed. Retry after a change or a backoff.
     Wait(Cow<'static, str>),
-    /// Certainly not executed: the owner does not serve the shard now.
+    /// Not executed: the owner does not serve the shard now.
     NotServing,
-    /// Certainly not executed: this run owns the shard by a newer map than ours.
+    /// Not executed: a newer map than ours names this owner.
     Redirect(Owner),
-    /// Certainly not executed, and no copy of this identity will be under this epoch: the owner has no such service.
+    /// Not executed: the owner has no such service. No attempt with this id will execute under this epoch.
     NoSuchService(NodeId),
-    /// It may have been executed, or be executed yet. The owner can tell as long as it has the shard.
+    /// May have executed, or may still execute. The owner knows the outcome for as long as it has the shard.
     Lost(MaybeExecuted),
-    /// It may have been executed, and has ended.
+    /// May have executed, and is no longer running.
     Interrupted(MaybeExecuted),
-    /// The client must send it anew.
+    /// The client must resend the call for the current epoch.
     EpochPassed,
-    /// This node has left, and hears of no other owner any more.
+    /// This node has left the cluster and will not learn of another owner.
     Stopped,
 }
 
@@ -127,7 +126,7 @@ impl Attempt {
     }
 }
 
-/// Whom to ask.
+/// The target of an attempt.
 #[derive(Clone)]
 struct Owner {
     instance: Instance,
@@ -147,7 +146,7 @@ impl Progress {
         }
     }
 
-    /// The error of a call that was certainly not executed, unless an earlier copy may have been.
+    /// Returns `error`, which means "not executed", or an ambiguous error if an earlier attempt may have executed.
     fn final_error(self, error: CallError) -> CallError {
         match self.maybe_executed {
             Some(maybe_executed) => {
@@ -157,12 +156,12 @@ impl Progress {
         }
     }
 
-    /// Rule C6, for an owner that has no such service: whether the caller is to hear of it. Otherwise it is asked again, by a new
-    /// call.
+    /// Rule C6: handles an owner that has no such service. Returns whether to fail the call. Otherwise it is retried under a
+    /// new id.
     fn record_missing_service(&mut self, delivery: &Delivery<'_>, now: Time) -> bool {
         self.slot = None;
         if !delivery.request.idempotent {
-            // Had an earlier copy been executed, the owner would have given its answer.
+            // If an earlier attempt had executed, the owner would have returned its response.
             self.maybe_executed = None;
         }
         let timeout = match delivery.client {
@@ -173,7 +172,7 @@ impl Progress {
         now >= until && self.maybe_executed.is_none()
     }
 
-    /// What the caller is told when its time is up.
+    /// The error to return when the deadline has passed.
     pub(super) fn timed_out(mut self) -> CallError {
         if self.is_sent && self.maybe_executed.is_none() {
             return CallError::Ambiguous(
@@ -185,7 +184,8 @@ impl Progress {
     }
 }
 
-/// Delivers the request to the owner of its shard and brings back the answer.
+/// Delivers the request to the owner of its shard and returns the response. `parent` is the call that the calling service is
+/// serving, if any.
 pub(crate) async fn call(
     node: &Arc<Node>,
     mut request: Request,
@@ -201,7 +201,7 @@ pub(crate) async fn call(
     result
 }
 
-/// The same for somebody else, with this node as the origin.
+/// Like [`call`], on behalf of `caller`, with this node as the origin.
 pub(super) async fn call_for(
     node: &Arc<Node>,
     request: Request,
@@ -231,7 +231,7 @@ pub(super) async fn call_for(
     (result, stats)
 }
 
-/// Tries until there is a result. To be ended from outside when the call's time is up.
+/// Retries until there is a result. The caller enforces the deadline by dropping the future.
 pub(super) async fn deliver(
     node: &Arc<Node>,
     delivery: &Delivery<'_>,
@@ -254,7 +254,7 @@ pub(super) async fn deliver(
         let attempt = attempt(node, delivery, progress, redirect.take()).await;
         progress.is_sent = false;
         progress.waited_for = match attempt {
-            // A copy that may have been executed, or may be yet, is not given up for an obstacle in the way of another.
+            // While an earlier attempt's outcome is unknown, a retryable error must not end the call.
             Attempt::Done(Err(error))
                 if progress.maybe_executed.is_some() && error.is_retryable() =>
             {
@@ -272,7 +272,7 @@ pub(super) async fn deliver(
             }
             Attempt::Interrupted(maybe_executed) | Attempt::Lost(maybe_executed) => {
                 progress.maybe_executed = Some(maybe_executed);
-                "an owner that answers".into()
+                "an owner that responds".into()
             }
             Attempt::Wait(reason) => reason,
             Attempt::NoSuchService(owner) => {
@@ -294,7 +294,7 @@ pub(super) async fn deliver(
             }
         };
         if redirect.is_some() {
-            // One hop more; a second redirect in a row waits like everything else.
+            // Follow one redirect at once. A second in a row backs off like any other retry.
             if std::mem::replace(&mut backoff, MAX_BACKOFF) != MAX_BACKOFF {
                 continue;
             }
@@ -317,7 +317,7 @@ pub(super) async fn deliver(
     }
 }
 
-/// Looks up the owner and asks it, once.
+/// Looks up the owner and makes one attempt.
 async fn attempt(
     node: &Arc<Node>,
     delivery: &Delivery<'_>,
@@ -384,7 +384,7 @@ async fn attempt(
     call_remote(node, delivery, progress, &peer, owner, (shard, key)).await
 }
 
-/// Rule C3: whether the call may be sent for this epoch of its shard.
+/// Rule C3: returns the attempt's outcome if the call must not be sent for this epoch.
 fn check_epoch(
     node: &Node,
     delivery: &Delivery<'_>,
@@ -400,7 +400,7 @@ fn check_epoch(
         && maybe_executed.epoch < epoch
         && !delivery.request.idempotent
     {
-        // Nobody can tell any more, and nobody executes it any more.
+        // The earlier attempt can no longer execute, and no node knows its outcome.
         return Some(Attempt::Interrupted(maybe_executed.clone()));
     }
     match &delivery.client {
@@ -440,7 +440,7 @@ async fn call_local(
                 until: delivery.until,
                 idempotent: delivery.request.idempotent,
             };
-            // Copies of it may come by way of other nodes, and ask for the answer when this one is given up.
+            // Keep executing if this future is dropped: a duplicate may arrive through another node and need the response.
             let (node, own) = (node.clone(), node.clone());
             let retain_until = latest_after(node.environment.now(), client.left);
             let executed =
@@ -507,7 +507,7 @@ async fn call_remote(
     }
     let (is_exact, is_sent) = (exchange.is_exact, progress.is_sent);
     if result.is_err() && !is_sent && node.open_calls.are_closed() {
-        // The owner has gone, too: a node that has left does not hear of that.
+        // The owner is gone too, and a node that has left does not learn of its successor.
         return Attempt::Stopped;
     }
     match result {
@@ -532,7 +532,7 @@ async fn call_remote(
     }
 }
 
-/// What the owner's word means.
+/// Maps the owner's response to the attempt's outcome.
 fn interpret(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
     let node = owner.instance.node;
     match response {
@@ -564,9 +564,9 @@ fn interpret(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
             reason,
         }),
         CallResponse::Failed(reason) => Attempt::Done(Err(CallError::Ambiguous(reason))),
-        // Its clock is a little ahead of what we know of it.
+        // The owner's clock is slightly ahead of our lower bound, so the deadline passed there first.
         CallResponse::Ended => Attempt::Done(Err(CallError::Deadline {
-            waited_for: "the owner, until its time was up".to_owned(),
+            waited_for: "the owner, which received the call too late".to_owned(),
         })),
     }
 }

@@ -1,10 +1,12 @@
-//! Settling the fate of writes that were given up (rule C5).
+//! Settles open writes, so that none can be applied after a later request on its shard (rule C5).
 //!
-//! The proposer numbers its writes. To settle those below a number it has the leader set up a *fence*: from then on the
-//! leader appends none of them any more, and then it appends an entry without effect. What was appended before is decided
-//! once that entry is applied here. What is still on its way to a leader of another term is not appended either, since a
-//! write names the term that it is for; and what such a leader had appended alone can never be committed after an entry of
-//! a later term.
+//! The proposer numbers its writes. To settle all below a number, it asks the leader for a *fence*: the leader rejects those
+//! writes from then on, and appends a no-op entry. Once the proposer has applied that entry, each earlier write has either been
+//! applied or never will be:
+//!
+//! - A write that this leader appended precedes the no-op.
+//! - A write in flight to a leader of another term is rejected, because a write names its term.
+//! - A write that an earlier leader appended only to its own log can never commit after an entry of a later term.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,20 +20,20 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ShardId, Term};
 use crate::types::time::Time;
 
-/// Pause before the leader is asked again.
+/// Backoff before a fence is requested again.
 const BACKOFF: Duration = Duration::from_millis(5);
-/// How long a fence may take before it is given up for lost. The next one may then take twice as long: the leader may be far
-/// away, its disk or its application slow.
+/// Initial timeout of a fence. It doubles after each timeout, since the leader may be far away, or its disk or application
+/// slow.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until no earlier write on the shard can be applied any more that has not been; `false`: not by `until`.
+/// Waits until the shard has no open writes. Returns `false` if `until` passes first.
 pub(crate) async fn settle(node: &Arc<Node>, shard: ShardId, until: Time) -> bool {
     let writes = &node.open_writes;
     if writes.is_settled(shard) || mutated(Mutant::OpenWritesForgotten) {
         return true;
     }
-    // It goes on if this caller gives up, for the next one: fences put up anew each time would queue up at the leader.
+    // Spawned, so that the next caller benefits if this one gives up. A new fence for each caller would queue up at the leader.
     let settled = node.environment.spawn({
         let node = node.clone();
         async move { fence_until_settled(&node, shard).await }
@@ -40,7 +42,7 @@ pub(crate) async fn settle(node: &Arc<Node>, shard: ShardId, until: Time) -> boo
     node.environment.timeout(left, settled).await.is_some() && writes.is_settled(shard)
 }
 
-/// Until nothing on the shard is open, or the node has stopped.
+/// Requests fences until the shard has no open writes or the node has stopped.
 async fn fence_until_settled(node: &Arc<Node>, shard: ShardId) {
     let writes = &node.open_writes;
     let _exclusive = writes.settling.lock().await;
@@ -53,8 +55,8 @@ async fn fence_until_settled(node: &Arc<Node>, shard: ShardId) {
             is_set = node.environment.timeout(timeout, set_fence(node, below)) => is_set,
             () = term_ended(node, term), if !mutated(Mutant::FenceWaitsForFormerLeader) => Some(false),
         };
-        // Only a timeout shows that the leader is slow. Tries without a leader fail by the dozen, and the shard is not served
-        // while a lost fence is waited for.
+        // Only a timeout shows that the leader is slow. Without a leader, dozens of attempts fail quickly, and a timeout
+        // inflated by them would keep the shard unserved after a lost fence.
         timeout = match is_set.is_none() || mutated(Mutant::RefusalsLengthenFenceWait) {
             true => (timeout * 2).min(MAX_FENCE_TIMEOUT),
             false => FENCE_TIMEOUT,
@@ -68,13 +70,13 @@ async fn fence_until_settled(node: &Arc<Node>, shard: ShardId) {
     }
 }
 
-/// Resolves when the node knows of another term.
+/// Resolves when the node learns of another term.
 async fn term_ended(node: &Node, term: Term) {
     let mut changes = node.changes.subscribe();
     while node.routes.load().leader_term == term && changes.changed().await.is_ok() {}
 }
 
-/// Whether all writes with lower numbers are decided, and what was applied of them is applied here.
+/// Requests one fence. Returns whether all writes numbered below `below` are now applied here or will never be.
 async fn set_fence(node: &Arc<Node>, below: u64) -> bool {
     let routes = node.routes.load_full();
     let (Some(leader), Some(raft)) = (&routes.leader, node.raft.load_full()) else {
@@ -96,7 +98,7 @@ async fn set_fence(node: &Arc<Node>, below: u64) -> bool {
     }
 }
 
-/// The leader's side: a guard's write, or a fence.
+/// The leader's side: appends a guarded write, or sets a fence.
 pub(super) async fn append(
     node: &Arc<Node>,
     request: ProposeRequest,
@@ -111,7 +113,8 @@ pub(super) async fn append(
         return append_in(node, Some(id.term), request).await;
     }
     {
-        // Once nobody reads it, all earlier writes are in raft's hands, which keep their order; later ones see the new number.
+        // The write lock waits until all earlier writes have reached raft, which keeps their order. Later ones see the new
+        // bound.
         let mut below = fence.write().await;
         *below = id.number.max(*below);
     }

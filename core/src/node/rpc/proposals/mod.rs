@@ -1,10 +1,10 @@
-//! Application entries on their way into the log, from any node.
+//! Proposing application entries to the log, from any node.
 //!
-//! They go to the leader, over the network if need be, and are never forwarded further (rule P1). The result is
-//! known here only once the entry was applied here, so that a node reads its own writes.
+//! A proposal goes to the leader and is never forwarded further (rule P1). It completes only once the proposer has applied the
+//! entry, so a node reads its own writes.
 //!
-//! A proposal of a guard that is given up, or whose answer is lost, is an *open write*: it may be applied yet. Before the
-//! next request on its shard is served, its fate is [settled](fences) (rule C5).
+//! A guarded proposal that is abandoned, or whose response is lost, is an *open write*: it may still be applied. It is
+//! [settled](fences) before the next request on its shard is served (rule C5).
 
 mod fences;
 mod open_writes;
@@ -28,7 +28,7 @@ pub(crate) use fences::settle;
 pub(crate) use open_writes::OpenWrites;
 use open_writes::{Write, WriteId};
 
-/// Pause before a leader is looked for again when nothing changed meanwhile.
+/// Backoff between attempts. Any change of routes cuts it short.
 const BACKOFF: Duration = Duration::from_millis(5);
 
 #[derive(Serialize, Deserialize)]
@@ -37,28 +37,27 @@ struct ProposeRequest {
     bytes: Bytes,
 }
 
-/// A request of version 2: with the identity of a guard's write.
+/// The request from protocol version 2, with the id of a guarded write.
 type IdentifiedRequest = (ProposeRequest, Option<WriteId>);
 
 #[derive(Serialize, Deserialize)]
 enum ProposeResponse {
     Applied(LogIndex, Bytes),
     Stale(StaleEpoch),
-    /// Certainly not appended.
+    /// Not appended.
     NotLeader,
-    /// Certainly not appended.
+    /// Not appended.
     Overloaded,
-    /// Perhaps appended.
+    /// May have been appended.
     Unknown(String),
-    /// Nothing that the proposer sent before can be appended any more; what was appended comes before this entry. (Since
-    /// version 2.)
+    /// The fence is set: the proposer's earlier writes either precede this entry or are rejected. Since version 2.
     Settled(LogIndex),
 }
 
-/// One try.
+/// The outcome of one attempt.
 enum Attempt {
     Done(Result<Proposed, ProposeError>),
-    /// Certainly not appended.
+    /// Not appended.
     Retry,
 }
 
@@ -132,7 +131,7 @@ async fn back_off(node: &Node, changes: &mut tokio::sync::watch::Receiver<u64>) 
     let _ = node.environment.timeout(BACKOFF, changes.changed()).await;
 }
 
-/// Has the leader append something: this node itself, or another one.
+/// Sends the request to the leader, which may be this node.
 async fn send(
     node: &Arc<Node>,
     routes: &Routes,
@@ -178,26 +177,26 @@ async fn send(
     };
     match result {
         Ok(Some(response)) => decode(&response)
-            .unwrap_or_else(|| ProposeResponse::Unknown("its answer cannot be read".into())),
-        // It cannot be asked to settle anything.
+            .unwrap_or_else(|| ProposeResponse::Unknown("its response is malformed".into())),
+        // A leader of protocol version 1 has no fences.
         Ok(None) => ProposeResponse::Settled(LogIndex(0)),
         Err(RpcError::NotSent(_)) => ProposeResponse::NotLeader,
         Err(RpcError::Lost(reason)) => ProposeResponse::Unknown(reason.to_string()),
     }
 }
 
-/// Resolves when the leader is suspect, or has got another address and had time for a last word: it may have appended the
-/// entry, but nobody will say so.
+/// Resolves when the leader is suspected, or [`FINAL_RESPONSE_TIMEOUT`] after its address has changed. It may have appended the
+/// entry, but no response will arrive.
 async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
         if routes.unreachable.contains(leader) {
-            return "it fell silent";
+            return "it stopped responding";
         }
         if routes.has_moved(at) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
-            return "it got another address meanwhile";
+            return "it changed its address";
         }
         if changes.changed().await.is_err() {
             return "this node was stopped";
@@ -205,7 +204,7 @@ async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str 
     }
 }
 
-/// What the leader's word means here.
+/// Maps the leader's response to the attempt's outcome, after waiting for the entry to be applied here.
 async fn interpret(node: &Node, response: ProposeResponse, leader: &str) -> Attempt {
     Attempt::Done(match response {
         ProposeResponse::Applied(index, response) => {
@@ -227,7 +226,7 @@ async fn interpret(node: &Node, response: ProposeResponse, leader: &str) -> Atte
             Err(ProposeError::Ambiguous(format!("{leader}: {reason}")))
         }
         ProposeResponse::Settled(_) => Err(ProposeError::Ambiguous(format!(
-            "{leader} sent an unexpected answer"
+            "{leader} sent an unexpected response"
         ))),
     })
 }
@@ -240,7 +239,7 @@ async fn append(node: &Arc<Node>, request: ProposeRequest, id: Option<WriteId>) 
     }
 }
 
-/// Appends on this node, if it leads: in `term`, if one is given.
+/// Appends on this node if it leads, and only in `term` if one is given.
 async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> ProposeResponse {
     let Some(raft) = node.raft.load_full() else {
         return ProposeResponse::NotLeader;
@@ -254,12 +253,12 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
         Err(AppendError::NotLeader(_) | AppendError::Stopped) => ProposeResponse::NotLeader,
         Err(AppendError::Full) => ProposeResponse::Overloaded,
         Err(error @ AppendError::Unknown) => ProposeResponse::Unknown(error.to_string()),
-        // Checked before it came here, on the proposer's node or in `serve`.
+        // The size was already checked, by the proposer or in `serve`.
         Err(AppendError::TooLarge(_)) => ProposeResponse::NotLeader,
     }
 }
 
-/// The leader's side: one proposal of a peer; `None`: the bytes are no proposal.
+/// The leader's side: serves a peer's proposal. Returns `None` if the request is invalid.
 pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Option<Bytes> {
     let (request, id): IdentifiedRequest = match version < EXACT_CALLS_VERSION {
         true => (decode(request)?, None),
@@ -273,6 +272,6 @@ pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Opti
     };
     let append = append(node, request, id);
     let appended = node.environment.timeout(PROPOSE_DEADLINE, append).await;
-    let no_quorum = || ProposeResponse::Unknown("it had no quorum in time".to_owned());
+    let no_quorum = || ProposeResponse::Unknown("it timed out waiting for a quorum".to_owned());
     Some(encode(&appended.unwrap_or_else(no_quorum)))
 }

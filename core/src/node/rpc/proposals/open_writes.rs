@@ -1,4 +1,4 @@
-//! Writes whose fate is open, and the fences that end them: see [`fences`](super::fences).
+//! Bookkeeping of open writes, whose outcome is unknown, and of the [`fences`](super::fences) that settle them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,47 +11,47 @@ use crate::node::routing::CallerId;
 use crate::runtime::Environment;
 use crate::types::ids::{ShardId, Term};
 
-/// Fences of earlier terms are dropped when there are so many.
+/// At this many fences, those of earlier terms are dropped.
 const FENCE_PRUNE_THRESHOLD: usize = 1_024;
 
-/// Identity of a guard's write on its way to the leader, or of the fence that ends such writes.
+/// The id of a guarded write, or of a fence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct WriteId {
     pub(super) proposer: CallerId,
     pub(super) number: u64,
     /// It is appended in this term or not at all.
     pub(super) term: Term,
-    /// It is a fence: no write with a lower number is appended any more.
+    /// Whether this is a fence, which rejects all writes with lower numbers.
     pub(super) is_fence: bool,
 }
 
-/// A node's writes whose fate is open; and as a leader, the fences of others.
+/// A node's open writes and, on the leader, the fences of all proposers.
 #[derive(Debug)]
 pub(crate) struct OpenWrites {
     pub(super) proposer: CallerId,
     pub(super) next: AtomicU64,
-    /// By shard: the number of the latest one.
+    /// The number of each shard's latest open write.
     open: Mutex<BTreeMap<ShardId, u64>>,
-    /// Invariant: the length of `open`, as every request looks at it.
+    /// Invariant: the length of `open`. Every request reads it, without the lock.
     count: AtomicUsize,
-    /// Held by whoever settles, for all.
+    /// Held by the task that settles writes. One fence covers all shards.
     pub(super) settling: tokio::sync::Mutex<()>,
     fences: Mutex<BTreeMap<CallerId, Fence>>,
 }
 
-/// The number below which nothing of a proposer is appended in a term. Read while one of its writes is appended.
+/// The number below which a proposer's writes are rejected. Read-locked while one of its writes is appended.
 #[derive(Clone, Debug)]
 struct Fence {
     term: Term,
     below: Arc<RwLock<u64>>,
 }
 
-/// A proposal that is under way. Dropped while it is open, it must be settled.
+/// A proposal in flight. If it is dropped while open, it is recorded as an open write.
 pub(super) struct Write<'a> {
     writes: &'a OpenWrites,
     shard: Option<ShardId>,
     number: u64,
-    /// It may be applied, or have been.
+    /// Whether it may have been applied, or may still be.
     pub(super) is_open: bool,
 }
 
@@ -67,7 +67,7 @@ impl OpenWrites {
         }
     }
 
-    /// `None`: a write without a guard, which nobody waits for.
+    /// `shard` is `None` for an unguarded write, which never needs settling.
     pub(super) fn begin(&self, shard: Option<ShardId>) -> Write<'_> {
         Write {
             writes: self,
@@ -101,15 +101,15 @@ impl OpenWrites {
             below: Arc::default(),
         };
         let fence = fences.entry(id.proposer).or_insert_with(new);
-        // Numbers go on from term to term, so that an old fence does no harm.
+        // Numbers keep rising across terms, so an old fence is harmless.
         fence.term = fence.term.max(id.term);
         fence.below.clone()
     }
 }
 
 impl Write<'_> {
-    /// Its identity for one more try, by the leader of `term`. The try before was certainly not appended, and a fence may
-    /// stand by now that refuses its number for good.
+    /// A new id for the next attempt, in `term`. The previous attempt was not appended, and a fence may reject its number by
+    /// now.
     pub(super) fn next_id(&mut self, term: Term) -> WriteId {
         self.number = self.writes.next.fetch_add(1, Ordering::Relaxed);
         WriteId {
@@ -138,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    /// A write waits for a leader, and meanwhile a fence is put up to settle another one: it must not be refused for good.
+    /// A write waits for a leader while a fence settles another write. The fence must not reject it permanently.
     #[test]
     fn c5_a_fence_refuses_no_later_try_of_a_write() {
         let writes = OpenWrites::new(&Environment::simulated(1, 1.0, Duration::ZERO));
