@@ -49,7 +49,7 @@ impl Driver {
 
     /// Whether the node must stop: its store failed, an entry cannot be applied, or an essential task panicked.
     pub(super) fn has_failed(&self) -> bool {
-        let of_raft = || self.raft.as_ref()?.device.failure().borrow().clone();
+        let of_raft = || self.raft.as_ref()?.handle.failure().borrow().clone();
         let Some(reason) = self.node.supervisor.failure().cloned().or_else(of_raft) else {
             return false;
         };

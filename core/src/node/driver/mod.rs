@@ -138,7 +138,7 @@ impl Driver {
 
     /// Runs until the node must stop.
     async fn serve(&mut self, sources: &mut Sources) {
-        let found = self.raft.as_ref().and_then(|raft| raft.device.found());
+        let found = self.raft.as_ref().and_then(|raft| raft.handle.found());
         self.handle(found.unwrap_or(Input::Tick));
         self.drain_outputs().await;
         loop {
@@ -210,7 +210,7 @@ impl Driver {
                 None => std::future::pending().await,
             }
         };
-        let failure = self.raft.as_ref().map(|raft| raft.device.failure());
+        let failure = self.raft.as_ref().map(|raft| raft.handle.failure());
         let raft_failed = async move {
             if let Some(mut failure) = failure
                 && failure.wait_for(Option::is_some).await.is_ok()
@@ -415,28 +415,28 @@ impl Driver {
             }
             Output::Initialise { cluster, members } => {
                 if let Some(raft) = &self.raft {
-                    raft.device.initialise(cluster, members);
+                    raft.handle.initialise(cluster, members);
                 }
             }
             Output::Accept(cluster) => {
                 if let Some(raft) = &self.raft {
-                    raft.device.accept(cluster);
+                    raft.handle.accept(cluster);
                 }
             }
             Output::AbandonLog => self.abandons_log = true,
             Output::Propose { term, message } => {
                 if let Some(raft) = &self.raft {
-                    raft.device.propose(term, message);
+                    raft.handle.propose(term, message);
                 }
             }
             Output::ChangeMembers(change) => {
                 if let Some(raft) = &self.raft {
-                    raft.device.change_members(change);
+                    raft.handle.change_members(change);
                 }
             }
             Output::TransferLeadership(to) => {
                 if let Some(raft) = &self.raft {
-                    raft.device.transfer_leadership(to);
+                    raft.handle.transfer_leadership(to);
                 }
             }
             Output::Acquire(shards) => self.hooks.acquire(shards),
@@ -520,7 +520,7 @@ impl Driver {
         }
         match raft.reset(inputs).await {
             Ok(store) => {
-                self.node.raft.store(Some(Arc::new(raft.device.clone())));
+                self.node.raft.store(Some(Arc::new(raft.handle.clone())));
                 if let Some(store) = store {
                     self.handle(Input::StoreReplaced(store));
                 }

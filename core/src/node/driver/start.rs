@@ -154,7 +154,7 @@ async fn start_node(
             ..Status::default()
         }),
         changes: watch::Sender::new(0),
-        raft: ArcSwapOption::from(raft.as_ref().map(|raft| Arc::new(raft.device.clone()))),
+        raft: ArcSwapOption::from(raft.as_ref().map(|raft| Arc::new(raft.handle.clone()))),
         commands: commands_sender.clone(),
         events: Mutex::new(Some(broadcast::Sender::new(EVENT_BUFFER))),
         waiting_calls: WaitingCalls::default(),
@@ -264,7 +264,7 @@ fn spawn_listeners(
 
 /// This node's raft member, and everything needed to restart it.
 pub(super) struct RaftMember {
-    pub(super) device: RaftHandle,
+    pub(super) handle: RaftHandle,
     config: RaftConfig,
     cluster: ClusterName,
     storage: Storage,
@@ -283,11 +283,8 @@ impl RaftMember {
         inputs: mpsc::UnboundedSender<Input>,
         environment: &Environment,
     ) -> Result<Self, StartError> {
-        let conversations = StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Raft);
-        let peers: Arc<dyn RaftPeers> = Arc::new(PeersOverStreams {
-            conversations,
-            routes,
-        });
+        let pool = StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Raft);
+        let peers: Arc<dyn RaftPeers> = Arc::new(PeersOverStreams { pool, routes });
         let started = RaftHandle::start(
             config.clone(),
             stores,
@@ -295,15 +292,15 @@ impl RaftMember {
             peers.clone(),
             inputs.clone(),
         );
-        let device = match started.await {
-            Ok(device) => device,
+        let handle = match started.await {
+            Ok(handle) => handle,
             Err(error) => {
                 storage.close(environment).await;
                 return Err(StartError::Raft(error.to_string()));
             }
         };
         Ok(Self {
-            device,
+            handle,
             config,
             cluster,
             storage,
@@ -316,7 +313,7 @@ impl RaftMember {
 
     /// Whether the log holds more than this node's own initialisation.
     pub(super) fn holds_entries(&self) -> bool {
-        let found = self.device.found();
+        let found = self.handle.found();
         matches!(
             found,
             Some(Input::Initialised {
@@ -332,7 +329,7 @@ impl RaftMember {
     }
 
     pub(super) async fn stop(&self) {
-        self.device.shutdown().await;
+        self.handle.shutdown().await;
     }
 
     /// Unlocks the store, after [`stop`](Self::stop).
@@ -346,7 +343,7 @@ impl RaftMember {
         &mut self,
         inputs: &mut mpsc::UnboundedReceiver<Input>,
     ) -> Result<Option<StoreId>, RaftStartError> {
-        self.device.shutdown().await;
+        self.handle.shutdown().await;
         let keep = self.holds_entries();
         let state = self.state.clone();
         self.environment.blocking(move || state.reset()).await;
@@ -362,7 +359,7 @@ impl RaftMember {
         };
         let (store, stores) = opened.map_err(|error| RaftStartError::Store(error.to_string()))?;
         self.config.store = store;
-        self.device = RaftHandle::start(
+        self.handle = RaftHandle::start(
             self.config.clone(),
             stores,
             self.state.clone(),
@@ -376,7 +373,7 @@ impl RaftMember {
 
 /// Carries raft's RPCs over the node's transport.
 struct PeersOverStreams {
-    conversations: StreamPool,
+    pool: StreamPool,
     routes: Arc<ArcSwap<Routes>>,
 }
 
@@ -406,17 +403,10 @@ impl RaftPeers for PeersOverStreams {
         };
         let to = self.locate(to);
         Box::pin(async move {
-            if since > FIRST
-                && self
-                    .conversations
-                    .version(&to, ttl)
-                    .await
-                    .map_err(failure)?
-                    < since
-            {
+            if since > FIRST && self.pool.version(&to, ttl).await.map_err(failure)? < since {
                 return Err(RpcFailure::TooOld);
             }
-            let exchange = self.conversations.call(&to, &request, MAX_FRAME_BYTES, ttl);
+            let exchange = self.pool.call(&to, &request, MAX_FRAME_BYTES, ttl);
             exchange.await.map_err(failure)
         })
     }

@@ -72,8 +72,8 @@ pub(crate) async fn set(
     target: &NodeId,
     cordon: Option<Cordon>,
 ) -> Result<(), CordonError> {
-    let result = commit(node, target, cordon);
-    let result = node.environment.timeout(CORDON_DEADLINE, result).await;
+    let committed = commit(node, target, cordon);
+    let result = node.environment.timeout(CORDON_DEADLINE, committed).await;
     result.unwrap_or(Err(CordonError::NotInForce(CORDON_DEADLINE)))?;
     if cordon != Some(Cordon::Drained) {
         return Ok(());

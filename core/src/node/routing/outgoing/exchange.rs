@@ -25,7 +25,7 @@ pub(super) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    async fn line(&self, node: &Node, to: &PeerAddr) -> Result<PooledStream, String> {
+    async fn checkout(&self, node: &Node, to: &PeerAddr) -> Result<PooledStream, String> {
         let Some(via) = self.via else {
             return node
                 .calls
@@ -33,8 +33,8 @@ impl Exchange<'_> {
                 .await
                 .map_err(|error| error.to_string());
         };
-        if let Some(line) = node.calls.take_idle(to, Some(via)) {
-            return Ok(line);
+        if let Some(pooled) = node.calls.take_idle(to, Some(via)) {
+            return Ok(pooled);
         }
         // Boxed to keep the future of every call small.
         let (peer, stream) = Box::pin(relay::connect(node, to, via, Purpose::Call)).await?;
@@ -60,12 +60,12 @@ impl Exchange<'_> {
         };
         let _permit = node.rpc.acquire(to, Some(&*delivery.request.service)).await;
         loop {
-            let mut line = self.line(node, to).await?;
+            let mut pooled = self.checkout(node, to).await?;
             // Connecting takes time. Sending to an owner that has gone meanwhile could make the call ambiguous (rule C7).
             if is_outdated(node, message.shard, owner) {
                 return Err("it is gone or no longer owns the shard".to_owned());
             }
-            let (peer, is_used) = (line.peer.clone(), line.is_used());
+            let (peer, is_used) = (pooled.peer.clone(), pooled.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
                 Some(client) if peer.version >= EXACT_CALLS_VERSION => client.left,
@@ -75,7 +75,7 @@ impl Exchange<'_> {
             if peer.version < EXACT_CALLS_VERSION {
                 self.is_exact = false;
                 let request = encode(&message);
-                let response = line.ask(&request, MAX_FRAME_BYTES, self.is_sent);
+                let response = pooled.ask(&request, MAX_FRAME_BYTES, self.is_sent);
                 let response = response.await.map_err(describe)?;
                 return decode(&response).ok_or_else(malformed);
             }
@@ -86,21 +86,18 @@ impl Exchange<'_> {
                     Some(_) => return Err("its clock reading is too old".to_owned()),
                     None => {}
                 }
-                let response = async {
+                let query = async {
                     let (peer, stream) = node.rpc.connect(to).await?;
                     Ok((query_clock(stream, &peer).await?, peer.instance))
                 };
-                let response = node
-                    .environment
-                    .timeout(CLOCK_QUERY_TIMEOUT, response)
-                    .await;
+                let response = node.environment.timeout(CLOCK_QUERY_TIMEOUT, query).await;
                 let response = response.ok_or("the query for its clock timed out")?;
                 let (reading, instance) = response.map_err(describe)?;
                 let received_at = node.environment.now();
                 node.clocks.record(&instance, reading, received_at);
                 // Otherwise the stream leads to an earlier incarnation.
                 if peer.instance == instance {
-                    node.calls.checkin(to, line);
+                    node.calls.checkin(to, pooled);
                 }
                 continue;
             };
@@ -111,7 +108,7 @@ impl Exchange<'_> {
                 idempotent: delivery.request.idempotent,
             };
             let request = encode(&(&message, ticket, delivery.context()));
-            let response = match line.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
+            let response = match pooled.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
                 // The pooled stream was already closed.
                 Err(RpcError::NotSent(_)) if is_used => continue,
                 response => response.map_err(describe)?,
@@ -120,7 +117,7 @@ impl Exchange<'_> {
                 decode_shared(&response).ok_or_else(malformed)?;
             let received_at = node.environment.now();
             node.clocks.record(&peer.instance, reading, received_at);
-            node.calls.checkin(to, line);
+            node.calls.checkin(to, pooled);
             return Ok(response);
         }
     }
