@@ -7,6 +7,7 @@ pub(crate) mod endpoints;
 mod extension;
 pub(crate) mod fenced_dir;
 pub mod guard;
+pub(crate) mod handle;
 mod health;
 pub mod service;
 pub(crate) mod shutdown;

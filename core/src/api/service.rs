@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::Cluster;
 use super::guard::ShardGuard;
+use super::handle::Cluster;
 use crate::transport::BoxFuture;
 use crate::types::context::{Caller, Metadata};
 use crate::types::ids::{Epoch, NodeId, ShardId};

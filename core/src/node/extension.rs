@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 
 use super::Node;
-use crate::api::cluster::Cluster;
+use crate::api::handle::Cluster;
 use crate::api::service::{AcquireError, ErasedService, OwnedShard, ServiceError, ServiceRequest};
 use crate::transport::{BoxFuture, Stream};
 

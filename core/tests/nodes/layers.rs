@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 /// Values, and the switches of deliberate faults. Every module may use them.
 const BASE: &[&str] = &["types", "testing::mutants"];
 
-/// What a node's shared state, its handles and its reports are made of. They refer to each other: a service is given the handle of
-/// the node that runs it.
+/// A node, the types that its services are given, and the layers below them. `node` and these three `api` modules refer to each
+/// other: a service is given a handle to the node that runs it.
 #[rustfmt::skip]
 const NODE: &[&str] = &[
-    "runtime", "transport", "engine", "raft", "storage", "wire", "node", "telemetry", "api::cluster", "api::guard", "api::service",
-    "api::shutdown", "testing::observer",
+    "runtime", "transport", "engine", "raft", "storage", "wire", "node", "telemetry", "api::handle", "api::guard", "api::service",
+    "testing::observer",
 ];
 
 /// Each module with those that it may use besides itself and [`BASE`]. The longest matching path names a module.
@@ -28,14 +28,18 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
     ("raft", &[&["runtime", "transport", "engine", "wal"]]),
     ("storage", &[&["runtime", "engine", "wal", "raft"]]),
     ("wire", &[&["runtime", "transport", "engine", "raft"]]),
+    ("telemetry", &[&["runtime", "engine", "wire"]]),
     ("node", &[NODE]),
-    ("telemetry", &[NODE]),
-    ("api::cluster", &[NODE]),
+    ("api::handle", &[NODE]),
     ("api::guard", &[NODE]),
     ("api::service", &[NODE]),
     ("api::shutdown", &[NODE]),
+    ("api::cluster", &[NODE, &["api::shutdown"]]),
     ("node::driver", &[NODE]),
-    ("api", &[NODE, &["node::driver"]]),
+    (
+        "api",
+        &[NODE, &["node::driver", "api::cluster", "api::shutdown"]],
+    ),
 ];
 
 /// Files and folders with one of these in their names may use any module.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::api::cluster::Cluster;
+use crate::api::handle::Cluster;
 use crate::api::service::OwnedShard;
 use crate::engine::Input;
 use crate::node::Node;

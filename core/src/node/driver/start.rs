@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 use super::hooks::Hooks;
 use super::{Driver, Sources, dns, ready, streams};
-use crate::api::cluster::Cluster;
+use crate::api::handle::Cluster;
 use crate::engine::{Engine, EngineConfig, Input, Routes};
 use crate::node::config::{Checked, StartError};
 use crate::node::extension::Extensions;
