@@ -67,8 +67,8 @@ impl SubAssign<Duration> for RaftInstant {
 impl Sub for RaftInstant {
     type Output = Duration;
     fn sub(self, earlier: Self) -> Duration {
-        let pace = Environment::with_current(Environment::raft_pace);
-        pace.shrink(self.0.since(earlier.0))
+        let scale = Environment::with_current(Environment::raft_pace);
+        scale.shrink(self.0.since(earlier.0))
     }
 }
 
@@ -105,12 +105,12 @@ impl ScaledSleep {
 
 /// Returns the scaled length of the next step, and the unscaled remainder of `duration`.
 fn next_step(duration: Duration) -> (Duration, Duration) {
-    let pace = Environment::with_current(Environment::raft_pace);
-    let step = match pace > TimeoutScale::GIVEN {
-        true => duration.min(pace.shrink(SLEEP_STEP)),
+    let scale = Environment::with_current(Environment::raft_pace);
+    let step = match scale > TimeoutScale::GIVEN {
+        true => duration.min(scale.shrink(SLEEP_STEP)),
         false => duration,
     };
-    (pace.stretch(step), duration - step)
+    (scale.stretch(step), duration - step)
 }
 
 impl Future for ScaledSleep {

@@ -197,7 +197,11 @@ pub(crate) fn read(files: &dyn Files, store: StoreId, visit: Visit<'_>) -> Resul
         reader.read_segment(&bytes, id, &name, is_last, visit)?;
     }
     if incomplete.is_some() && proves_durable(&newest_bytes, newest_id, 0, reader.found.next) {
-        return Err(Fault::corrupt(&newest_name, 0, "its header is corrupt"));
+        return Err(Fault::corrupt(
+            &newest_name,
+            0,
+            "its header or first record is corrupt",
+        ));
     }
     Ok(reader.found)
 }

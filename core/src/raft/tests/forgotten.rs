@@ -1,4 +1,4 @@
-//! Stores that are older copies of themselves: what they have forgotten the others know (rule P6).
+//! Stores that were rolled back to an older copy: the other members report what was lost (rule P6).
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl World {
         self.disks[&n].cut_power(Unsynced::Lost);
     }
 
-    /// Commits it, and lets everybody who can hear of it.
+    /// Commits an entry, and waits for it to reach the reachable members.
     async fn write(&mut self, text: &str) {
         let leader = self.cluster.leader().unwrap();
         self.cluster.append(leader, text).await.unwrap();
@@ -127,8 +127,8 @@ fn p6a_the_only_voter_of_an_old_copy_does_not_lead_beside_its_cluster() {
     }
 }
 
-/// Three of five hold an entry; of these one is set back to the time before it, and another is gone. With the two that
-/// never had it, the forgetful one would be a quorum.
+/// Three of five hold an entry. One of them is rolled back to before it, and another is gone. With the two that
+/// never had the entry, the rolled-back member would form a quorum.
 #[test]
 fn p6_a_store_that_was_set_back_elects_nobody_who_lacks_what_it_had_acknowledged() {
     for seed in 0..20 {

@@ -43,7 +43,7 @@ fn p3_a_late_joiner_gets_a_snapshot_with_the_pending_proposal_and_the_applicatio
         );
         assert_eq!(joiner.journal.texts().len(), 51);
         assert_eq!(joiner.only_own, Some(false));
-        // What was restored is what the log goes on from.
+        // The log continues from the restored snapshot.
         let map = pending.map.index();
         cluster.nodes[&leader]
             .handle

@@ -82,7 +82,7 @@ fn the_first_proposal_of_a_term_does_not_wait_for_another_try() {
             .find(|n| n.leadership.is_leader)
             .unwrap();
         let (n, term) = (leader.id.store.0, leader.leadership.term);
-        // Before any quorum ack: openraft refuses writes at this moment.
+        // Before any quorum ack: openraft rejects writes at this moment.
         assert_eq!(leader.quorum, None);
         let opened = LogMessage::LeaderOpened {
             leader: leader.instance.clone(),
@@ -200,7 +200,7 @@ fn l3_quorum_acks_come_with_every_heartbeat_and_name_when_it_was_sent() {
             let now = cluster.nodes[&leader].environment.now();
             oldest = oldest.max(now.since(cluster.nodes[&leader].quorum.unwrap().1));
         }
-        // Heartbeat, the tick that it waits for, there and back.
+        // A heartbeat interval, the tick that it waits for, and a round trip.
         let bound = timing.heartbeat + timing.heartbeat * 13 / 64 * 2 + 4 * MS;
         assert!(oldest <= bound, "{oldest:?}");
         assert!(
@@ -379,7 +379,7 @@ fn a_seed_repeats_its_elections_to_the_message() {
     assert_ne!(first, run(20));
 }
 
-/// Rule L4 builds on this: what a leader takes for its quorum is never later than the next leader's election.
+/// Rule L4 relies on this: a leader's `q` is never later than the next leader's election.
 #[test]
 fn l3_l4_under_random_faults_no_quorum_is_later_than_the_next_election() {
     for seed in 30..36 {

@@ -1,4 +1,4 @@
-//! The device in clusters of one process, and openraft's own suite for stores.
+//! Tests of raft in single-process clusters, and openraft's own storage suite.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A snapshot that arrives when the log holds what it stands for already.
+//! A snapshot that arrives when the log already holds the entries that it covers.
 
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
@@ -22,7 +22,7 @@ pub(super) fn id(index: u64) -> LogId {
     }
 }
 
-/// A member that hears from a leader which is played by the test.
+/// A member whose leader is mocked by the test.
 pub(super) struct Follower {
     pub(super) cluster: Cluster,
 }
@@ -109,8 +109,8 @@ impl Follower {
         })
     }
 
-    /// The whole snapshot of an application that has applied nothing, as if it stood for all entries up to `last`: where
-    /// it is installed, the application forgets.
+    /// A snapshot of an empty application that claims to cover all entries up to `last`. If it is installed, the
+    /// application loses its state.
     pub(super) async fn snapshot(last: u64, vote: Vote) -> Call {
         let (inputs, _) = mpsc::unbounded_channel();
         let state = SharedState::new(Some(Box::new(Journal::default()))).unwrap();
@@ -172,7 +172,7 @@ fn a_snapshot_beyond_the_log_is_installed() {
     });
 }
 
-/// The answer says that the entries are kept.
+/// A reply promises that the entries are durable.
 #[test]
 fn an_overtaken_snapshot_is_answered_once_the_entries_would_survive() {
     simulate(async {
@@ -181,7 +181,7 @@ fn an_overtaken_snapshot_is_answered_once_the_entries_would_survive() {
         disk.slow_down(FLUSH);
         let mut follower = Follower::new(stores).await;
         let environment = follower.cluster.nodes[&2].environment.clone();
-        // The leader gives up on the append while it is on its way to the disk, and sends the snapshot.
+        // The leader abandons the append while it is being flushed, and sends the snapshot.
         let append = follower.ask(Follower::entries(4, None));
         let early = environment.timeout(FLUSH + FLUSH / 2, append).await;
         assert!(early.is_none(), "{early:?}");

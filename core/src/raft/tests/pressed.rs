@@ -19,7 +19,7 @@ fn snapshot_of(cluster: &Cluster, n: u64) -> Option<u64> {
     snapshot.and_then(|kept| kept.meta.last_log_id.map(|last| last.index))
 }
 
-/// The log goes on so fast that twenty snapshots are taken while one is sent.
+/// The log grows so fast that twenty snapshots are taken while one is sent.
 #[test]
 fn a_newcomer_needs_one_snapshot_however_many_are_taken_meanwhile() {
     simulate(async {
@@ -51,7 +51,7 @@ fn a_newcomer_needs_one_snapshot_however_many_are_taken_meanwhile() {
             cluster.drain();
             assert_eq!(cluster.nodes[&n].installed.len(), 1);
         }
-        // What was kept for them goes when they have it.
+        // The entries retained for them are purged once they have caught up.
         let is_short = |c: &Cluster| {
             let (bytes, _) = c.nodes[&1].stores.log_bytes();
             bytes < 40 * (256 + 64)
@@ -98,7 +98,7 @@ fn a_state_that_is_too_large_is_refused_when_it_is_made_and_costs_nothing_but_ro
         cluster.start_with(1, Box::new(Sized(0))).await;
         cluster.initialise(1..=1);
         cluster.until("a leader", |c| c.leader().is_some()).await;
-        // Each entry takes 64 bytes and the room of an entry.
+        // Each entry takes 64 bytes plus the per-entry overhead.
         let number = |bytes: usize| format!("{bytes:56}");
         for _ in 0..25 {
             cluster.append(1, &number(1_000)).await.unwrap();
@@ -117,7 +117,7 @@ fn a_state_that_is_too_large_is_refused_when_it_is_made_and_costs_nothing_but_ro
         assert_eq!(refused, Some(AppendError::Full));
         assert_eq!(snapshot_of(&cluster, 1), good, "the one before is kept");
         assert_eq!(*cluster.nodes[&1].handle.failure().borrow(), None);
-        // The protocol goes on, and a node that joins gets all.
+        // The protocol continues, and a node that joins gets everything.
         cluster.start_with(2, Box::new(Sized(0))).await;
         cluster
             .change(cluster.voters(&[1]), cluster.members(&[1, 2]))
@@ -178,7 +178,7 @@ fn a_large_state_is_written_again_when_the_log_has_grown_by_as_much() {
     });
 }
 
-/// A follower whose state is busy: it votes, follows the protocol, and takes no more entries than it has room for.
+/// A follower whose application is busy still votes and follows the protocol, but limits its unapplied entries.
 #[test]
 fn a_member_whose_application_is_far_behind_takes_no_more_entries_until_it_has_caught_up() {
     simulate(async {

@@ -1,4 +1,4 @@
-//! Snapshots whose transfer is cut off: they go on where they stood.
+//! Interrupted snapshot transfers resume at their offset.
 
 use super::overtaken::Follower;
 use super::*;
@@ -38,7 +38,7 @@ async fn expect_caught_up(cluster: &mut Cluster) {
     assert_eq!(cluster.nodes[&2].installed.len(), 1, "it came by snapshot");
 }
 
-/// Each connection carries so many chunks and no more; the last answer is lost with every second one.
+/// Each connection breaks after a fixed number of chunks. Every second one loses the last reply.
 #[test]
 fn a_transfer_over_connections_that_break_sends_little_more_than_the_snapshot() {
     for chunks in 1..=3 {
@@ -82,7 +82,7 @@ fn a_transfer_that_a_partition_interrupts_goes_on_where_it_stood() {
     });
 }
 
-/// A chunk of a snapshot, and how much of it the follower then has; `None`: refused.
+/// Sends a chunk and returns how many bytes the follower then has, or `None` if it is rejected.
 async fn held(follower: &Follower, chunk: SnapshotChunk) -> Option<u64> {
     match follower.ask(Call::Snapshot(chunk)).await {
         Reply::Snapshot { held, .. } => Some(held),
@@ -156,7 +156,7 @@ fn what_is_there_is_kept_for_its_own_transfer_and_for_a_while() {
             Some(all as u64)
         );
         assert_eq!(follower.snapshots_installed(), 1);
-        // Its answer was lost: it is not sent again.
+        // The last reply was lost: the snapshot is not sent again.
         assert_eq!(held(&follower, part(&newer, 0, 0)).await, Some(all as u64));
         assert_eq!(follower.snapshots_installed(), 1);
     });

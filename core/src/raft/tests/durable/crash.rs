@@ -72,7 +72,7 @@ async fn cut_at(ops: &[Op], operation: u64, cut: Unsynced, again: Option<u64>) -
     played.is_err()
 }
 
-/// A store that was repaired takes more, and keeps it.
+/// A repaired store accepts further changes and keeps them.
 async fn go_on(disk: &SimDisk, mut stores: Stores) {
     let mut more = History::new(stores.clone());
     more.model = held(&mut stores).await;
@@ -144,7 +144,7 @@ fn the_whole_history_is_there_after_an_orderly_end() {
     });
 }
 
-/// Changes that a log can have, whatever the numbers are.
+/// A valid sequence of changes, for any random numbers.
 fn ops() -> impl Strategy<Value = Vec<Op>> {
     let change = prop_oneof![
         4 => (1..6u64).prop_map(|n| (0u8, n)),

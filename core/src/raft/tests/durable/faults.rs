@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use super::crash::HISTORY;
 use super::*;
 
-/// Whatever is tried on a store that has failed is refused, and nothing is written any more.
+/// A failed store rejects every operation and writes nothing more.
 async fn assert_dead(history: &mut History, disk: &SimDisk) {
     let before = disk.operations();
     let refused = history.issue(Op::Vote(90)).await.unwrap_err();
@@ -120,7 +120,7 @@ fn a_full_disk_ends_the_store_and_with_room_again_it_goes_on() {
     assert!(full > 20, "full {full} times");
 }
 
-/// The documented consequence: what was acknowledged may be gone, with everything after it, or the store refuses to open
+/// The documented consequence: acknowledged data may be lost, with everything after it, or the store fails to open
 /// because a later record says that it should be there. Never a hole, never something that was not written.
 #[test]
 fn a_disk_that_lies_loses_an_end_of_the_log_and_no_more() {

@@ -81,7 +81,7 @@ fn entry(index: u64, term: u64) -> LogEntry {
     }
 }
 
-/// A directory that goes with the test.
+/// A directory that is removed when the test ends.
 struct Temporary(std::path::PathBuf);
 
 impl Temporary {
@@ -144,7 +144,7 @@ impl Model {
     }
 }
 
-/// A history as it happens: what was issued, and from where on nothing may be lost.
+/// A history in progress: the changes issued so far, and which of them must survive.
 struct History {
     stores: Stores,
     model: Model,
@@ -249,7 +249,7 @@ impl History {
         Ok(())
     }
 
-    /// Waits for the appends that are under way.
+    /// Waits for the appends in flight.
     async fn wait(&mut self) -> std::io::Result<()> {
         for (here, receiver) in std::mem::take(&mut self.pending) {
             let lost = |_| std::io::Error::other("the answer was lost");
@@ -259,7 +259,7 @@ impl History {
         Ok(())
     }
 
-    /// The changes one after the other; appends that follow each other are under way together.
+    /// Issues the changes in order. Consecutive appends are in flight together.
     async fn play(&mut self, ops: &[Op]) -> std::io::Result<()> {
         for op in ops {
             if !matches!(op, Op::Append(..)) {
@@ -297,7 +297,7 @@ impl History {
                 state.purge(covered);
             }
             if state.last().is_none() && covered.is_none() {
-                // A store without a log is begun anew.
+                // A store without a log is replaced by a new one.
                 state = Model::default();
             }
             state

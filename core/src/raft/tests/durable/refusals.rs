@@ -1,4 +1,4 @@
-//! Directories that are not used: damaged, of another version, somebody else's, in use.
+//! Directories that are rejected: corrupt, of another version, of another node or cluster, or locked.
 
 use super::crash::HISTORY;
 use super::*;
@@ -34,7 +34,7 @@ fn a_flipped_bit_anywhere_is_refused_with_file_and_offset() {
                         assert!(offset <= at as u64, "{name}: {offset}, not {at}");
                         refused += 1;
                     }
-                    // The last record of all only says that those before it were durable.
+                    // The very last record only proves that the earlier ones were durable.
                     Ok((_, mut stores)) => {
                         assert_eq!(held(&mut stores).await, model, "{name} at {at}");
                         harmless += 1;
@@ -84,7 +84,7 @@ fn a_missing_file_is_refused() {
             let whole = disk.look(name).unwrap();
             disk.remove(name).unwrap();
             seen += usize::from(name.ends_with(".log"));
-            // That the end of the log is missing cannot be told from a log that ends there.
+            // A log whose end is missing is indistinguishable from one that ends there.
             if seen < segments || !name.ends_with(".log") {
                 let error = open(&disk, 2).unwrap_err().to_string();
                 assert!(error.contains("missing"), "{name}: {error}");
@@ -201,7 +201,7 @@ fn a_directory_is_used_by_one_at_a_time() {
             let refused = again.open(&environment, &cluster, &node).await.unwrap_err();
             assert!(matches!(refused, StorageError::Locked { .. }), "{refused}");
             assert!(refused.to_string().contains("in use by another process"));
-            // The same storage may be opened again: the run before must not write any more.
+            // The same storage may be reopened, so the previous incarnation must stop writing.
             let (_, next) = other.open(&environment, &cluster, &node).await.unwrap();
             assert!(History::new(stores).issue(Op::Vote(1)).await.is_err());
             assert!(History::new(next).issue(Op::Vote(1)).await.is_ok());
