@@ -18,7 +18,7 @@ async fn read(State(carts): State<FencedDir>, Path(user): Path<String>, shard: S
     cart.map(Option::unwrap_or_default).map_err(failed)
 }
 
-// The folder refuses the token of an owner that was paused and has lost the cart meanwhile.
+// The folder rejects the token of an owner that was suspended and has lost the cart meanwhile.
 // It does not serialize one owner's requests: to read, change and write a cart, hold a lock throughout.
 async fn replace(carts: State<FencedDir>, user: Path<String>, shard: Shard, cart: String) -> Reply {
     let written = carts.write(&user, shard.epoch(), cart.clone()).await;
