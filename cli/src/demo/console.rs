@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use funk::{Cluster, Cordon, NodeId};
 use funk_http::console::{Stage, pages};
 use funk_http::health::for_own_hosts;
 use tokio::sync::{Mutex, mpsc};
 
-use super::fleet::{Callers, Fleet};
+use super::fleet::{Callers, Fleet, LiveNode};
 use super::load::{Load, Requests};
 use super::measure::ledger::Ledger;
 use super::measure::windows::Windows;
@@ -16,6 +17,8 @@ use super::options::Options;
 use crate::arguments::Place;
 use crate::failure::Failure;
 use crate::node::web::listen;
+
+const FORMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const KILL: &str = "kill";
 const RESTART: &str = "restart";
@@ -88,12 +91,8 @@ pub(crate) async fn run(options: &Options, place: &Place) -> Result<u8, Failure>
         "open http://{address}/console to see {} nodes and to kill some; Ctrl-C ends the demo\n",
         options.nodes
     ))?;
-    let requests = Arc::new(Requests::new(
-        options,
-        callers,
-        Arc::new(Windows::default()),
-    ));
-    let _load = Load::start(requests, options.rate, options.seed);
+    // In a task, so that the page and its buttons work while the cluster forms. The finished task keeps the load.
+    let _load = tokio::spawn(start_load(options.clone(), callers));
     let routes = for_own_hosts(pages(Arc::new(arena)), &[]);
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let fleet = Arc::new(Mutex::new(fleet));
@@ -106,6 +105,17 @@ pub(crate) async fn run(options: &Options, place: &Place) -> Result<u8, Failure>
         });
     }
     Ok(0)
+}
+
+/// Starts the load once the cluster has formed. On a busy machine that can take longer than a call's deadline, and the page would
+/// count every earlier call as failed.
+async fn start_load(options: Options, callers: Callers) -> Load {
+    let has_map = |live: Arc<LiveNode>| live.cluster.shard_map().shards() != 0;
+    while !callers.choose(0).is_some_and(has_map) {
+        tokio::time::sleep(FORMATION_POLL_INTERVAL).await;
+    }
+    let requests = Requests::new(&options, callers, Arc::new(Windows::default()));
+    Load::start(Arc::new(requests), options.rate, options.seed)
 }
 
 async fn carry_out(fleet: &Mutex<Fleet>, node: &NodeId, act: &str) -> Result<(), Failure> {

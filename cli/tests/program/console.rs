@@ -2,7 +2,7 @@
 //!
 //! With `FUNK_SCREENSHOTS=DIR` it leaves pictures of each state there.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -273,7 +273,7 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
         eprintln!("a killed node was shown as gone after {took:?}");
         page.until("+document.querySelector('#squares').dataset.flown > 0")
             .await;
-        page.picture("hand-off").await;
+        page.picture("hand-over").await;
         page.until(
             "document.querySelector('#history li span').textContent === 'n3 does not answer'",
         )
@@ -300,7 +300,102 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
             page.picture(&format!("narrow-{theme}")).await;
         }
         page.look(1280, 800, "dark").await;
+        // A card's count changes at once, but its squares take a second to arrive: a picture taken meanwhile seems to count them twice.
+        page.until(&card("n2", "card.textContent.includes('0.0/s')"))
+            .await;
+        page.until("document.querySelector('#squares').dataset.flying === '0'")
+            .await;
         page.picture("dark").await;
         assert!(page.errors.is_empty(), "{:#?}", page.errors);
     });
+}
+
+/// `funk demo --console`, used without a browser.
+struct Demo {
+    _process: Running,
+    host: String,
+}
+
+impl Demo {
+    fn start(scratch: &Scratch, nodes: &str) -> Self {
+        let mut command =
+            scratch.command(&["demo", "--console", "0", "--rate", "200", "--nodes", nodes]);
+        let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let line = line_with(process.0.stdout.take().unwrap(), "http://").unwrap();
+        let host = word_with(&line, "http://").split('/').nth(2).unwrap();
+        Self {
+            _process: process,
+            host: host.to_owned(),
+        }
+    }
+
+    fn request(&self, method: &str, path: &str) -> impl Iterator<Item = String> + use<> {
+        let mut stream = std::net::TcpStream::connect(&self.host).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let head = format!(
+            "{method} /console/{path} HTTP/1.0\r\nhost: {}\r\nx-funk-console: 1\r\n\r\n",
+            self.host
+        );
+        stream.write_all(head.as_bytes()).unwrap();
+        BufReader::new(stream).lines().map(Result::unwrap)
+    }
+
+    fn kill(&self, node: &str) {
+        let status = self.request("POST", &format!("act/{node}/kill")).next();
+        assert!(status.as_ref().unwrap().contains("204"), "{status:?}");
+    }
+
+    /// The updates that a page receives.
+    fn views(&self) -> impl Iterator<Item = Value> + use<> {
+        let begun = Instant::now();
+        self.request("GET", "live").filter_map(move |line| {
+            assert!(begun.elapsed() < PATIENCE, "{line}");
+            Some(serde_json::from_str(line.strip_prefix("data: ")?).unwrap())
+        })
+    }
+}
+
+#[test]
+fn the_demo_makes_no_calls_before_its_cluster_has_formed() {
+    let _alone = heavy();
+    let scratch = Scratch::new("console-unformed");
+    // The kills race with the formation, and almost always win.
+    let unformed = (0..10).find_map(|_| {
+        let demo = Demo::start(&scratch, "3");
+        demo.kill("n2");
+        demo.kill("n3");
+        // Longer than the five seconds after which a call fails.
+        let end = Instant::now() + Duration::from_secs(7);
+        let view = demo.views().find(|_| Instant::now() > end).unwrap();
+        (view["map"]["shards"] == 0).then_some(view)
+    });
+    let view = unformed.expect("the cluster always formed before the kills");
+    assert_eq!(view["nodes"][0]["traffic"]["failed"], 0, "{view}");
+}
+
+#[test]
+fn the_counts_on_the_cards_agree_with_the_squares_during_a_failover() {
+    let _alone = heavy();
+    let scratch = Scratch::new("console-counts");
+    let demo = Demo::start(&scratch, "5");
+    let nodes = |view: &Value| view["nodes"].as_array().unwrap().clone();
+    let owners = |view: &Value| {
+        nodes(view)
+            .iter()
+            .filter(|node| node["shards"] != 0)
+            .count()
+    };
+    let mut views = demo.views().inspect(|view| {
+        for node in nodes(view) {
+            let runs = view["map"]["runs"].as_array().unwrap().iter();
+            let own = runs.filter(|run| run[0] == node["worker"]);
+            let squares: u64 = own.map(|run| run[1].as_u64().unwrap()).sum();
+            assert_eq!(node["shards"], squares, "{view}");
+        }
+    });
+    let formed = views.find(|view| owners(view) == 5).unwrap();
+    // Shortly before the next update, so that the map changes while that update waits for the dead node.
+    std::thread::sleep(Duration::from_millis(400));
+    demo.kill(if formed["leader"] == "n3" { "n4" } else { "n3" });
+    views.find(|view| owners(view) < 5).unwrap();
 }

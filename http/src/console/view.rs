@@ -84,8 +84,16 @@ struct Node {
 }
 
 pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static str>>) -> View {
-    let (status, mut statuses) = (cluster.status(), cluster.statuses().await);
-    let (map, history) = (cluster.shard_map(), cluster.history());
+    // First, because it waits up to a second for a dead node, and the map may change meanwhile.
+    let mut statuses = cluster.statuses().await;
+    // The cards' counts come from the status and the squares from the map, so both must describe the same map.
+    let (status, map) = loop {
+        let (status, map) = (cluster.status(), cluster.shard_map());
+        if status.map_index == map.index() {
+            break (status, map);
+        }
+    };
+    let history = cluster.history();
     let consoles = status.endpoints.get(ENDPOINT);
     let node = |member: &MemberStatus| {
         let console = consoles.and_then(|consoles| consoles.get(&member.node));
