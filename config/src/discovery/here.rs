@@ -9,6 +9,8 @@ use funk_quic::{development_dir, files};
 
 /// Notes that are read; more are left behind by a test that went wrong.
 const MAX_NOTES: usize = 256;
+/// Larger files are ignored: an address with its port takes less than 64 bytes.
+const MAX_FILE_BYTES: u64 = 256;
 
 /// A file that says where a node is. Removed with the node; after a crash it stays until the node's name or address is used again,
 /// which does no harm.
@@ -36,8 +38,8 @@ impl Note {
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let notes = self.path.parent().and_then(|dir| fs::read_dir(dir).ok());
         let read = |entry: std::io::Result<fs::DirEntry>| {
-            let text = fs::read_to_string(entry.ok()?.path()).ok()?;
-            text.trim().parse().ok()
+            let bytes = files::read_limited(&entry.ok()?.path(), MAX_FILE_BYTES).ok()?;
+            str::from_utf8(&bytes).ok()?.trim().parse().ok()
         };
         let found = notes.into_iter().flatten().take(MAX_NOTES).filter_map(read);
         found.filter(|addr| *addr != self.addr).collect()
@@ -48,5 +50,26 @@ impl Drop for Note {
     fn drop(&mut self) {
         // If it stays, nobody answers there.
         let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_oversized_address_file_is_ignored() {
+        let dir = std::env::temp_dir().join(format!("funk-address-files-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let limit = MAX_FILE_BYTES as usize;
+        fs::write(dir.join("2"), format!("{:limit$}", "127.0.0.1:2")).unwrap();
+        fs::write(dir.join("3"), format!("{:limit$}\n", "127.0.0.1:3")).unwrap();
+        let own = Note {
+            path: dir.join("1"),
+            addr: ([127, 0, 0, 1], 1).into(),
+        };
+        let others = own.others();
+        fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(others, [([127, 0, 0, 1], 2).into()]);
     }
 }
