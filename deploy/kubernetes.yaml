@@ -56,7 +56,7 @@ spec:
       labels:
         app: funk
     spec:
-      # More than the pause below and --drain-timeout together: then it would be killed before its shards have moved.
+      # More than the pause below and --shutdown-timeout together: then it would be killed before its shards have moved.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -89,7 +89,7 @@ spec:
             # Renewed certificates are taken up without a restart.
             - --tls=/certificates
             - --http=0.0.0.0:9090
-            - --drain-timeout=20
+            - --shutdown-timeout=20
           env:
             - name: POD_NAME
               valueFrom:

@@ -45,15 +45,15 @@ Exit status: 0 the node has no shards; 1 it still has some, or no node answered;
 pub(crate) struct CordonArgs {
     /// Name of the node to change
     #[arg(value_name = "NODE", value_parser = node_name)]
-    node: NodeId,
+    pub(crate) node: NodeId,
     /// Address of any node of the cluster
     #[arg(long, value_name = "ADDR", value_parser = place)]
-    connect: Place,
+    pub(crate) connect: Place,
     #[command(flatten)]
-    client: ClientArgs,
+    pub(crate) client: ClientArgs,
     /// Print one JSON object: node, cordon (cordoned, drained or null) and shards
     #[arg(long)]
-    json: bool,
+    pub(crate) json: bool,
 }
 
 pub(crate) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result<u8, Failure> {

@@ -29,9 +29,11 @@ mod status;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{Parser, Subcommand};
 use funk::Cordon;
+use funk::versions::VersionRange;
 use tracing_subscriber::EnvFilter;
 
 use failure::{BAD_ARGUMENTS, Failure, finish};
@@ -47,9 +49,15 @@ const LOG_DEFAULT_OF_NODES: &str = "warn,openraft=error,funk_config=info,mdns_sd
 /// Exit status after Ctrl-C, by convention.
 const INTERRUPTED: u8 = 130;
 
+/// What `--version` prints after the program's name. Nodes can form a cluster if they have a protocol version in common.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let release = env!("CARGO_PKG_VERSION");
+    format!("{release}\nprotocol versions {}", VersionRange::SPOKEN)
+});
+
 /// Run nodes and operate clusters that are built with the funk library
 #[derive(Parser)]
-#[command(name = "funk", version, arg_required_else_help = true)]
+#[command(name = "funk", version = VERSION.as_str(), arg_required_else_help = true)]
 struct Program {
     #[command(subcommand)]
     command: Command,

@@ -46,8 +46,10 @@ pub(crate) fn completions(arguments: &CompletionsArgs) -> Result<u8, Failure> {
 
 pub(crate) fn man(arguments: &ManArgs) -> Result<u8, Failure> {
     let dir = &arguments.dir;
-    let written = std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(Program::command(), dir));
+    // A page's title line has room for the release only, not for the protocol versions.
+    let program = Program::command().version(env!("CARGO_PKG_VERSION"));
+    let written =
+        std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
     written.map_err(|error| {
         Failure::error(format!(
             "the pages cannot be written to {}: {error}",

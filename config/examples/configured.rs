@@ -26,7 +26,7 @@ impl Service for Greeter {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments = Arguments::parse();
     let node = arguments.funk.load()?.prepare()?;
-    let within = node.drain_timeout();
+    let within = node.shutdown_timeout();
     let cluster = node.start(|builder| builder.service(Greeter)).await?;
 
     let answer = cluster.call(Request::key(arguments.name, "")).await?;

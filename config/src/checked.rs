@@ -14,7 +14,7 @@ use crate::place::{Place, place};
 
 /// The cluster's name, if none is given.
 const CLUSTER: &str = "funk";
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SECONDS: f64 = 86_400.0;
 
 /// What was found to be possible.
@@ -33,7 +33,7 @@ pub(crate) struct Checked {
     pub(crate) balance: Balance,
     pub(crate) timing: Timing,
     pub(crate) tags: Vec<(String, String)>,
-    pub(crate) drain_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
 }
 
 /// Collects what is wrong.
@@ -89,7 +89,7 @@ impl Loaded {
             ("capacity", "1".to_owned()),
             ("timing", "auto".to_owned()),
             ("balance", "weights".to_owned()),
-            ("drain-timeout", DRAIN_TIMEOUT.as_secs().to_string()),
+            ("shutdown-timeout", SHUTDOWN_TIMEOUT.as_secs().to_string()),
         ];
         if let Ok(checked) = self.check() {
             defaults.push(("bootstrap-expect", checked.bootstrap_expect.to_string()));
@@ -159,16 +159,16 @@ impl Loaded {
                 .iter()
                 .filter_map(|text| mistakes.read("tag", Some(text), tag))
                 .collect(),
-            drain_timeout: match config.drain_timeout {
-                None => DRAIN_TIMEOUT,
+            shutdown_timeout: match config.drain_timeout {
+                None => SHUTDOWN_TIMEOUT,
                 Some(seconds) if (0.0..=MAX_SECONDS).contains(&seconds) => {
                     Duration::from_secs_f64(seconds)
                 }
                 Some(seconds) => {
                     let allowed =
                         format!("expected seconds from 0 to {MAX_SECONDS}, for example 2.5");
-                    mistakes.add("drain-timeout", &seconds.to_string(), allowed);
-                    DRAIN_TIMEOUT
+                    mistakes.add("shutdown-timeout", &seconds.to_string(), allowed);
+                    SHUTDOWN_TIMEOUT
                 }
             },
         };

@@ -16,6 +16,8 @@ const PREFIX: &str = "FUNK_";
 const FILE: &str = "config";
 /// Settings that are lists: in a variable their values are separated by commas.
 const LISTS: [&str; 2] = ["join", "tag"];
+/// Other accepted spellings of settings, each with its main name. If one source has both, the main name wins.
+const ALIASES: [(&str, &str); 1] = [("drain-timeout", "shutdown-timeout")];
 /// Most bytes of settings in a file or from a pipe: far more than all settings take.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -80,13 +82,14 @@ impl Config {
         let mut all = Map::new();
         let mut origins = BTreeMap::new();
         let mut add = |name: &str, value: Value, origin: Origin, errors: &mut Vec<String>| {
-            if all.contains_key(name) {
+            let main = main_name(name);
+            if all.contains_key(main) {
                 return;
             }
             match check(name, &value) {
                 Ok(()) => {
-                    all.insert(name.to_owned(), value);
-                    origins.insert(name.to_owned(), origin);
+                    all.insert(main.to_owned(), value);
+                    origins.insert(main.to_owned(), origin);
                 }
                 Err(what) => errors.push(format!("{name} {value} ({origin}): {what}")),
             }
@@ -94,7 +97,7 @@ impl Config {
         // JSON has no such numbers: they would count as not given.
         let spans = [
             ("failover", self.failover),
-            ("drain-timeout", self.drain_timeout),
+            ("shutdown-timeout", self.drain_timeout),
         ];
         for (name, seconds) in spans {
             if let Some(seconds) = seconds.filter(|seconds| !seconds.is_finite()) {
@@ -106,7 +109,7 @@ impl Config {
         for (name, value) in given(&self) {
             add(&name, value, Origin::Given, &mut errors);
         }
-        for name in names() {
+        for name in names().chain(ALIASES.map(|(alias, _)| alias.to_owned())) {
             let from = format!("{PREFIX}{}", name.replace('-', "_").to_uppercase());
             if let Some(text) = variable(&from).filter(|text| !text.is_empty()) {
                 add(
@@ -120,8 +123,12 @@ impl Config {
         let file = self.config.clone();
         let file = file.or_else(|| variable(&format!("{PREFIX}CONFIG")).map(PathBuf::from));
         if let Some(path) = file {
-            for (name, value) in read(&path)? {
-                let name = name.replace('_', "-");
+            let entries = read(&path)?.into_iter();
+            let mut entries: Vec<_> = entries
+                .map(|(name, value)| (name.replace('_', "-"), value))
+                .collect();
+            entries.sort_by_key(|(name, _)| main_name(name) != name);
+            for (name, value) in entries {
                 // Some write numbers as text.
                 let value = match &value {
                     Value::String(text) => parse(&name, text),
@@ -177,13 +184,19 @@ pub(crate) fn unknown_variables() -> Vec<String> {
     let is_unknown = |name: &String| {
         name.strip_prefix(PREFIX).is_some_and(|rest| {
             let name = rest.to_lowercase().replace('_', "-");
-            !OF_THE_PROGRAM.contains(&rest) && !names().any(|known| known == name)
+            !OF_THE_PROGRAM.contains(&rest) && !names().any(|known| known == main_name(&name))
         })
     };
     variables.filter(is_unknown).collect()
 }
 
-/// The names of all settings.
+/// Resolves an alias; any other name is returned unchanged.
+fn main_name(name: &str) -> &str {
+    let found = ALIASES.iter().find(|(alias, _)| *alias == name);
+    found.map_or(name, |(_, main)| main)
+}
+
+/// The main names of all settings.
 fn names() -> impl Iterator<Item = String> {
     let Ok(Value::Object(all)) = serde_json::to_value(Config::default()) else {
         unreachable!("it has named fields");

@@ -70,9 +70,15 @@ impl PreparedNode {
         self.transport.local_addr()
     }
 
-    /// How long [`Cluster::shutdown`] may take.
+    /// How long [`Cluster::shutdown`] may take: the value of `--shutdown-timeout`.
+    pub fn shutdown_timeout(&self) -> Duration {
+        self.checked.shutdown_timeout
+    }
+
+    /// The same as [`shutdown_timeout`](Self::shutdown_timeout), which is the clearer name: this is not
+    /// [`Timing::drain_timeout`](funk::Timing::drain_timeout), the wait for guards during a hand-over.
     pub fn drain_timeout(&self) -> Duration {
-        self.checked.drain_timeout
+        self.shutdown_timeout()
     }
 
     /// Starts the node with all settings, and with what `describe` adds: services, above all.

@@ -87,8 +87,17 @@ pub struct Config {
     /// the node's rack, building or availability zone
     #[cfg_attr(feature = "clap", arg(long = "tag", value_name = "NAME=VALUE"))]
     pub tag: Vec<String>,
-    /// Longest time to leave the cluster after SIGTERM or SIGINT, in seconds (default: 10)
-    #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
+    /// Longest time to leave the cluster after SIGTERM or SIGINT, in seconds (default: 10). Also accepted as --drain-timeout
+    #[cfg_attr(
+        feature = "clap",
+        arg(
+            long = "shutdown-timeout",
+            alias = "drain-timeout",
+            value_name = "SECONDS"
+        )
+    )]
+    #[serde(rename = "shutdown-timeout", alias = "drain-timeout")]
+    #[doc(alias = "shutdown_timeout")]
     pub drain_timeout: Option<f64>,
     /// TOML file with settings by the names of these flags; flags and variables take precedence. If it has a table `funk`, only that is
     /// read

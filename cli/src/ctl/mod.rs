@@ -11,11 +11,12 @@ use std::net::SocketAddr;
 use std::slice;
 
 use clap::{Args, Subcommand};
-use funk::{CallError, Client, MapChange, NodeId, Order, ShardId, ShardMove};
+use funk::{CallError, Client, Cordon, MapChange, NodeId, Order, ShardId, ShardMove};
 use serde::Serialize;
 
 use crate::arguments::{Place, node_name, place};
 use crate::client::ClientArgs;
+use crate::cordon::{self, CordonArgs};
 use crate::failure::Failure;
 
 /// Arguments of `funk ctl`.
@@ -62,6 +63,15 @@ enum Question {
     /// Write what a bug report needs into one file: what all nodes say of themselves, without secrets
     #[command(after_help = diagnosis::EXAMPLES)]
     Diag(diagnosis::DiagnosisArgs),
+    /// Give a node no new shards; it keeps the ones it owns
+    #[command(after_help = cordon::CORDON)]
+    Cordon(CordonTarget),
+    /// Move all shards of a node to other nodes; it stays a member of the cluster
+    #[command(after_help = cordon::DRAIN)]
+    Drain(CordonTarget),
+    /// Allow a cordoned or drained node to own shards again
+    #[command(after_help = cordon::UNCORDON)]
+    Uncordon(CordonTarget),
     /// Order: move a shard to a node and keep it there, whatever the balance
     #[command(after_help = orders::EXAMPLES)]
     Pin {
@@ -131,6 +141,28 @@ struct Asking {
     json: bool,
 }
 
+/// The arguments of `funk cordon`, except that `--connect` has a default, as in all `ctl` commands.
+#[derive(Args, Clone, Debug)]
+struct CordonTarget {
+    /// Name of the node to change
+    #[arg(value_name = "NODE", value_parser = node_name)]
+    node: NodeId,
+    #[command(flatten)]
+    asking: Asking,
+}
+
+impl CordonTarget {
+    async fn set(self, state: Option<Cordon>) -> Result<u8, Failure> {
+        let arguments = CordonArgs {
+            node: self.node,
+            connect: self.asking.connect,
+            client: self.asking.client,
+            json: self.asking.json,
+        };
+        cordon::run(arguments, state).await
+    }
+}
+
 pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
     let text = match arguments.question {
         Question::Nodes(asking) => places::nodes(&asking).await?,
@@ -142,6 +174,9 @@ pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
         Question::Orders(asking) => orders::list(&asking).await?,
         Question::Events(arguments) => return events::run(&arguments).await,
         Question::Diag(arguments) => diagnosis::run(&arguments).await?,
+        Question::Cordon(target) => return target.set(Some(Cordon::Cordoned)).await,
+        Question::Drain(target) => return target.set(Some(Cordon::Drained)).await,
+        Question::Uncordon(target) => return target.set(None).await,
         Question::Pin {
             shard,
             node,

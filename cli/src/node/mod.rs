@@ -49,7 +49,7 @@ With --data-dir, everything the node acknowledges is on its disk, and after a re
 the log is kept in memory only: a restarted node gets everything from the others, and if all nodes stop, the cluster's
 state is lost.
 
-On SIGTERM or SIGINT the node hands its shards to other nodes and leaves the cluster, within --drain-timeout. A second
+On SIGTERM or SIGINT the node hands its shards to other nodes and leaves the cluster, within --shutdown-timeout. A second
 signal stops it at once. You can stop all nodes together: each exits with status 0 once all of them have released
 their shards. If they have data directories, nothing is lost, and the cluster goes on when most of them are started
 again. On SIGUSR1 the node writes everything that it holds to a new data directory: see `funk recover --help`.
@@ -63,7 +63,7 @@ Exit status:
   0  the node left the cluster, on a signal or because an operator removed it
   1  an error that a restart may cure, such as a full disk or a panic
   2  invalid arguments
-  3  it stopped without leaving: --drain-timeout passed, or a second signal came
+  3  it stopped without leaving: --shutdown-timeout passed, or a second signal came
   4  it cannot listen on an address
   5  a newer process runs under the same node name
   6  the data directory cannot be used: not writable, damaged, in use, or another node's. The message says what to do
@@ -131,7 +131,7 @@ pub(crate) async fn run_with(
     let mut save = SaveSignal::new().map_err(failed)?;
     open_files::raise_limit();
     let prepared = arguments.config.load()?.prepare()?;
-    let (addr, within) = (prepared.local_addr(), prepared.drain_timeout());
+    let (addr, within) = (prepared.local_addr(), prepared.shutdown_timeout());
     let no_thread = |error| Failure::error(format!("cannot start a thread: {error}"));
     let lines = Arc::new(Lines::new(arguments.json).map_err(no_thread)?);
     let cluster = prepared.start(|builder| describe(builder, &lines)).await?;

@@ -175,6 +175,7 @@ impl<'a> Fleet<'a> {
             arguments.extend(arguments!["--shards", shards]);
         }
         if let Some(seconds) = self.leaves_within {
+            // Upgrade tests also start older programs, which know only this spelling.
             arguments.extend(arguments!["--drain-timeout", seconds]);
         }
         if self.durable {

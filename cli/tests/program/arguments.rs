@@ -311,3 +311,58 @@ fn an_expired_certificate_is_refused_where_it_is_read() {
             ],
         );
 }
+
+#[test]
+fn the_version_names_the_release_and_then_the_protocol_versions() {
+    use funk::versions::{NEWEST, OLDEST};
+
+    let release = env!("CARGO_PKG_VERSION");
+    assert_eq!(
+        Scratch::new("version").funk(&["--version"]).succeeds(),
+        format!("funk {release}\nprotocol versions {OLDEST} to {NEWEST}\n")
+    );
+}
+
+#[test]
+fn the_shutdown_timeout_is_accepted_in_both_spellings_from_every_source() {
+    let scratch = Scratch::new("shutdown-timeout");
+    let path = scratch.join("node.toml");
+    let seconds = |flags: &[&str], variables: &[(&str, &str)], file: &str| {
+        std::fs::write(&path, file).unwrap();
+        let check = ["config", "check", "--json", "--config", &path];
+        let mut command = scratch.command(&[&check, flags].concat());
+        let output = command.envs(variables.iter().copied()).output().unwrap();
+        let settings = crate::common::Ran::from(output).json();
+        let found = settings
+            .iter()
+            .find(|setting| setting["name"] == "shutdown-timeout");
+        found.unwrap()["value"]
+            .as_str()
+            .unwrap()
+            .parse::<f64>()
+            .unwrap()
+    };
+    assert_eq!(seconds(&[], &[], ""), 10.0);
+    let spellings = [
+        ("shutdown-timeout", "FUNK_SHUTDOWN_TIMEOUT"),
+        ("drain-timeout", "FUNK_DRAIN_TIMEOUT"),
+    ];
+    for (name, variable) in spellings {
+        for key in [name, &name.replace('-', "_")] {
+            assert_eq!(seconds(&[], &[], &format!("{key} = 3")), 3.0);
+        }
+        // The source decides what takes precedence, not the spelling.
+        for (other, other_variable) in spellings {
+            let (flag, file) = (format!("--{name}=1"), format!("{other} = 3"));
+            assert_eq!(seconds(&[&flag], &[(other_variable, "2")], &file), 1.0);
+            assert_eq!(seconds(&[], &[(variable, "2")], &file), 2.0);
+        }
+    }
+    // Within one source, the main spelling wins.
+    let both = [("FUNK_DRAIN_TIMEOUT", "4"), ("FUNK_SHUTDOWN_TIMEOUT", "5")];
+    assert_eq!(seconds(&[], &both, ""), 5.0);
+    assert_eq!(
+        seconds(&[], &[], "drain-timeout = 4\nshutdown-timeout = 5"),
+        5.0
+    );
+}

@@ -130,7 +130,7 @@ fn a_node_that_cannot_leave_in_time_or_is_told_twice_says_so() {
         "n1",
         "--listen",
         "127.0.0.1:0",
-        "--drain-timeout",
+        "--shutdown-timeout",
         "0",
     ];
     let mut hasty = scratch.node(&names);

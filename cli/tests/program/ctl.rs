@@ -68,6 +68,29 @@ fn an_operator_sees_who_owns_what_what_would_move_and_why_it_did() {
 }
 
 #[test]
+fn a_node_is_cordoned_drained_and_uncordoned_through_ctl() {
+    let scratch = Scratch::new("ctl-cordon");
+    let nodes = scratch.three(64);
+    let addr = nodes[0].addr.to_string();
+    let ctl = |command, node| scratch.funk(&["ctl", command, node, "--connect", &addr, "--json"]);
+    assert_eq!(ctl("cordon", "n2").json()[0]["cordon"], "cordoned");
+    let drained = serde_json::json!({ "node": "n2", "cordon": "drained", "shards": 0 });
+    assert_eq!(ctl("drain", "n2").json(), [drained]);
+    assert_eq!(ctl("uncordon", "n2").json()[0]["cordon"], Value::Null);
+    let shards = [
+        "ctl",
+        "shards",
+        "--node",
+        "n2",
+        "--connect",
+        &addr,
+        "--json",
+    ];
+    until(|| scratch.funk(&shards).json(), |shards| !shards.is_empty());
+    ctl("drain", "n9").fails(1, &["n9", "lists the nodes"]);
+}
+
+#[test]
 fn events_are_followed_through_a_restart_and_as_long_as_somebody_reads() {
     let scratch = Scratch::new("events");
     let [addr] = free();
