@@ -31,7 +31,7 @@ kind: PodDisruptionBudget
 metadata:
   name: funk
 spec:
-  # Whoever drains machines waits until the last node that went is back.
+  # Draining a machine waits until the previously evicted node is back.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -56,7 +56,7 @@ spec:
       labels:
         app: funk
     spec:
-      # More than the pause below and --shutdown-timeout together: then it would be killed before its shards have moved.
+      # More than the pause below and --shutdown-timeout together, or the node would be killed before its shards have moved.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -86,7 +86,7 @@ spec:
             # The number that forms the cluster. It stays, however many nodes there are later.
             - --bootstrap-expect=3
             - --data-dir=/data/node
-            # Renewed certificates are taken up without a restart.
+            # Renewed certificates are reloaded without a restart.
             - --tls=/certificates
             - --http=0.0.0.0:9090
             - --shutdown-timeout=20

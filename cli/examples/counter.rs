@@ -20,7 +20,7 @@ struct Counters(FencedDir);
 impl Keeper for Counters {
     type State = Mutex<BTreeMap<String, i64>>;
 
-    // Before this node serves the shard. The folder then refuses the tokens of earlier owners.
+    // Before this node serves the shard. The folder then rejects the tokens of earlier owners.
     async fn open(&self, owned: OwnedShard) -> Result<Self::State, AcquireError> {
         let file = self.0.read(&owned.shard.to_string(), owned.epoch).await;
         let file = file.map_err(|error| error.to_string())?;

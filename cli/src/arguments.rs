@@ -1,10 +1,10 @@
-//! Arguments that several commands have.
+//! Argument parsers and defaults that several commands share.
 
 use std::time::Duration;
 
 use funk::NodeId;
 use funk::ids::ClusterName;
-pub(crate) use funk_config::{Place, place, place_or_port};
+pub(crate) use funk_config::{HostPort, host_port, host_port_or_port};
 
 /// The cluster's name, if none is given.
 pub(crate) const CLUSTER: &str = "funk";

@@ -1,4 +1,4 @@
-//! `funk ca`: a certificate authority in a directory, and what it issues.
+//! `funk ca`: creates a certificate authority (CA) in a directory and issues certificates with it.
 
 use std::path::{Path, PathBuf};
 
@@ -17,13 +17,13 @@ Examples:
   funk ca init certs                   certs/ca.pem and certs/ca.key
   funk ca issue certs n1               certs/n1.pem and certs/n1.key: SAN n1.node.funk
   funk ca issue certs cli --client     certs/cli.pem and certs/cli.key: SAN cli.client.funk
-  funk ca issue certs ops --operator   the same for a client that may also give the orders of `funk ctl`
+  funk ca issue certs ops --operator   the same for a client that may also run the admin commands of `funk ctl`
   funk ca issue certs nodes --any-node for all nodes that have none of their own: SAN *.node.funk
-  funk ca issue certs n1 --days 90     the same for n1, but it ends after 90 days
+  funk ca issue certs n1 --days 90     the same for n1, but it expires after 90 days
   funk node --name n1 --listen 192.0.2.1:7401 --tls certs
 
 Copy ca.pem, NAME.pem and NAME.key to the machine of the node or client. Keep ca.key where you issue certificates:
-whoever has it can impersonate any node. Keys are Ed25519. Only you can read them: they have mode 0600, in a
+anyone who has it can impersonate any node. Keys are Ed25519. Only you can read them: they have mode 0600, in a
 directory of mode 0700. Files are not overwritten without --force.
 
 Exit status: 0 success; 1 an error; 2 invalid arguments.";
@@ -38,15 +38,15 @@ pub(crate) struct CaArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Command {
-    /// Create an authority: its certificate and private key
+    /// Create a certificate authority (CA): its certificate and private key
     #[command(after_help = EXAMPLES)]
     Init {
-        /// Directory for the authority's files; created if it does not exist
+        /// Directory for the CA's files; created if it does not exist
         dir: PathBuf,
-        /// Replace an existing authority; certificates that it issued are no longer accepted
+        /// Replace an existing CA; certificates that it issued are no longer accepted
         #[arg(long)]
         force: bool,
-        /// Number of days for which the authority's certificate is valid (default: it never expires)
+        /// Number of days for which the CA's certificate is valid (default: it never expires)
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         days: Option<u32>,
     },
@@ -61,14 +61,14 @@ enum Command {
         /// Issue a certificate for a client; it cannot be used to run a node
         #[arg(long)]
         client: bool,
-        /// Issue a certificate for a client that may also pin shards, remove nodes and give the other orders of `funk ctl`
+        /// Issue a certificate for a client that may also run the admin commands of `funk ctl`, such as pin and remove
         #[arg(long, conflicts_with = "client")]
         operator: bool,
-        /// Issue a certificate that any node may use, whatever its name. If the name given here is `nodes`, a node without a certificate
-        /// of its own finds it
+        /// Issue a wildcard certificate that any node may use. If NAME is `nodes`, nodes without a certificate of their own use
+        /// it
         #[arg(long, conflicts_with_all = ["client", "operator"])]
         any_node: bool,
-        /// Overwrite the files of an earlier certificate with this name; running nodes and clients take the new ones
+        /// Overwrite an earlier certificate with this name; running nodes and clients reload the files
         #[arg(long)]
         force: bool,
         /// Number of days for which the certificate is valid (default: it never expires)
@@ -161,7 +161,7 @@ fn issue(
     )
 }
 
-/// All of the files or none, unless the disk fails in between. Says which.
+/// Writes all of the files or none, unless the disk fails in between. Returns a list of them for the user.
 fn write(wanted: &[(PathBuf, &str)], force: bool, consequence: &str) -> Result<String, Failure> {
     if let Some((there, _)) = wanted.iter().find(|(path, _)| !force && path.exists()) {
         return Err(Failure::error(format!(

@@ -1,4 +1,4 @@
-//! The client behind `funk call` and `funk status`.
+//! The client behind the commands that contact a running cluster.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use funk::{CallError, Client, NodeId, NodeStatus};
 use funk_config::credentials::{self, Identity};
 use funk_quic::QuicConfig;
 
-use crate::arguments::{CLIENT, CLUSTER, Place, cluster_name, node_name};
+use crate::arguments::{CLIENT, CLUSTER, HostPort, cluster_name, node_name};
 use crate::failure::Failure;
 
 /// Arguments of every client.
@@ -27,13 +27,18 @@ pub(crate) struct ClientArgs {
     client: NodeId,
 }
 
-/// Connections of a client end when the node has been silent for so long. Calls that wait for it are told at once.
-const IDLE: Duration = Duration::from_secs(2);
+/// A client's connection closes when the node has been silent for this long. Calls that wait on it are notified at once.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClientArgs {
-    /// Starts the client, which connects when it is used, and says which addresses it was given.
-    pub(crate) fn start(&self, places: &[Place]) -> Result<(Client, Vec<SocketAddr>), Failure> {
-        let found = places.iter().map(|place| place.addresses("--connect"));
+    /// Starts the client, which connects on first use, and returns it with the resolved addresses.
+    pub(crate) fn start(
+        &self,
+        host_ports: &[HostPort],
+    ) -> Result<(Client, Vec<SocketAddr>), Failure> {
+        let found = host_ports
+            .iter()
+            .map(|host_port| host_port.addresses("--connect"));
         let found: Vec<Vec<SocketAddr>> = found.collect::<Result<_, _>>()?;
         let addresses = found.concat();
         let named: Vec<_> = addresses.iter().map(|addr| ("--connect", *addr)).collect();
@@ -51,7 +56,7 @@ impl ClientArgs {
             (_, any) => any,
         };
         let config = QuicConfig {
-            idle_timeout: IDLE,
+            idle_timeout: IDLE_TIMEOUT,
             connect_timeout: Duration::from_secs(1),
             backoff_min: Duration::from_millis(20),
             backoff_max: Duration::from_millis(250),
@@ -61,7 +66,7 @@ impl ClientArgs {
         let (cluster, name) = (self.cluster.as_str(), self.client.as_str());
         let client = Client::start(cluster, name, transport, addresses.iter().copied());
         let client = client.map_err(Failure::error)?;
-        let names = places.iter().filter_map(Place::name);
+        let names = host_ports.iter().filter_map(HostPort::name);
         client.follow_names(names);
         Ok((client, addresses))
     }
@@ -69,7 +74,7 @@ impl ClientArgs {
     /// What went wrong, with what to do about it.
     pub(crate) fn explain(&self, error: &CallError) -> String {
         match error {
-            // Who refused has said why, and what to do.
+            // A rejection already contains the reason and the remedy.
             CallError::Unreachable(reason) if !reason.contains("refused") => format!(
                 "{error}; check that a node of cluster `{}` runs there (`funk node --listen ADDR`) and that this \
                  machine can reach it",
@@ -89,7 +94,7 @@ impl ClientArgs {
     }
 }
 
-/// What a node says of itself that is behind one of these addresses: a host may have several, and not answer at all of them.
+/// The status of the node at one of these addresses. A host may have several, and not respond at all of them.
 pub(crate) async fn status(
     client: &Client,
     addresses: &[SocketAddr],

@@ -1,4 +1,4 @@
-//! `funk config`: what a node would be told, and by whom.
+//! `funk config`: checks a node's settings and shows the source of each.
 
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ A file for --config, with the names of the flags:
   join = [\"n1.example:7401\", \"n2.example:7401\"]
   data-dir = \"/var/lib/funk\"
 
-Exit status: 0 all settings are possible; 2 some are not, and all of these are named.";
+Exit status: 0 all settings are valid; 2 some are invalid, and all of these are listed.";
 
 /// Arguments of `funk config`.
 #[derive(Args, Clone, Debug)]

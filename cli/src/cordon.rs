@@ -1,11 +1,11 @@
-//! `funk cordon`, `funk uncordon`, `funk drain`: where shards may be, as the operator says.
+//! `funk cordon`, `funk uncordon` and `funk drain`, which `funk ctl` offers too: they control whether a node may own shards.
 
 use std::slice;
 
 use clap::Args;
 use funk::{Cordon, CordonError, NodeId};
 
-use crate::arguments::{Place, node_name, place};
+use crate::arguments::{HostPort, host_port, node_name};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
 
@@ -17,15 +17,15 @@ Examples:
 The node keeps the shards it owns and gets no new ones, until `funk uncordon` or until it leaves the cluster. The
 cordon survives restarts and changes of leader. --connect may name any node, not only the one to cordon.
 
-Exit status: 0 the cordon is in force; 1 it is not, or no node answered; 2 invalid arguments.";
+Exit status: 0 the cordon is committed; 1 it is not, or no node responded; 2 invalid arguments.";
 
 pub(crate) const UNCORDON: &str = "\
 Examples:
   funk uncordon n3 --connect 127.0.0.1:7401
 
-Ends both `funk cordon` and `funk drain`: the node gets its share of the shards again.
+Undoes both `funk cordon` and `funk drain`: the node gets its share of the shards again.
 
-Exit status: 0 the node may own shards again; 1 it may not, or no node answered; 2 invalid arguments.";
+Exit status: 0 the node may own shards again; 1 it may not, or no node responded; 2 invalid arguments.";
 
 pub(crate) const DRAIN: &str = "\
 Examples:
@@ -33,12 +33,12 @@ Examples:
   funk drain n3 --connect 127.0.0.1:7401 --json | jq .shards
 
 All shards of the node move to other nodes, and none come back until `funk uncordon`. The node stays a member: it
-votes, may lead, and forwards calls. The command returns when the node has no shards left. After a minute it gives up
-waiting, for example if no other node may own the shards or if requests on them do not end. The drain itself goes on,
+votes, may lead, and forwards calls. The command returns when the node has no shards left. After a minute it stops
+waiting, for example if no other node may own the shards or if requests on them do not complete. The drain itself continues,
 and `funk status` shows how many shards are left. Before you stop a node, you need not drain it: on SIGTERM it hands
 over its shards anyway.
 
-Exit status: 0 the node has no shards; 1 it still has some, or no node answered; 2 invalid arguments.";
+Exit status: 0 the node has no shards; 1 it still has some, or no node responded; 2 invalid arguments.";
 
 /// Arguments of all three.
 #[derive(Args, Clone, Debug)]
@@ -47,8 +47,8 @@ pub(crate) struct CordonArgs {
     #[arg(value_name = "NODE", value_parser = node_name)]
     pub(crate) node: NodeId,
     /// Address of any node of the cluster
-    #[arg(long, value_name = "ADDR", value_parser = place)]
-    pub(crate) connect: Place,
+    #[arg(long, value_name = "ADDR", value_parser = host_port)]
+    pub(crate) connect: HostPort,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
     /// Print one JSON object: node, cordon (cordoned, drained or null) and shards

@@ -1,4 +1,4 @@
-//! Why a command ends before its time, with its exit status.
+//! The errors of commands, with their exit statuses.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -8,14 +8,14 @@ use funk_config::{SetupError, SetupProblem};
 
 /// Something went wrong that has no status of its own.
 pub(crate) const ERROR: u8 = 1;
-/// The arguments are not possible, as of clap.
+/// Invalid arguments; clap uses the same status.
 pub(crate) const BAD_ARGUMENTS: u8 = 2;
 /// An address cannot be listened on.
 pub(crate) const CANNOT_LISTEN: u8 = 4;
-/// The data directory cannot be used: damaged, in use, another node's, of another version.
+/// The data directory is unusable: corrupt, in use, another node's, or of another format version.
 pub(crate) const DATA_DIRECTORY: u8 = 6;
 
-/// What is said on standard error, and the exit status. The text says what was wrong, with which value, and what to do.
+/// A message for standard error, and the exit status. The message names the problem, the value and the remedy.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) status: u8,

@@ -1,4 +1,4 @@
-//! `funk inspect`: what a data directory holds.
+//! `funk inspect`: verifies a data directory and shows its contents.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ Examples:
 Every byte of the directory is read and checked; nothing is changed. If the log ends in an interrupted write, the
 output says so: the next start of the node cuts it off.
 
-Exit status: 0 no damage was found; 1 an error; 2 invalid arguments; 6 the directory is damaged, in use, or in the
+Exit status: 0 no corruption was found; 1 an error; 2 invalid arguments; 6 the directory is corrupt, in use, or in the
 format of another release: the message names the file and says what to do.";
 
 /// Arguments of `funk inspect`.

@@ -43,8 +43,8 @@ use output::errln;
 const LOG_VARIABLE: &str = "FUNK_LOG";
 /// Without a filter: only what means that something is broken.
 const LOG_DEFAULT: &str = "error";
-/// What a node refuses and why, and which others it has found by itself. Openraft also warns of each heartbeat that a dead node does
-/// not answer.
+/// Shows what a node rejects and why, and which peers it has discovered. Openraft would also warn of each heartbeat that a dead
+/// node misses.
 const LOG_DEFAULT_OF_NODES: &str = "warn,openraft=error,funk_config=info,mdns_sd=error";
 /// Exit status after Ctrl-C, by convention.
 const INTERRUPTED: u8 = 130;
@@ -65,19 +65,19 @@ struct Program {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a cluster in this process under load, kill and restart its nodes, and report what held
+    /// Run a cluster in this process under load, kill and restart its nodes, and check its guarantees
     Demo(demo::DemoArgs),
     /// Run one node of a cluster, with a built-in service of counters
     #[command(after_help = node::EXAMPLES)]
     Node(Box<node::CountingNodeArgs>),
-    /// Run one node of a cluster beside an HTTP program in any language, which answers the requests for the node's shards
+    /// Run one node of a cluster beside an HTTP program in any language, which handles the requests for the node's shards
     #[command(after_help = proxy::EXAMPLES)]
     Proxy(Box<proxy::ProxyArgs>),
     /// Read or increment counters on a running cluster, once or as a load test
     Call(call::CallArgs),
     /// Show the state of a running node, and of the cluster as that node sees it
     Status(status::StatusArgs),
-    /// Ask a cluster which node owns what, why shards moved and what would move; and give orders: pin, freeze, step-down, remove
+    /// Inspect a cluster (nodes, shards, history, plan) and administer it (drain, pin, freeze, step-down, remove)
     Ctl(ctl::CtlArgs),
     /// Give a node no new shards; it keeps the ones it owns
     #[command(after_help = cordon::CORDON)]
@@ -88,9 +88,9 @@ enum Command {
     /// Move all shards of a node to other nodes; it stays a member of the cluster
     #[command(after_help = cordon::DRAIN)]
     Drain(cordon::CordonArgs),
-    /// Check the data directory of a stopped node for damage and show what it contains
+    /// Check the data directory of a stopped node for corruption and show what it contains
     Inspect(inspect::InspectArgs),
-    /// Form a new cluster from the data directory of one stopped node, after a quorum is lost for good
+    /// Form a new cluster from the data directory of one stopped node, after a quorum is permanently lost
     Recover(recover::RecoverArgs),
     /// Check the settings of a node, and show where each comes from
     Config(config::ConfigArgs),
@@ -158,17 +158,17 @@ fn main() -> ExitCode {
         }
         Command::Man(arguments) => finish("man", reference::man(&arguments)),
     };
-    // Nothing is left to do, and a disk that does not answer would be waited for.
+    // Nothing is left to do, and dropping the runtime would wait for a disk that hangs.
     runtime.shutdown_background();
     status
 }
 
-/// Writes the last words of a command to standard output.
+/// Writes a command's final output to standard output.
 fn write_out(text: &str) -> Result<u8, Failure> {
     write_on(text).map(|_| 0)
 }
 
-/// Writes to standard output; whether there is still somebody who reads.
+/// Writes to standard output. Returns whether it still has a reader.
 fn write_on(text: &str) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
@@ -188,7 +188,7 @@ fn run_demo(arguments: &demo::DemoArgs, runtime: &tokio::runtime::Runtime) -> Ex
     runtime.block_on(async {
         let run = async {
             match &arguments.console {
-                Some(place) => finish("demo", demo::console::run(&options, place).await),
+                Some(host_port) => finish("demo", demo::console::run(&options, host_port).await),
                 None => report(&options, demo::run(&options).await),
             }
         };

@@ -94,7 +94,7 @@ impl Drop for FlushAtExit {
     }
 }
 
-/// Lines on their way to one stream.
+/// The lines that wait to be written to one stream.
 #[derive(Default)]
 pub(crate) struct Queue {
     state: Mutex<State>,

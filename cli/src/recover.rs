@@ -1,4 +1,4 @@
-//! `funk recover`: a new cluster from one directory, when a quorum is lost for good.
+//! `funk recover`: forms a new cluster from one data directory, after a quorum is permanently lost.
 
 use std::io::{BufRead, IsTerminal};
 use std::path::PathBuf;
@@ -13,12 +13,12 @@ use crate::write_out;
 const EXAMPLES: &str = "\
 Examples:
   funk recover --data-dir /var/lib/funk/n1 --force-new-cluster
-  funk recover --data-dir /var/lib/funk/n1 --force-new-cluster --yes     without a question, for scripts
+  funk recover --data-dir /var/lib/funk/n1 --force-new-cluster --yes     without confirmation, for scripts
 
-Use this only when more than half of the voters are lost for good. Entries that only they had are lost. Run it on one
+Use this only when more than half of the voters are permanently lost. Entries that only they had are lost. Run it on one
 directory only, the one with the longest log (see `funk inspect`): its node becomes the only member of a new cluster,
 which has everything in that log. The directory is copied first. Then start this node as before, and all others with
-empty directories; those with old ones are refused, and stop when they meet the new cluster. Its fencing tokens are
+empty directories; those with old ones are rejected, and stop when they meet the new cluster. Its fencing tokens are
 larger than all earlier ones, so a store that checks tokens still rejects writes of old owners.
 
 A node without a data directory has its log in memory. Do not stop it: `kill -USR1 PID` makes it write everything to a
@@ -27,7 +27,7 @@ new directory, whose name it prints. Then stop it, run this command on that dire
 This works for the nodes of every program. The replicated state of the program is kept as it is, and the node itself applies
 the rest of the log to it when it starts.
 
-Exit status: 0 success; 1 an error; 2 invalid arguments, or not confirmed; 6 the directory is damaged, in use, or in
+Exit status: 0 success; 1 an error; 2 invalid arguments, or not confirmed; 6 the directory is corrupt, in use, or in
 the format of another release.";
 
 /// Arguments of `funk recover`.

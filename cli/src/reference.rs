@@ -1,4 +1,4 @@
-//! What shells and `man` are given: made from the same description of the arguments as `--help`.
+//! Shell completions and manual pages, generated from the same definitions as `--help`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `funk status`: what a node says of itself and of the others.
+//! `funk status`: a node's own state, and its view of the other members.
 
 use std::fmt::Write as _;
 use std::slice;
@@ -8,7 +8,7 @@ use funk::NodeStatus;
 use funk::status::MemberStatus;
 use funk::{MemberState, Orders, Role};
 
-use crate::arguments::{Place, place};
+use crate::arguments::{HostPort, host_port};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
 
@@ -25,7 +25,7 @@ too often. With --json the object also has counters of rare events.
 
 As a readiness probe use --ready.
 
-Exit status: 0 the node answered; 1 it did not; 2 invalid arguments; 3 with --ready, the node does not serve.";
+Exit status: 0 the node responded; 1 it did not; 2 invalid arguments; 3 with --ready, the node does not serve.";
 
 /// With `--ready`: the node does not serve.
 const NOT_READY: u8 = 3;
@@ -35,8 +35,8 @@ const NOT_READY: u8 = 3;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
     /// Address of the node to ask
-    #[arg(long, value_name = "ADDR", value_parser = place)]
-    connect: Place,
+    #[arg(long, value_name = "ADDR", value_parser = host_port)]
+    connect: HostPort,
     #[command(flatten)]
     client: ClientArgs,
     /// Print one JSON object
@@ -89,7 +89,7 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         .map_or("none known", |leader| leader.as_str());
     writeln!(
         out,
-        "node      {} at {} (run {})",
+        "node      {} at {} (incarnation {})",
         status.node, status.addr, status.boot
     )?;
     writeln!(out, "cluster   {} (id {id})", status.cluster)?;
@@ -126,7 +126,7 @@ pub(crate) fn fault_tolerance(status: &NodeStatus) -> Option<String> {
     })
 }
 
-/// What operators have ordered that still stands, in short.
+/// A summary of the standing orders.
 fn orders(orders: &Orders) -> Option<String> {
     let frozen = orders.frozen.then(|| "shards are frozen".to_owned());
     let pins = match orders.pins.len() {
@@ -143,7 +143,7 @@ pub(crate) fn members(out: &mut String, members: &[MemberStatus]) -> std::fmt::R
     writeln!(
         out,
         "{:<16} {:<10} {:<10} {:<10} {:>6} {:>7}  {:<21} {:<16} remarks",
-        "member", "state", "kind", "role", "worker", "shards", "address", "run"
+        "member", "state", "kind", "role", "worker", "shards", "address", "incarnation"
     )?;
     for member in members {
         let worker = member
@@ -166,7 +166,7 @@ pub(crate) fn members(out: &mut String, members: &[MemberStatus]) -> std::fmt::R
     Ok(())
 }
 
-/// What keeps shards from it.
+/// Why a member gets no shards.
 fn remarks(member: &MemberStatus) -> String {
     let cordon = member.cordon.map(|cordon| cordon.to_string());
     let unready = (!member.ready).then(|| "not ready".to_owned());

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SetupProblem {
-    /// A setting is not possible, or does not go with the others.
+    /// A setting is invalid, or conflicts with another.
     Setting,
     /// The node cannot listen on its address.
     Address,

@@ -1,4 +1,4 @@
-//! Flags, variables and a file, one above the other.
+//! Merges settings from flags, environment variables and a file, in that order of precedence.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +35,7 @@ pub enum Origin {
     Default,
 }
 
-/// As people call it.
+/// The name that users know: `flag`, the variable, the file's path, or `default`.
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -62,17 +62,17 @@ pub struct Setting {
 /// The settings of a node, completed from all sources.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// What counts.
+    /// The effective settings.
     pub config: Config,
     origins: BTreeMap<String, Origin>,
 }
 
 impl Config {
-    /// Fills in what is not given here: from the variables, then from the file.
+    /// Fills in the settings that are not set here: from environment variables, then from the file.
     ///
     /// # Errors
     ///
-    /// Everything in them that cannot be a setting, each with its value and where it stands.
+    /// Lists every unknown or malformed setting, with its value and source.
     pub fn load(self) -> Result<Loaded, SetupError> {
         self.load_with(|name| std::env::var(name).ok())
     }
@@ -95,11 +95,11 @@ impl Config {
             }
         };
         // JSON has no such numbers: they would count as not given.
-        let spans = [
+        let durations = [
             ("failover", self.failover),
             ("shutdown-timeout", self.drain_timeout),
         ];
-        for (name, seconds) in spans {
+        for (name, seconds) in durations {
             if let Some(seconds) = seconds.filter(|seconds| !seconds.is_finite()) {
                 errors.push(format!(
                     "--{name} '{seconds}': expected a number of seconds"
@@ -140,7 +140,7 @@ impl Config {
         let config = serde_json::from_value(Value::Object(all));
         let config: Config = config.map_err(SetupError::setting)?;
         let config = Config {
-            // As they were given, whatever they are made of.
+            // Keeps paths as they were given, even if they are not UTF-8.
             data_dir: self.data_dir.or(config.data_dir),
             tls: self.tls.or(config.tls),
             ..config
@@ -177,14 +177,14 @@ impl Loaded {
     }
 }
 
-/// Variables that look like settings and are none, by the program `funk` itself or by mistake.
+/// The `FUNK_*` variables that are neither settings nor used by the program `funk`.
 pub(crate) fn unknown_variables() -> Vec<String> {
-    const OF_THE_PROGRAM: [&str; 1] = ["LOG"];
+    const PROGRAM_VARIABLES: [&str; 1] = ["LOG"];
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let is_unknown = |name: &String| {
         name.strip_prefix(PREFIX).is_some_and(|rest| {
             let name = rest.to_lowercase().replace('_', "-");
-            !OF_THE_PROGRAM.contains(&rest) && !names().any(|known| known == main_name(&name))
+            !PROGRAM_VARIABLES.contains(&rest) && !names().any(|known| known == main_name(&name))
         })
     };
     variables.filter(is_unknown).collect()
@@ -204,7 +204,7 @@ fn names() -> impl Iterator<Item = String> {
     all.into_iter().map(|(name, _)| name)
 }
 
-/// What has a value. Paths that are no text are shown as well as can be.
+/// The settings that have a value. Paths that are not UTF-8 are converted lossily.
 fn given(config: &Config) -> impl Iterator<Item = (String, Value)> + use<> {
     let shown = |path: &Option<PathBuf>| {
         path.as_ref()
@@ -277,8 +277,8 @@ fn read(path: &Path) -> Result<Map<String, Value>, SetupError> {
     Ok(all)
 }
 
-/// Text as editors write it: with a byte order mark, in UTF-16, with the line ends of any system. `None`: in an encoding that cannot be
-/// told from others.
+/// Decodes text as editors write it: with a byte order mark, in UTF-16, with any line endings. `None` if the encoding cannot be
+/// detected.
 fn decode(bytes: &[u8]) -> Option<String> {
     let wide = |read: fn([u8; 2]) -> u16| {
         let units = bytes[2..]

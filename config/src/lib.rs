@@ -12,24 +12,24 @@
 //! # }
 //! ```
 //!
-//! A value that is given by flag, or in the program, takes precedence over one of a variable, and that over one of the file. Nothing has to
-//! be given: nodes without any settings find each other if one user runs them on one machine.
+//! A value from a flag, or set by the program, overrides an environment variable, which overrides the file. No setting is
+//! required: nodes without any find each other if one user runs them on one machine.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod checked;
 #[doc(hidden)]
 pub mod credentials;
 mod discovery;
 mod error;
+mod host_port;
 mod layers;
 mod node;
-mod place;
 mod settings;
+mod validation;
 
 pub use error::{SetupError, SetupProblem};
+#[doc(hidden)]
+pub use host_port::{HostPort, host_port, host_port_or_port};
 pub use layers::{Loaded, Origin, Setting};
 pub use node::PreparedNode;
-#[doc(hidden)]
-pub use place::{Place, place, place_or_port};
 pub use settings::Config;

@@ -1,4 +1,4 @@
-//! From settings to a node: its name, its port, its certificate.
+//! Prepares a node from its settings: chooses its name, loads its certificate and binds its port.
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,13 +10,13 @@ use funk::transport::{Transport, TransportError};
 use funk::{Builder, Cluster, NodeId, StartError, Storage, StorageError};
 use funk_quic::{QuicConfig, QuicTransport};
 
-use crate::checked::Checked;
 use crate::credentials::{self, Identity};
 use crate::discovery::Discovery;
 use crate::error::{SetupError, SetupProblem};
+use crate::host_port::HostPort;
 use crate::layers::{Loaded, unknown_variables};
-use crate::place::Place;
 use crate::settings::Config;
+use crate::validation::Validated;
 
 /// The first port that a node tries if it was given none, and how many.
 const FIRST_PORT: u16 = 7_401;
@@ -26,7 +26,7 @@ const PORTS: u16 = 64;
 #[derive(Debug)]
 pub struct PreparedNode {
     config: Config,
-    checked: Checked,
+    checked: Validated,
     name: NodeId,
     transport: Arc<QuicTransport>,
 }
@@ -92,10 +92,10 @@ impl PreparedNode {
     ) -> Result<Cluster, SetupError> {
         let (config, checked) = (self.config, self.checked);
         let (mut addresses, mut names) = (Vec::new(), Vec::new());
-        for place in checked.join {
-            match place {
-                Place::Address(addr) => addresses.push(addr),
-                Place::Name(name) => names.push(name),
+        for host_port in checked.join {
+            match host_port {
+                HostPort::Address(addr) => addresses.push(addr),
+                HostPort::Name(name) => names.push(name),
             }
         }
         let mut builder = Cluster::builder(checked.cluster.as_str(), self.name.as_str())
@@ -163,26 +163,26 @@ fn own_name(config: &Config) -> Result<NodeId, SetupError> {
 }
 
 /// All addresses that were given, each with its flag.
-fn addresses(checked: &Checked) -> Result<Vec<(&'static str, SocketAddr)>, SetupError> {
+fn addresses(checked: &Validated) -> Result<Vec<(&'static str, SocketAddr)>, SetupError> {
     let mut all = Vec::new();
-    for (flag, place) in [
+    for (flag, host_port) in [
         ("--listen", &checked.listen),
         ("--advertise", &checked.advertise),
     ] {
-        if let Some(place) = place {
-            all.push((flag, place.addresses(flag)?[0]));
+        if let Some(host_port) = host_port {
+            all.push((flag, host_port.addresses(flag)?[0]));
         }
     }
-    for place in &checked.join {
-        // A name that is not known yet may be soon.
-        let found = place.addresses("--join").unwrap_or_default();
+    for host_port in &checked.join {
+        // A name that does not resolve yet may do so soon.
+        let found = host_port.addresses("--join").unwrap_or_default();
         all.extend(found.into_iter().map(|addr| ("--join", addr)));
     }
     Ok(all)
 }
 
-/// What can be found out without starting the node.
-pub(crate) fn check(config: &Config, checked: &Checked) -> Result<(), SetupError> {
+/// The checks that are possible without starting the node.
+pub(crate) fn check(config: &Config, checked: &Validated) -> Result<(), SetupError> {
     let name = match &checked.name {
         Some(name) => name.clone(),
         None => own_name(config)?,
@@ -190,13 +190,13 @@ pub(crate) fn check(config: &Config, checked: &Checked) -> Result<(), SetupError
     let (name, addresses) = (credentials::node(&name), addresses(checked)?);
     match &config.tls {
         Some(_) => Identity::load(&name, config.tls.as_ref(), &addresses).map(drop),
-        None => credentials::check_places(&name, &addresses),
+        None => credentials::check_loopback(&name, &addresses),
     }
 }
 
 fn bind(
     config: &Config,
-    checked: &Checked,
+    checked: &Validated,
     name: &NodeId,
 ) -> Result<Arc<QuicTransport>, SetupError> {
     let addresses = addresses(checked)?;

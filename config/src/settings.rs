@@ -1,4 +1,4 @@
-//! What a node can be told.
+//! The settings of a node. The fields' comments are also the texts of `--help`.
 
 use std::path::PathBuf;
 
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct Config {
-    /// Name of this node: unique in the cluster, and the same after every restart (default: that of the data directory, or a new
-    /// one)
+    /// Name of this node: unique in the cluster, and the same after every restart (default: the name stored in the data
+    /// directory, or a random one)
     #[cfg_attr(feature = "clap", arg(long, value_name = "NAME"))]
     pub name: Option<String>,
-    /// UDP address to listen on; port 0 picks a free port. With 0.0.0.0 or `[::]` others reach this node at the address from
-    /// which its packets leave, also when that changes (default: the first free port from 7401 on; with --tls at all addresses of
-    /// this machine, otherwise for this machine only)
+    /// UDP address to listen on; port 0 picks a free port. With 0.0.0.0 or `[::]` the node advertises the source address of its
+    /// packets, and follows changes of it (default: the first free port from 7401 on; on all interfaces with --tls, otherwise on
+    /// loopback)
     #[cfg_attr(feature = "clap", arg(long, value_name = "ADDR"))]
     pub listen: Option<String>,
     /// Address at which other nodes reach this one, if it is not an address of this machine (a mapped port); port 0 means the port of
@@ -38,7 +38,7 @@ pub struct Config {
     /// (default: 0 with --join, otherwise 1)
     #[cfg_attr(feature = "clap", arg(long, value_name = "N"))]
     pub bootstrap_expect: Option<u16>,
-    /// Name of the cluster; nodes of other clusters are refused (default: funk)
+    /// Name of the cluster; nodes of other clusters are rejected (default: funk)
     #[cfg_attr(feature = "clap", arg(long, value_name = "NAME"))]
     pub cluster: Option<String>,
     /// Number of shards of a new cluster; an existing cluster keeps its own number (default: 1024)
@@ -53,12 +53,12 @@ pub struct Config {
     /// Directory with ca.pem, NAME.pem and NAME.key (default: certificates that work on this machine only)
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR"))]
     pub tls: Option<PathBuf>,
-    /// Length of leases and elections: auto (the default) is as short as round trips and disks allow, measured all the time; fast, lan
-    /// and wan stay as they are. Can be changed in a rolling restart
+    /// Lease and election timeouts: auto (the default) adapts continuously to round-trip and disk times; fast, lan and wan are
+    /// fixed. Can be changed in a rolling restart
     #[cfg_attr(feature = "clap", arg(long, value_name = "TIMING"))]
     pub timing: Option<String>,
-    /// Time until a dead node's shards are served again, in seconds from 0.2 to 60. A node that pauses for up to a sixth of it keeps
-    /// its shards. Replaces the lengths that --timing chooses; give all nodes the same (default: about 0.35)
+    /// Time until a dead node's shards are served again, in seconds from 0.2 to 60. A node that pauses for up to a sixth of it
+    /// keeps its shards. Overrides the timeouts of --timing; use the same value on all nodes (default: about 0.35)
     #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
     pub failover: Option<f64>,
     /// Own shards, but never vote and never lead
@@ -73,21 +73,21 @@ pub struct Config {
         arg(long, value_name = "N", conflicts_with = "non_member")
     )]
     pub capacity: Option<u32>,
-    /// Number of shards that may be rebalanced at a time (default: all); give all nodes the same
+    /// Number of shards that may be rebalanced at a time (default: all); use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "N"))]
     pub max_moves: Option<u32>,
-    /// What the leader balances by: weights (the default: the number of shards, unless they were given weights) or measured (the work
-    /// that the shards make); give all nodes the same
+    /// What the leader balances: weights (the default: the number of shards, unless they were given weights) or measured (the
+    /// load on the shards); use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "BY"))]
     pub balance: Option<String>,
-    /// Nodes that were not there from the beginning may join only after `funk ctl admit NAME`; give it to all nodes
+    /// Nodes other than the founding ones may join only after `funk ctl admit NAME`; set it on all nodes
     #[cfg_attr(feature = "clap", arg(long))]
     pub admit_by_hand: bool,
     /// A tag of this node, which the programs of the cluster can see; can be repeated. Voters are spread over the values of `zone`:
     /// the node's rack, building or availability zone
     #[cfg_attr(feature = "clap", arg(long = "tag", value_name = "NAME=VALUE"))]
     pub tag: Vec<String>,
-    /// Longest time to leave the cluster after SIGTERM or SIGINT, in seconds (default: 10). Also accepted as --drain-timeout
+    /// Time allowed for leaving the cluster after SIGTERM or SIGINT, in seconds (default: 10). Also accepted as --drain-timeout
     #[cfg_attr(
         feature = "clap",
         arg(
@@ -99,8 +99,8 @@ pub struct Config {
     #[serde(rename = "shutdown-timeout", alias = "drain-timeout")]
     #[doc(alias = "shutdown_timeout")]
     pub drain_timeout: Option<f64>,
-    /// TOML file with settings by the names of these flags; flags and variables take precedence. If it has a table `funk`, only that is
-    /// read
+    /// TOML file of settings, named like these flags; flags and environment variables take precedence. If it has a table `funk`,
+    /// only that is read
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub config: Option<PathBuf>,
 }

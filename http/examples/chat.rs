@@ -63,7 +63,7 @@ async fn chat(
             {
                 return;
             },
-            // Another node is to have the room. Whoever comes back meets the others there.
+            // The room moves to another node. A member who reconnects meets the others there.
             () = shard.draining() => {
                 let _ = socket.send(Message::text("the room moves, come back")).await;
                 return;

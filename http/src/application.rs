@@ -1,4 +1,4 @@
-//! The application behind the layer, whatever its type: one copy of the code for all.
+//! Erases the type of the application behind the layer, so that the layer's code is compiled only once.
 
 use std::panic::AssertUnwindSafe;
 

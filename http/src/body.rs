@@ -1,4 +1,4 @@
-//! Bodies: gathered while they are small, and under a guard while they last.
+//! HTTP bodies: small ones are buffered, and streamed responses hold a shard guard.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,8 +22,9 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body of requests that the application gets, and of responses.
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 
-/// Bodies of at most this size travel between nodes together with the request or response that they belong to: a request can
-/// then be sent again. Larger ones are streamed.
+/// The largest body that is buffered: 64 KiB. A buffered body travels between nodes together with its request or response, so the
+/// request can be retried. Larger bodies are streamed.
+#[doc(alias = "MAX_BUFFERED_BYTES")]
 pub const WHOLE_BYTES: usize = 64 << 10;
 
 pub(crate) fn boxed<B>(body: B) -> Body
@@ -38,19 +39,19 @@ pub(crate) fn empty() -> Body {
     boxed(http_body_util::Empty::new())
 }
 
-/// A body that is there completely.
+/// A completely buffered body.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Whole {
+pub(crate) struct Buffered {
     pub(crate) bytes: Bytes,
     pub(crate) trailers: Option<HeaderMap>,
 }
 
-impl From<Whole> for Body {
-    fn from(whole: Whole) -> Self {
+impl From<Buffered> for Body {
+    fn from(whole: Buffered) -> Self {
         let Some(trailers) = whole.trailers else {
             return boxed(Full::new(whole.bytes));
         };
-        // Without a length: HTTP/1 has room for trailers only where the length is not known.
+        // No length is set: HTTP/1 can carry trailers only with chunked encoding.
         let data = Some(whole.bytes).filter(|bytes| !bytes.is_empty());
         let frames = data.map(Frame::data).into_iter();
         let frames = frames.chain([Frame::trailers(trailers)]);
@@ -58,8 +59,8 @@ impl From<Whole> for Body {
     }
 }
 
-/// Takes what arrives of a body, up to a limit. Nothing is lost if the future of [`fill`](Self::fill) is dropped.
-pub(crate) struct Gathering {
+/// Buffers a body up to a limit. Nothing is lost if the future of [`fill`](Self::fill) is dropped.
+pub(crate) struct Buffering {
     taken: VecDeque<Frame<Bytes>>,
     bytes: usize,
     rest: Rest,
@@ -71,7 +72,7 @@ enum Rest {
     End,
 }
 
-impl Gathering {
+impl Buffering {
     pub(crate) fn new(body: Body) -> Self {
         Self {
             taken: VecDeque::new(),
@@ -80,7 +81,7 @@ impl Gathering {
         }
     }
 
-    /// Waits for the end of the body, or until it is too large to be gathered.
+    /// Waits until the body is complete, or too large to buffer.
     pub(crate) async fn fill(&mut self) {
         while let Rest::Body(body) = &mut self.rest
             && self.bytes <= WHOLE_BYTES
@@ -96,8 +97,8 @@ impl Gathering {
         }
     }
 
-    /// The whole body, if that is here; otherwise the body as it was.
-    pub(crate) fn end(self) -> Result<Whole, Body> {
+    /// The buffered body if it is complete; otherwise a body equal to the original.
+    pub(crate) fn end(self) -> Result<Buffered, Body> {
         if !matches!(self.rest, Rest::End) || self.bytes > WHOLE_BYTES {
             return Err(boxed(self));
         }
@@ -116,12 +117,12 @@ impl Gathering {
                 joined.freeze()
             }
         };
-        Ok(Whole { bytes, trailers })
+        Ok(Buffered { bytes, trailers })
     }
 }
 
-/// What was taken, then the rest.
-impl http_body::Body for Gathering {
+/// Yields the buffered part, then the rest.
+impl http_body::Body for Buffering {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -167,19 +168,19 @@ impl http_body::Body for Gathering {
     }
 }
 
-/// The whole body, if it is small and here already; otherwise the body as it is.
-pub(crate) fn at_once(body: Body) -> Result<Whole, Body> {
-    let mut gathering = Gathering::new(body);
+/// Buffers the body if it is small and has already arrived; otherwise returns it unchanged.
+pub(crate) fn at_once(body: Body) -> Result<Buffered, Body> {
+    let mut gathering = Buffering::new(body);
     gathering.fill().now_or_never();
     gathering.end()
 }
 
-/// The body, whether it was here at once or not.
-pub(crate) fn either(body: Result<Whole, Body>) -> Body {
+/// The body, whether it was buffered or not.
+pub(crate) fn either(body: Result<Buffered, Body>) -> Body {
     body.map_or_else(|rest| rest, Body::from)
 }
 
-/// A response's body, which holds its shard until it ends, and breaks off when the shard must go.
+/// A response body that holds its shard until it is complete, and is aborted when the shard must be released.
 ///
 /// `None`: it is over.
 pub(crate) struct Guarded(Option<GuardedWork<Body>>);
@@ -253,7 +254,7 @@ mod tests {
     async fn trailers_stay_with_the_body() {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
-        let whole = Whole {
+        let whole = Buffered {
             bytes: "answer".into(),
             trailers: Some(trailers.clone()),
         };

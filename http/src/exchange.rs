@@ -1,4 +1,4 @@
-//! The requests that this node has passed on, and the streams that their owners open for bodies.
+//! Matches the tunnels that owners open with the requests that this node has forwarded.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use funk::transport::Stream;
 use tokio::sync::mpsc;
 
-/// Streams for one request that wait to be looked at. There is one for each owner that tried to answer it.
+/// Most tunnels that wait to be handled for one request. Each owner that tried to respond opens one.
 const MAX_WAITING: usize = 8;
 
 /// A tunnel that an owner has opened, by its number.
@@ -26,7 +26,7 @@ pub(crate) struct Exchange {
 }
 
 impl Exchanges {
-    /// `first` is a number by chance: tunnels for requests of an earlier run are refused.
+    /// `first` is random, so that tunnels for requests of an earlier incarnation are rejected.
     pub(crate) fn new(first: u64) -> Arc<Self> {
         Arc::new(Self {
             next: AtomicU64::new(first),
@@ -49,7 +49,7 @@ impl Exchanges {
         }
     }
 
-    /// Hands a stream to the request that it is for. If that is over, the stream is dropped, which its owner sees.
+    /// Passes a stream to its request. If the request has completed, the stream is dropped, which the owner notices.
     pub(crate) fn arrived(&self, head: &[u8], stream: Stream) {
         let Ok(((exchange, tunnel), [])) = postcard::take_from_bytes::<(u64, u64)>(head) else {
             return;

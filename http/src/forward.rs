@@ -1,4 +1,4 @@
-//! The origin's side: a request on its way to the owner of its shard, and the response on its way back.
+//! The origin's side: forwards a request to the owner of its shard, and returns the response.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::body::{Body, Gathering, WHOLE_BYTES, Whole, boxed, empty};
+use crate::body::{Body, Buffered, Buffering, WHOLE_BYTES, boxed, empty};
 use crate::exchange::Exchange;
 use crate::head::{RequestContent, ResponseContent, read_response, write_request};
 use crate::layer::Shared;
@@ -25,17 +25,17 @@ use crate::tunnel::{BodySender, accept_bodies, accept_upgrade};
 
 /// By this header a client says that a request may be sent again.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// How long the end of a body is waited for whose length nobody has said: that of a single gRPC message is there at once.
-const END_WITHIN: Duration = Duration::from_millis(1);
-/// The same for a request that may be sent again, which takes its whole body. Headers and body may come in different packets, or a
-/// busy machine reads them far apart. An idempotent stream begins this much later.
-const IDEMPOTENT_END_WITHIN: Duration = Duration::from_millis(250);
+/// How long to wait for the end of a body of unknown length. That of a single gRPC message arrives at once.
+const BODY_END_TIMEOUT: Duration = Duration::from_millis(1);
+/// The same for a retryable request, whose body must be buffered. Headers and body may arrive in different packets, or a busy
+/// machine may read them far apart. An idempotent stream begins this much later.
+const IDEMPOTENT_BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
 /// It waits for at most a quarter of its deadline.
 const END_WAIT_DIVISOR: u32 = 4;
-/// How often it is seen whether an owner that does not run the application yet does so now.
-const TRY_EVERY: Duration = Duration::from_millis(50);
-/// The part of a request's time in which an owner may end it before the time is up here: clocks err, and it was told a
-/// while ago what this one shows (rule C4 of the protocol).
+/// How often to retry an owner that does not run the application yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The fraction of a request's time by which the owner may time it out earlier than this node: clocks drift, and the owner's
+/// reading of this node's clock is not fresh (rule C4 of the protocol).
 const ENDS_EARLY: u32 = 8;
 /// Where requests within a tunnel go: they need some address.
 const IN_TUNNEL: &str = "http://tunnel/";
@@ -50,7 +50,7 @@ enum Upload {
     Gone,
 }
 
-/// Whether a connection asks for another protocol. HTTP/2 is no such: whoever offers it goes on with HTTP/1 as well.
+/// Whether a request asks for a protocol upgrade. HTTP/2 does not count: a client that offers it also accepts HTTP/1.
 pub(crate) fn is_upgrade(request: &Request<Body>) -> bool {
     let protocol = request.headers().get(UPGRADE);
     request.version() == Version::HTTP_11 && protocol.is_some_and(|protocol| protocol != "h2c")
@@ -88,25 +88,25 @@ pub(crate) async fn forward(
         upgraded: None,
     };
     let id = forward.exchange.id;
-    // Bodies that wait take room until their requests are answered.
+    // Buffered bodies count against the limit until their requests complete.
     let mut _room = None;
     let (mut outer, message, content) = if is_upgrade(&request) {
         let outer = hyper::upgrade::on(&mut request);
         let (parts, body) = request.into_parts();
-        let (content, whole) = (RequestContent::Upgrade, Whole::default());
+        let (content, whole) = (RequestContent::Upgrade, Buffered::default());
         let message = write_request(&parts, &whole, content, id);
         forward.upload = Upload::Request(Request::from_parts(parts, body));
         (Some(outer), message, content)
     } else {
         let (parts, body) = request.into_parts();
-        let gathered = shared.gather(&parts.headers, body, within, is_idempotent);
+        let gathered = shared.buffer(&parts.headers, body, within, is_idempotent);
         let (gathered, room) = gathered.await?;
         _room = room;
         let (whole, content) = match gathered {
-            Ok(whole) => (whole, RequestContent::Whole),
+            Ok(whole) => (whole, RequestContent::Buffered),
             Err(body) => {
                 forward.upload = Upload::Body(body);
-                (Whole::default(), RequestContent::Streamed)
+                (Buffered::default(), RequestContent::Streamed)
             }
         };
         (None, write_request(&parts, &whole, content, id), content)
@@ -116,7 +116,7 @@ pub(crate) async fn forward(
         let mut call = funk::Request::key(key.clone(), message.clone())
             .service(&shared.name)
             .deadline(left);
-        if is_idempotent && content == RequestContent::Whole {
+        if is_idempotent && content == RequestContent::Buffered {
             call = call.idempotent();
         }
         for (name, value) in trace.iter() {
@@ -130,7 +130,7 @@ pub(crate) async fn forward(
         if !matches!(error, CallError::NoSuchService { .. }) || left.is_zero() {
             return Err(Failure::of(error, left <= within / ENDS_EARLY));
         }
-        environment.sleep(TRY_EVERY).await;
+        environment.sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -139,26 +139,26 @@ fn length(headers: &HeaderMap) -> Option<u64> {
 }
 
 impl Shared {
-    /// The whole body, if it is small and comes in time, with the room that it takes; otherwise the body as it is.
-    pub(crate) async fn gather(
+    /// Buffers the body if it is small and arrives in time, and returns it with its permit; otherwise returns it unchanged.
+    pub(crate) async fn buffer(
         &self,
         headers: &HeaderMap,
         body: Body,
         within: Duration,
         is_idempotent: bool,
-    ) -> Result<(Result<Whole, Body>, Option<OwnedSemaphorePermit>), Failure> {
+    ) -> Result<(Result<Buffered, Body>, Option<OwnedSemaphorePermit>), Failure> {
         if body.is_end_stream() {
-            return Ok((Ok(Whole::default()), self.room_for(Some(0))));
+            return Ok((Ok(Buffered::default()), self.permit_for(Some(0))));
         }
         let length = length(headers);
-        let Some(room) = self.room_for(length) else {
+        let Some(room) = self.permit_for(length) else {
             return Ok((Err(body), None));
         };
-        let mut gathering = Gathering::new(body);
+        let mut gathering = Buffering::new(body);
         let patience = match length {
             Some(_) => within,
-            None if is_idempotent => IDEMPOTENT_END_WITHIN.min(within / END_WAIT_DIVISOR),
-            None => END_WITHIN,
+            None if is_idempotent => IDEMPOTENT_BODY_END_TIMEOUT.min(within / END_WAIT_DIVISOR),
+            None => BODY_END_TIMEOUT,
         };
         let environment = self.cluster.environment();
         let filled = environment.timeout(patience, gathering.fill()).await;
@@ -168,8 +168,8 @@ impl Shared {
         Ok((gathering.end(), Some(room)))
     }
 
-    /// Room for a body that is to be gathered. `None`: it is too large, or too many are waiting.
-    fn room_for(&self, length: Option<u64>) -> Option<OwnedSemaphorePermit> {
+    /// A permit for buffering a body. `None` if it is too large, or too many bytes are buffered already.
+    fn permit_for(&self, length: Option<u64>) -> Option<OwnedSemaphorePermit> {
         let length = length.unwrap_or(WHOLE_BYTES as u64);
         let bytes = u32::try_from(length).ok()?;
         let is_small = bytes as usize <= WHOLE_BYTES;
@@ -194,7 +194,7 @@ impl Forward<'_> {
         }
     }
 
-    /// A stream that is dropped tells the owner that there is nothing to be had.
+    /// Dropping the stream tells the owner that there is nothing to fetch.
     async fn accept(&mut self, tunnel: u64, stream: Stream) {
         let environment = self.cluster.environment();
         let upload = match std::mem::replace(&mut self.upload, Upload::Gone) {
@@ -234,12 +234,13 @@ impl Forward<'_> {
         let left = until.since(environment.now());
         let lost = |what: &str| Failure::Lost(format!("{} has {what}", answer.owner));
         match content {
-            ResponseContent::Whole => {}
+            ResponseContent::Buffered => {}
             ResponseContent::Lost => return Err(lost("answered, but cannot reach this node")),
             ResponseContent::Streamed(tunnel) => {
                 let fetched = environment.timeout(left, self.fetch(tunnel)).await;
                 let body = fetched.flatten();
-                let body = body.ok_or_else(|| lost("answered, but its response broke off"))?;
+                let body =
+                    body.ok_or_else(|| lost("answered, but its response was interrupted"))?;
                 response = response.map(|_| body);
             }
             ResponseContent::Upgrade => {
@@ -247,7 +248,7 @@ impl Forward<'_> {
                 let upgraded = upgraded.ok_or_else(|| lost("answered without a connection"))?;
                 let upgraded = environment.timeout(left, upgraded).await;
                 let Some(Ok(Ok(mut inner))) = upgraded else {
-                    return Err(lost("answered, but its response broke off"));
+                    return Err(lost("answered, but its response was interrupted"));
                 };
                 if inner.status() == StatusCode::SWITCHING_PROTOCOLS
                     && let Some(outer) = outer
@@ -282,7 +283,7 @@ impl Forward<'_> {
 pub async fn splice(outer: OnUpgrade, inner: OnUpgrade) {
     if let Ok((outer, inner)) = tokio::try_join!(outer, inner) {
         let (mut outer, mut inner) = (TokioIo::new(outer), TokioIo::new(inner));
-        // How a connection of another protocol ends is its own business.
+        // Errors of the upgraded protocol do not concern the layer.
         let _ = tokio::io::copy_bidirectional(&mut outer, &mut inner).await;
     }
 }

@@ -1,6 +1,7 @@
-//! What goes on working on a shard once its handler has returned: the body of a response, or a connection.
+//! Work that continues on a shard after its handler has returned: a response body, or an upgraded connection.
 //!
-//! It ends when the shard must go, whether or not anybody polls it. A client that stops reading does not keep the shard.
+//! The work is cancelled when the shard must be released, even if nothing polls it. So a client that stops reading cannot keep
+//! the shard.
 
 use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,7 +35,7 @@ fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Tells those who wait for the work that it is gone, and drops it, then the guard.
+/// Wakes the tasks that wait for the work, then drops the work, then the guard.
 fn cut_off<T>(state: &Mutex<State<T>>) {
     let mut locked = lock(state);
     let (work, wakers) = (locked.work.take(), take(&mut locked.wakers));
@@ -69,7 +70,7 @@ impl<T: Send + 'static> GuardedWork<T> {
         poll: impl FnOnce(&mut T, &mut Context<'_>) -> Poll<R>,
     ) -> Poll<Option<R>> {
         let mut state = lock(&self.state);
-        // A process that stood still may come here before the watch does.
+        // After a suspension of the process, this may run before the watching task does.
         if let Some((work, shard)) = &mut state.work
             && shard.is_valid()
         {

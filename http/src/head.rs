@@ -1,6 +1,6 @@
-//! Requests and responses as they travel between nodes: a head, and the body behind it if that is small.
+//! The encoding of requests and responses between nodes: a head, followed by the body if that is small.
 //!
-//! Both are bodies of a call ([`funk::Cluster::call`]), which makes them as exact as that.
+//! Both are sent as bodies of a call ([`funk::Cluster::call`]), and so have its guarantees.
 
 use std::borrow::Cow;
 
@@ -9,15 +9,15 @@ use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::body::{Body, Whole};
+use crate::body::{Body, Buffered};
 
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
 /// Headers that the layer adds to a response: owner, shard and token.
 const SIGNED: usize = 3;
 
-/// Headers that concern one connection only, besides those that `Connection` names.
-static OF_ONE_CONNECTION: [HeaderName; 5] = [
+/// Hop-by-hop headers, besides those that `Connection` names.
+static HOP_BY_HOP: [HeaderName; 5] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -29,7 +29,7 @@ static OF_ONE_CONNECTION: [HeaderName; 5] = [
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RequestContent {
     /// Behind the head.
-    Whole,
+    Buffered,
     /// Comes through a tunnel.
     Streamed,
     /// The request itself comes through a tunnel: it wants another protocol.
@@ -40,7 +40,7 @@ pub(crate) enum RequestContent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ResponseContent {
     /// Behind the head.
-    Whole,
+    Buffered,
     /// To be fetched through the tunnel of this number.
     Streamed(u64),
     /// It could not be offered.
@@ -113,7 +113,7 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Option<(T, Bytes)> {
 fn has_hops(headers: &HeaderMap) -> bool {
     headers
         .keys()
-        .any(|name| name == TE || OF_ONE_CONNECTION.contains(name))
+        .any(|name| name == TE || HOP_BY_HOP.contains(name))
 }
 
 /// The headers that go on to the next hop. Usually that is all of them.
@@ -125,7 +125,7 @@ fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
     headers
 }
 
-/// Takes away what concerns the connection that a message came by.
+/// Removes the hop-by-hop headers.
 pub fn remove_hops(headers: &mut HeaderMap) {
     if !has_hops(headers) {
         return;
@@ -138,7 +138,7 @@ pub fn remove_hops(headers: &mut HeaderMap) {
         .filter_map(|name| name.trim().parse().ok())
         .filter(|name| *name != TE)
         .collect();
-    for name in named.iter().chain(&OF_ONE_CONNECTION) {
+    for name in named.iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
     // gRPC asks for trailers in this way, and they do come through.
@@ -147,15 +147,15 @@ pub fn remove_hops(headers: &mut HeaderMap) {
     }
 }
 
-/// A request on its way to the owner of its shard.
+/// Encodes a request for the owner of its shard.
 pub(crate) fn write_request(
     parts: &http::request::Parts,
-    body: &Whole,
+    body: &Buffered,
     content: RequestContent,
     exchange: u64,
 ) -> Bytes {
     let mut headers = end_to_end(&parts.headers);
-    // In HTTP/2 the host stands in the address.
+    // In HTTP/2 the host is part of the URI.
     if let Some(authority) = parts.uri.authority()
         && !headers.contains_key(HOST)
         && let Ok(host) = HeaderValue::from_str(authority.as_str())
@@ -180,7 +180,7 @@ pub(crate) fn write_request(
 
 /// A request that another node sent.
 pub(crate) struct Received {
-    pub(crate) request: Request<Whole>,
+    pub(crate) request: Request<Buffered>,
     pub(crate) content: RequestContent,
     pub(crate) exchange: u64,
 }
@@ -191,7 +191,7 @@ pub(crate) fn read_request(bytes: &Bytes) -> Option<Received> {
         Some(trailers) => Some(headers(trailers)?),
         None => None,
     };
-    let mut request = Request::new(Whole { bytes, trailers });
+    let mut request = Request::new(Buffered { bytes, trailers });
     *request.method_mut() = Method::from_bytes(head.method.as_bytes()).ok()?;
     *request.uri_mut() = head.uri.parse().ok()?;
     *request.headers_mut() = headers(&head.headers)?;
@@ -205,10 +205,10 @@ pub(crate) fn read_request(bytes: &Bytes) -> Option<Received> {
     })
 }
 
-/// A response on its way back.
+/// Encodes a response for the origin.
 pub(crate) fn write_response(
     parts: &http::response::Parts,
-    body: &Whole,
+    body: &Buffered,
     content: ResponseContent,
 ) -> Bytes {
     let headers = end_to_end(&parts.headers);
@@ -227,7 +227,7 @@ pub(crate) fn read_response(bytes: &Bytes) -> Option<(Response<Body>, ResponseCo
         Some(trailers) => Some(headers(trailers)?),
         None => None,
     };
-    let mut response = Response::new(Whole { bytes, trailers }.into());
+    let mut response = Response::new(Buffered { bytes, trailers }.into());
     *response.status_mut() = StatusCode::from_u16(head.status).ok()?;
     *response.headers_mut() = headers(&head.headers)?;
     Some((response, head.content))
@@ -250,11 +250,11 @@ mod tests {
             .header("te", "trailers")
             .body(())
             .unwrap();
-        let whole = Whole {
+        let whole = Buffered {
             bytes: "body".into(),
             trailers: None,
         };
-        write_request(&request.into_parts().0, &whole, RequestContent::Whole, 7)
+        write_request(&request.into_parts().0, &whole, RequestContent::Buffered, 7)
     }
 
     #[test]
@@ -280,7 +280,7 @@ mod tests {
     async fn a_response_arrives_with_its_trailers() {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
-        let whole = Whole {
+        let whole = Buffered {
             bytes: "answer".into(),
             trailers: Some(trailers.clone()),
         };

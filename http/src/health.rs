@@ -1,4 +1,4 @@
-//! What orchestrators, load balancers and people ask a node over HTTP; needs the feature `health`.
+//! HTTP endpoints for health probes, status and metrics; needs the feature `health`.
 //!
 //! ```no_run
 //! # async fn serve(cluster: funk::Cluster) -> std::io::Result<()> {
@@ -30,10 +30,10 @@ use crate::console;
 /// | `/readyz` | it serves: [`NodeStatus::ready`](funk::NodeStatus::ready) | send requests elsewhere |
 /// | `/settledz` | it is safe to stop the next node: [`NodeStatus::settled`](funk::NodeStatus::settled) | do not stop the next node yet |
 /// | `/status` | its [status](funk::NodeStatus) as JSON | |
-/// | `/console` | a page that shows the cluster: nodes, shards on their way, and why they moved | |
+/// | `/console` | a page that shows the cluster: nodes, shards, and why they moved | |
 ///
-/// They can be asked by address and as `localhost`; `hosts` are further names. Requests for any other name are refused, so that
-/// no page in somebody's browser can read them.
+/// Requests may use an IP address, `localhost` or one of `hosts` as their host. All others are rejected, so that a web page
+/// cannot read these routes through DNS rebinding.
 pub fn routes(cluster: Cluster, hosts: &[&str]) -> Router {
     for_own_hosts(probes(cluster), hosts)
 }
@@ -74,7 +74,7 @@ fn probes(cluster: Cluster) -> Router {
         .merge(console::pages(Arc::new(cluster)))
 }
 
-/// Refuses whoever asks for a host that is not this one.
+/// Rejects requests whose host is not an IP address, `localhost` or one of `hosts`.
 #[doc(hidden)]
 pub fn for_own_hosts(routes: Router, hosts: &[&str]) -> Router {
     let hosts: Arc<[String]> = hosts.iter().map(|host| host.to_lowercase()).collect();
@@ -113,7 +113,7 @@ async fn only_for_own_hosts(
     (StatusCode::MISDIRECTED_REQUEST, help).into_response()
 }
 
-/// An address cannot be another site's name, which a browser would have been led here by.
+/// An IP address is safe: DNS rebinding needs a host name.
 fn is_own(host: &str, hosts: &[String]) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let host = host.to_lowercase();

@@ -1,4 +1,4 @@
-//! Where a request's key is: in its path, a header, its query or a cookie.
+//! Extractors for a request's key: from its path, a header, its query or a cookie.
 //!
 //! Requests with the same key belong to the same shard. One without a key is handled by the node that it arrives at, without
 //! a [`Shard`](crate::Shard).

@@ -1,4 +1,4 @@
-//! [`ShardLayer`], which goes around an application.
+//! [`ShardLayer`], which wraps an application.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -17,7 +17,7 @@ use tower::{Layer, Service};
 use tracing::Instrument;
 
 use crate::application::{Application, Erased};
-use crate::body::{Body, BoxError, Whole, boxed, either};
+use crate::body::{Body, BoxError, Buffered, boxed, either};
 use crate::exchange::Exchanges;
 use crate::forward::{forward, is_idempotent, is_upgrade};
 use crate::head::remove_hops;
@@ -27,14 +27,17 @@ use crate::owner::{Owner, handle};
 use crate::shard::Shard;
 use crate::trace::trace_of;
 
-/// How long a request may take until its response begins, if the layer is not told otherwise: 30 s.
+/// The default timeout until a response begins: 30 s.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);
 /// What the layer's service is called among those of the cluster, unless the layer has a name.
 const DEFAULT_NAME: &str = "http";
-/// Bytes of bodies that wait with their requests for an owner. Further ones stay with their senders.
+/// Most bytes of request bodies that are buffered while they wait for an owner. Further bodies are not read yet.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// Brings requests to the owner of their shard, where the application behind the layer handles them.
+/// Routes each request to the owner of its shard, where the wrapped application handles it.
+///
+/// **Requests for one key run concurrently on the owner.** The layer guarantees that one node at a time serves a shard. It does
+/// not queue or order the requests, so a handler that reads and then writes a key's state needs a lock or a transaction.
 ///
 /// All nodes that own shards run the application behind such a layer. Put the layer around the *whole* application, with
 /// [`layer`](Layer::layer): the owner must find the right handler by itself. With axum, [serve](Sharded::into_make_service) the
@@ -125,7 +128,7 @@ impl ShardLayer {
     }
 }
 
-/// An application behind a [`ShardLayer`]. Any node can be asked for anything.
+/// An application behind a [`ShardLayer`]. Every node accepts requests for every key.
 #[derive(Clone)]
 pub struct Sharded(Arc<Shared>);
 
@@ -202,7 +205,7 @@ impl Shared {
         answer.unwrap_or_else(|failure| failure.response(is_grpc))
     }
 
-    /// Has the request answered, by this node or by the owner of its shard.
+    /// Handles the request on this node, or forwards it to the owner of its shard.
     async fn answer(
         &self,
         key: Bytes,
@@ -213,7 +216,7 @@ impl Shared {
         if !is_upgrade(&request) {
             let environment = self.cluster.environment();
             let begun = environment.now();
-            // The application sees the same, whichever node was asked.
+            // The application sees the same request, whichever node received it.
             remove_hops(request.headers_mut());
             request = match self.here(&key, request, begun, within).await? {
                 Here::Answered(response) => return Ok(response),
@@ -225,7 +228,7 @@ impl Shared {
             };
             within = within.saturating_sub(environment.now().since(begun));
         }
-        // On the heap: it is far larger than all that a request needs which is handled here.
+        // Boxed, because this future is far larger than that of a request that is handled locally.
         let answer = Box::pin(forward(self, key, request, within)).await;
         answer.map_err(|failure| match failure {
             // Not by the next owner, but perhaps here.
@@ -246,7 +249,7 @@ impl Shared {
         let (request, kept) = if !is_idempotent(&request) {
             (request, None)
         } else if guard().is_some() {
-            // Without a guard: a body that is long on its way must not hold the shard.
+            // No guard is held yet: a slow upload must not hold the shard.
             let kept = self.keep(request, within).await?;
             within = within.saturating_sub(self.cluster.environment().now().since(begun));
             kept
@@ -295,7 +298,7 @@ impl Shared {
         within: Duration,
     ) -> Result<(Request<Body>, Option<Replay>), Failure> {
         let (parts, body) = request.into_parts();
-        let (gathered, room) = self.gather(&parts.headers, body, within, true).await?;
+        let (gathered, room) = self.buffer(&parts.headers, body, within, true).await?;
         let whole = match gathered {
             Ok(whole) => whole,
             Err(body) => return Ok((Request::from_parts(parts, body), None)),
@@ -308,18 +311,18 @@ impl Shared {
     }
 }
 
-/// What this node could do for a request.
+/// The result of trying to handle a request locally.
 enum Here {
     Answered(Response<Body>),
     /// Another node owns the shard.
     NotBegun(Request<Body>),
-    /// The next owner is to be asked for the same: it may be executed twice.
+    /// The request is to be retried on the next owner, so it may be executed twice.
     ShardLost(Request<Body>),
 }
 
 /// A request, to be sent again if this node loses the shard while it works on it.
 struct Replay {
-    request: Request<Whole>,
+    request: Request<Buffered>,
     _room: Option<OwnedSemaphorePermit>,
 }
 

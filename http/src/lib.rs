@@ -1,8 +1,8 @@
-//! Brings HTTP and gRPC requests to the node of a [`funk`] cluster that owns their shard.
+//! Routes HTTP and gRPC requests to the node of a [`funk`] cluster that owns their shard.
 //!
-//! [`ShardLayer`] goes around a whole application: an axum router, tonic's routes, or any other tower service. Every node
-//! runs the same application, and can be asked for anything. The owner of the request's shard runs the handler, which gets
-//! a [`Shard`], the proof of that, with a fencing token. Requests travel between nodes over the cluster's own port.
+//! [`ShardLayer`] wraps a whole application: an axum router, tonic's routes, or any other tower service. Every node runs the same
+//! application and accepts requests for every key. The owner of the request's shard runs the handler, which gets a [`Shard`]: the
+//! proof of ownership, with a fencing token. Requests travel between nodes over the cluster's own port.
 //!
 //! ```no_run
 //! # async fn serve(cluster: funk::Cluster) -> std::io::Result<()> {
@@ -23,19 +23,13 @@
 //!
 //! # What a client sees
 //!
-//! The response names who answered in the headers `funk-owner`, `funk-shard` and `funk-epoch`. A request that fails is as
-//! exact as [`Cluster::call`](funk::Cluster::call): when the response arrives, it is not executed any more. The header
-//! `funk-executed` says whether it may have been.
+//! The headers [`funk-owner`](OWNER), [`funk-shard`](SHARD) and [`funk-epoch`](EPOCH) name the node that responded, the shard
+//! and the fencing token. If the application did not respond, the layer sends an error response, whose header
+//! [`funk-executed`](EXECUTED) states whether the request may have been executed. As with
+//! [`Cluster::call`](funk::Cluster::call), the request can no longer run once that response has arrived. The section "What
+//! clients see" of `docs/http.md` in the repository lists the HTTP and gRPC statuses.
 //!
-//! | status | `funk-executed` | gRPC status | |
-//! | --- | --- | --- | --- |
-//! | 503 | `no` | `UNAVAILABLE` | nobody could take the request before its deadline, or too many are waiting |
-//! | 502 | `maybe` | `UNKNOWN` | the owner was lost while it worked on the request |
-//! | 504 | `maybe` | `DEADLINE_EXCEEDED` | the deadline passed while the owner worked on the request |
-//! | 500 | `maybe` | `INTERNAL` | the handler panicked, or returned an error |
-//! | 408 | `no` | `DEADLINE_EXCEEDED` | the request's own body did not arrive in time |
-//!
-//! After a change of owner a request is sent again by itself if its method is idempotent (RFC 9110) or it has an
+//! After a change of owner a request is retried automatically if its method is idempotent (RFC 9110) or it has an
 //! `Idempotency-Key`, and its body has at most [`WHOLE_BYTES`]. A body without `Content-Length` must also end within 250 ms.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

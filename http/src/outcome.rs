@@ -1,4 +1,4 @@
-//! What the client is told besides the application's own response: who answered, or why nobody did.
+//! The headers that the layer adds to responses, and its own error responses.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ pub const EPOCH: HeaderName = HeaderName::from_static("funk-epoch");
 pub const EXECUTED: HeaderName = HeaderName::from_static("funk-executed");
 
 /// How long clients should wait before they try again, in seconds.
-const TRY_AGAIN_AFTER: u64 = 1;
+const RETRY_AFTER_SECONDS: u64 = 1;
 
-/// What stands percent-encoded in a `grpc-message`.
+/// The characters that are percent-encoded in a `grpc-message`.
 const IN_GRPC_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Whether these are the headers of a gRPC call.
@@ -30,7 +30,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Takes away what only this layer may say.
+/// Removes the headers that only this layer may set.
 pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
     // One pass over the names costs less than hashing each of ours.
     if headers
@@ -43,7 +43,7 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Says who answered.
+/// Adds the headers that name the owner, the shard and the epoch.
 pub(crate) fn sign(response: &mut Response<Body>, owner: &NodeId, shard: ShardId, epoch: Epoch) {
     let headers = response.headers_mut();
     // Names of nodes are DNS labels.
@@ -57,7 +57,7 @@ pub(crate) fn sign(response: &mut Response<Body>, owner: &NodeId, shard: ShardId
 /// Why there is no response of the application.
 #[derive(Clone, Debug)]
 pub enum Failure {
-    /// Certainly not executed; it may go well later.
+    /// Certainly not executed; a retry may succeed.
     NotExecuted(String),
     /// The request's own body did not arrive.
     SlowRequest(Duration),
@@ -77,7 +77,7 @@ impl Failure {
         match error {
             CallError::Ambiguous(_) if is_late => Self::Late,
             CallError::Ambiguous(reason) => Self::Lost(reason),
-            // The extension's own: it says why the application was not asked.
+            // An error of the layer on the owner, which explains why the application was not called.
             CallError::Service(reason) => {
                 Self::NotExecuted(String::from_utf8_lossy(&reason).into_owned())
             }
@@ -85,7 +85,7 @@ impl Failure {
         }
     }
 
-    /// What the client is told: a gRPC status if it speaks gRPC, otherwise one of HTTP.
+    /// The error response: a gRPC status for a gRPC client, otherwise an HTTP status.
     pub fn response(self, is_grpc: bool) -> Response<Body> {
         let (status, grpc, executed, text) = match self {
             Self::NotExecuted(reason) => (StatusCode::SERVICE_UNAVAILABLE, 14, "no", reason),
@@ -120,7 +120,7 @@ impl Failure {
             let text = HeaderValue::from_static("text/plain; charset=utf-8");
             headers.insert(CONTENT_TYPE, text);
             if status == StatusCode::SERVICE_UNAVAILABLE {
-                headers.insert(RETRY_AFTER, TRY_AGAIN_AFTER.into());
+                headers.insert(RETRY_AFTER, RETRY_AFTER_SECONDS.into());
             }
             response
         };

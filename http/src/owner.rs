@@ -1,4 +1,4 @@
-//! The owner's side: a request that another node, or this one, has brought here by a call.
+//! The owner's side: handles a request that arrived as a call from another node or from this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use funk::{ServiceError, ServiceRequest};
 use http::{Request, Response};
 
 use crate::application::Application;
-use crate::body::{Body, Guarded, Whole, at_once, boxed, either};
+use crate::body::{Body, Buffered, Guarded, at_once, boxed, either};
 use crate::exchange::Exchanges;
 use crate::head::{Received, RequestContent, ResponseContent, read_request, write_response};
 use crate::shard::Shard;
 use crate::trace::continue_trace;
 use crate::tunnel::{Bodies, Origin};
 
-/// The application as the cluster's nodes call it. An error of a call means that the application was not asked.
+/// The application as a service of the cluster. An error means that the application was not called.
 pub(crate) struct Owner {
     pub(crate) application: Arc<dyn Application>,
     pub(crate) name: Arc<str>,
@@ -39,14 +39,13 @@ impl Extension for Owner {
     }
 }
 
-/// Asks the application, which may work on the shard from now on and until its response has ended. That is over at once if its
-/// body is small and complete.
+/// Calls the application, which holds the shard until its response is complete: at once, if the body is small and ready.
 pub(crate) async fn handle(
     application: &dyn Application,
     environment: &Environment,
     mut request: Request<Body>,
     shard: Shard,
-) -> Response<Result<Whole, Body>> {
+) -> Response<Result<Buffered, Body>> {
     request.extensions_mut().insert(shard.clone());
     continue_trace(request.headers_mut());
     let response = application.answer(request).await;
@@ -70,7 +69,7 @@ impl Owner {
         };
         let shard = Shard::new(call.guard);
         let (request, bodies) = match content {
-            RequestContent::Whole => (request.map(Body::from), None),
+            RequestContent::Buffered => (request.map(Body::from), None),
             RequestContent::Streamed => {
                 let mut bodies = origin.bodies().await?;
                 let upload = (&mut bodies.upload).await;
@@ -94,7 +93,7 @@ impl Owner {
         let _ = tunnel.response.send(response);
         let (head, ()) = Response::new(()).into_parts();
         let content = ResponseContent::Upgrade;
-        Ok(write_response(&head, &Whole::default(), content))
+        Ok(write_response(&head, &Buffered::default(), content))
     }
 }
 
@@ -102,13 +101,13 @@ impl Owner {
 async fn respond(
     origin: Origin,
     bodies: Option<Bodies>,
-    response: Response<Result<Whole, Body>>,
+    response: Response<Result<Buffered, Body>>,
     shard: Shard,
     within: Duration,
 ) -> Bytes {
     let (head, body) = response.into_parts();
     let body = match body {
-        Ok(whole) => return write_response(&head, &whole, ResponseContent::Whole),
+        Ok(whole) => return write_response(&head, &whole, ResponseContent::Buffered),
         Err(body) => body,
     };
     let bodies = match bodies {
@@ -116,7 +115,7 @@ async fn respond(
         None => origin.bodies().await,
     };
     let Ok(bodies) = bodies else {
-        return write_response(&head, &Whole::default(), ResponseContent::Lost);
+        return write_response(&head, &Buffered::default(), ResponseContent::Lost);
     };
     let (tunnel, environment) = (bodies.tunnel, origin.environment().clone());
     origin.environment().spawn(async move {
@@ -129,5 +128,9 @@ async fn respond(
             let _ = bodies.download.send(body);
         }
     });
-    write_response(&head, &Whole::default(), ResponseContent::Streamed(tunnel))
+    write_response(
+        &head,
+        &Buffered::default(),
+        ResponseContent::Streamed(tunnel),
+    )
 }

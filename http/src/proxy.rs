@@ -11,7 +11,7 @@ pub use crate::head::remove_hops;
 pub use crate::outcome::{Failure, is_grpc};
 
 /// The request, and the same once more if it may be executed twice and its body is small and here already.
-pub fn with_copy(request: Request<Body>) -> (Request<Body>, Option<Request<Body>>) {
+pub fn with_duplicate(request: Request<Body>) -> (Request<Body>, Option<Request<Body>>) {
     if !is_idempotent(&request) {
         return (request, None);
     }

@@ -1,4 +1,4 @@
-//! The trace that a request belongs to: its headers name it, as <https://www.w3.org/TR/trace-context/> says.
+//! Propagates trace context in the headers of <https://www.w3.org/TR/trace-context/>.
 
 use bytes::Bytes;
 use funk::Metadata;

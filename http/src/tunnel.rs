@@ -26,7 +26,7 @@ use crate::exchange::tunnel_head;
 use crate::guarded_work::{GuardedWork, Side};
 use crate::shard::Shard;
 
-/// Bytes of a body that may be under way. The stream below has limits of its own, so these need only not be narrower.
+/// Bytes of a body that may be in flight. The underlying stream has limits of its own, so this only must not be lower.
 const WINDOW_BYTES: u32 = 4 << 20;
 /// Largest piece of a body.
 const FRAME_BYTES: u32 = 64 << 10;
@@ -124,7 +124,7 @@ impl Origin {
                 let (ask, download) = take(&ends.1).ok_or("the body was fetched already")?;
                 let _ = ask.send(());
                 let body: Result<Body, _> = download.await;
-                let body = body.map_err(|_| "the owner has given the response up")?;
+                let body = body.map_err(|_| "the owner has abandoned the response")?;
                 Ok::<_, BoxError>(Response::new(body))
             }
         });
@@ -161,7 +161,7 @@ impl Origin {
                 let (give, answer) = take(&ends).ok_or("one request for each connection")?;
                 let _ = give.send(request.map(boxed));
                 let response: Result<Response<Body>, _> = answer.await;
-                response.map_err(|_| BoxError::from("the owner has given the request up"))
+                response.map_err(|_| BoxError::from("the owner has abandoned the request"))
             }
         });
         let connection = server::conn::http1::Builder::new()
@@ -204,7 +204,7 @@ pub(crate) async fn accept_upgrade(
     sender.send_request(request).await
 }
 
-/// Who drops a socket expects that what was written to it arrives. A stream between nodes has to be ended for that.
+/// Finishes the stream when it is dropped, so that written data still arrives, as with a TCP socket.
 struct Socket {
     /// Always there until this is dropped.
     io: Option<Io>,

@@ -17,7 +17,7 @@ use crate::names::{DnsSuffixes, PeerName};
 use crate::pem::Source;
 use crate::tls;
 
-/// The days on which a certificate begins and ends to be valid, both at midnight UTC, as (year, month, day).
+/// The validity period of a certificate: from one day until another, both at midnight UTC, as (year, month, day).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Validity {
     from: (i32, u8, u8),
@@ -25,7 +25,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From 1975 to 4096: practically without an end.
+    /// From 1975 to 4096: in practice it never expires.
     pub const UNLIMITED: Self = Self::days((1975, 1, 1), (4096, 1, 1));
 
     /// Valid from one day until another. If one of them does not exist, issuing the certificate fails.
@@ -33,7 +33,7 @@ impl Validity {
         Self { from, until }
     }
 
-    /// From yesterday, as clocks differ, for at least so many days from now; at most for some 2,000 years.
+    /// From yesterday, to allow for clock skew, until at least this many days from now; at most for some 2,000 years.
     pub fn next_days(days: u32) -> Self {
         const DAY_SECONDS: i64 = 86_400;
         const MAX_DAYS: u32 = 2_000 * 365;
@@ -86,7 +86,8 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// A certificate authority, which issues the certificates of a cluster. Whoever has its key can impersonate any node.
+/// A certificate authority (CA), which issues the certificates of a cluster. Anyone who has its key can impersonate any node.
+#[doc(alias("CA", "CertificateAuthority"))]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
@@ -116,7 +117,7 @@ fn serial_number(key: &KeyPair) -> SerialNumber {
 const PKCS8_OF_ED25519: [u8; 16] =
     *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// A new key in the form that every tool reads. Ring writes version 2, which OpenSSL refuses.
+/// A new key in the format that every tool reads. Ring writes version 2, which OpenSSL rejects.
 fn new_key() -> Result<KeyPair, TransportError> {
     let mut secret = [0; 32];
     let filled = tls::provider().secure_random.fill(&mut secret);
@@ -140,7 +141,7 @@ impl Authority {
     /// Opens the authority that all processes of this user on this machine share, and creates it if there is none: for
     /// development and tests. The program `funk` uses it, too, when it is given no certificates.
     ///
-    /// It is in `funk/dev-ca` in `$XDG_DATA_HOME` or `~/.local/share`. Whoever can read that directory can impersonate any
+    /// It is in `funk/dev-ca` in `$XDG_DATA_HOME` or `~/.local/share`. Anyone who can read that directory can impersonate any
     /// node that uses it, so let such nodes listen on loopback addresses only, and create an authority of your own for
     /// several machines.
     pub fn for_development() -> Result<Self, TransportError> {
@@ -244,8 +245,8 @@ impl Authority {
         self.issue_for(vec![name, self.names.operator_name(client)], validity)
     }
 
-    /// Issues a certificate with which its holder can be any node, valid for the given time: for nodes that are started by number, and
-    /// have no names beforehand.
+    /// Issues a wildcard certificate that any node can use, valid for the given time: for nodes whose names are not known in
+    /// advance.
     pub fn issue_any_node(&self, validity: Validity) -> Result<Issued, TransportError> {
         self.issue_for(vec![format!("*.{}", self.names.node)], validity)
     }
@@ -300,7 +301,7 @@ impl Authority {
             &issued.key_pem,
             Arc::new(self.names.clone()),
         )?;
-        // The next run gets another key, and has to be recognised all the same.
+        // The next incarnation gets another key, but its stateless resets must still be recognised.
         let own = self.issuer.key().serialize_der();
         let own = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(own));
         credentials.lasting = Arc::new(own);

@@ -1,4 +1,4 @@
-//! The kernel's buffers for the UDP socket, and what to say when it grants less than was requested.
+//! The kernel's buffers for the UDP socket, and the warning when it grants less than was requested.
 //!
 //! Most Linux machines cap them by default, and many clusters never notice. So a cap is logged once, and is a warning in the
 //! status only while it makes the kernel drop packets.

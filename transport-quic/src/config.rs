@@ -1,4 +1,4 @@
-//! What can be tuned. The defaults suit a LAN and work over the Internet.
+//! The transport's settings. The defaults suit a LAN and work over the Internet.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub struct QuicConfig {
     /// `None` by default: then a node that listens on all addresses of its machine (`0.0.0.0`, `[::]`) uses the one from which
     /// its packets leave, and follows it when it changes.
     pub advertised: Option<SocketAddr>,
-    /// Addresses of some peers, for nodes that find out their own address: it is the one from which packets leave to these.
-    /// Empty by default, which means far away. Nothing is sent to them for this.
+    /// Addresses of some peers, for a node that detects its own address: it uses the source address of the route to them. Empty
+    /// by default, which means the route to a distant host. No packets are sent for this.
     pub towards: Vec<SocketAddr>,
     /// How long a connection without traffic is kept before it is dropped silently; at least 50 ms, 10 s by default. Open
     /// streams keep it alive, and so does a datagram of gossip, for about seven times this long (for at most 64 connections
@@ -45,9 +45,9 @@ pub struct QuicConfig {
     pub idle_timeout: Duration,
     /// Time limit for a handshake, including the exchange of names and versions; 2 s by default.
     pub connect_timeout: Duration,
-    /// Pause after the first failed attempt to connect, 50 ms by default. Each further failure doubles it.
+    /// Backoff after the first failed attempt to connect, 50 ms by default. Each further failure doubles it.
     pub backoff_min: Duration,
-    /// Longest pause between attempts to connect to the same address; 1 s by default.
+    /// Longest backoff between attempts to connect to the same address; 1 s by default.
     pub backoff_max: Duration,
     /// Round-trip time to assume before one has been measured, 100 ms by default. A lost first packet is sent again after
     /// three times this.

@@ -1,4 +1,4 @@
-//! Congestion control: quinn's own, which also lets the last word of a connection pass.
+//! Quinn's congestion control, changed so that a connection's close frame is always sent.
 //!
 //! Quinn holds the frame that closes a connection back like any other packet, as long as there is something to be sent and the
 //! congestion window is full. A closed connection takes no acknowledgements any more, so its window stays full, and the peer
@@ -26,7 +26,7 @@ impl ControllerFactory for Congestion {
     }
 }
 
-/// Closes a connection, and has the peer told however much is on its way to it.
+/// Closes a connection and notifies the peer, however much data is in flight.
 pub(crate) fn close(connection: &Connection, code: u32, reason: &[u8]) {
     let code = VarInt::from_u32(code);
     connection.close(code, reason);

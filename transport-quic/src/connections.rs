@@ -1,14 +1,14 @@
-//! Which connections there are, by peer: one for each pair in the end.
+//! The table of connections by peer, which converges to one connection for each pair of nodes.
 //!
-//! The rules hold on both sides without talking about it, so that both keep the same connection:
-//! - a newer run of the peer replaces everything of an older one at once; an older run is refused;
+//! Both sides apply the same rules independently, and so keep the same connection:
+//! - a newer incarnation of the peer replaces all connections of an older one at once; an older incarnation is rejected;
 //! - of two connections that the two sides opened, the one opened by the smaller name is kept;
 //! - of two that the same side opened, the later one is kept (that side has lost the earlier one, or reached
 //!   the peer by another address);
 //! - of two to different addresses of the peer, the later one is kept: the peer may have moved.
 //!
-//! The other connection becomes a spare: nothing new is opened on it here, what is open on it finishes, and the idle
-//! timeout removes it without a word. Should the kept one turn out to be dead, the spare takes its place.
+//! The other connection becomes a spare: no new streams are opened on it here, open ones finish, and the idle timeout removes it
+//! silently. If the kept connection turns out to be dead, the spare replaces it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -41,7 +41,7 @@ pub(crate) trait Connection {
 /// What follows from a new connection.
 #[derive(Debug)]
 pub(crate) struct Admitted<C> {
-    /// Connections of an older run of the peer: to be closed now.
+    /// Connections of an older incarnation of the peer: to be closed now.
     pub(crate) replaced: Vec<Arc<C>>,
     /// A spare too many: to be closed now.
     pub(crate) displaced: Option<Arc<C>>,
@@ -59,16 +59,16 @@ pub(crate) struct Connections<C> {
 
 /// What is known of a peer.
 ///
-/// Invariant: all connections are of the run `boot`.
+/// Invariant: all connections belong to the incarnation `boot`.
 #[derive(Debug)]
 struct Known<C> {
     boot: BootId,
     /// New streams and datagrams go here.
     kept: Option<Arc<C>>,
     spares: VecDeque<Arc<C>>,
-    /// Where this run of the peer was reached or came from.
+    /// The addresses at which this incarnation was reached, or from which it connected.
     addresses: VecDeque<SocketAddr>,
-    /// Where earlier runs were that this one has replaced from elsewhere.
+    /// The addresses of earlier incarnations that this one replaced from another address.
     left: VecDeque<SocketAddr>,
 }
 
@@ -88,22 +88,22 @@ impl<C: Connection> Connections<C> {
             None => self.by_address.get(&to.addr)?,
         };
         let known = self.peers.get(node)?;
-        // Elsewhere there may be another run of it.
+        // Another incarnation may be at another address.
         if !known.addresses.contains(&to.addr) {
             return None;
         }
         known.open()
     }
 
-    /// The connection to a run that this newer one would replace although it was itself replaced by that one before: two
-    /// processes with one name, each started again when it ends, would take turns for ever.
+    /// The connection to the incarnation that this newer one would replace, if that had earlier replaced the process at this
+    /// one's address. Otherwise two supervised processes with one name would replace each other for ever.
     pub(crate) fn rival(&self, instance: &Instance, addr: SocketAddr) -> Option<&Arc<C>> {
         let known = self.peers.get(&instance.node)?;
         let comes_back = known.boot < instance.boot && known.left.contains(&addr);
         known.open().filter(|_| comes_back)
     }
 
-    /// Takes up a connection whose two sides have introduced themselves, or tells the newer run that is known.
+    /// Adds a connection after the exchange of hellos, or returns the newer incarnation that is known.
     pub(crate) fn admit(&mut self, new: Arc<C>) -> Result<Admitted<C>, BootId> {
         let Instance { node, boot } = new.peer().instance.clone();
         let addr = new.peer().addr;
@@ -178,7 +178,7 @@ impl<C: Connection> Connections<C> {
         Ok(admitted)
     }
 
-    /// Strikes off a connection that has ended; a spare takes its place.
+    /// Removes a closed connection; a spare replaces it.
     pub(crate) fn remove(&mut self, ended: &Arc<C>) {
         let Some(known) = self.peers.get_mut(&ended.peer().instance.node) else {
             return;
@@ -245,7 +245,7 @@ fn has_moved<C: Connection>(new: &Arc<C>, old: &Arc<C>) -> bool {
     new.peer().addr.ip() != old.peer().addr.ip()
 }
 
-/// Whether both sides keep the first of two connections between the same two runs.
+/// Whether both sides keep the first of two connections between the same two incarnations.
 fn prefers<C: Connection>(local: &NodeId, first: &Arc<C>, second: &Arc<C>) -> bool {
     let (a, b) = (first.origin(), second.origin());
     if a.dialed_here == b.dialed_here {

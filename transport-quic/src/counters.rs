@@ -1,4 +1,4 @@
-//! What was dropped and refused, and a log of refusals that a flood cannot fill.
+//! Counters of dropped packets and refused connections, and a rate limit for logging refusals.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use funk::transport::TransportCounters;
 
 /// Refusals logged in one [`LOG_WINDOW`]; the others are only counted.
-const LOGGED_A_WINDOW: u32 = 20;
+const MAX_LOGGED_PER_WINDOW: u32 = 20;
 const LOG_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl Counters {
             window.began = now;
             window.logged = 0;
         }
-        if window.logged >= LOGGED_A_WINDOW {
+        if window.logged >= MAX_LOGGED_PER_WINDOW {
             window.suppressed += 1;
             return None;
         }
@@ -81,7 +81,7 @@ mod tests {
         let logged = (0..50)
             .filter(|_| counters.may_log(start).is_some())
             .count();
-        assert_eq!(logged, LOGGED_A_WINDOW as usize);
+        assert_eq!(logged, MAX_LOGGED_PER_WINDOW as usize);
         assert_eq!(counters.may_log(start + LOG_WINDOW), Some(30));
         assert_eq!(counters.may_log(start + LOG_WINDOW), Some(0));
     }

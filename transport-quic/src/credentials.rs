@@ -1,4 +1,4 @@
-//! What a node proves its name with, and whom it believes.
+//! A node's certificate and key, and the CAs that it trusts.
 
 use std::fmt;
 use std::path::Path;
@@ -13,21 +13,21 @@ use rustls::sign::CertifiedKey;
 use crate::holder::Holder;
 use crate::names::{DnsSuffixes, NameMapping, PeerName};
 use crate::pem::Source;
-use crate::term::Term;
 use crate::tls;
+use crate::validity::ValidityPeriod;
 use crate::verifier::{End, Verifier};
 
-/// What a node or client proves its name with: a certificate chain, its private key, and the authorities it trusts.
+/// The credentials of a node or client: a certificate chain, its private key, and the CAs that it trusts.
 #[derive(Clone)]
 pub struct Credentials {
-    /// Believes the trusted authorities.
+    /// Verifies certificates against the trusted CAs.
     pub(crate) verifier: Arc<Verifier>,
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: Arc<PrivateKeyDer<'static>>,
-    /// A secret that the next run will have, too: the private key, unless each run gets another one.
+    /// A secret that the next incarnation will also have: the private key, unless each incarnation gets a new one.
     pub(crate) lasting: Arc<PrivateKeyDer<'static>>,
-    /// When the certificates of the chain and that of its authority end.
-    pub(crate) terms: Vec<Term>,
+    /// The validity periods of the chain's certificates and of its CA.
+    pub(crate) periods: Vec<ValidityPeriod>,
     holder: Holder,
     name: PeerName,
 }
@@ -176,7 +176,7 @@ impl Credentials {
                     true => format!("issue one with the authority in {}", authorities.called),
                     false => problem.next.to_owned(),
                 };
-                let what = format!("would be refused by other nodes: {}", problem.what);
+                let what = format!("would be rejected by other nodes: {}", problem.what);
                 certificate.wrong(&what, &next)
             })?;
         }
@@ -185,14 +185,14 @@ impl Credentials {
             verifier.is_ok_and(|verifier| verifier.verify(End::Dials, &chain, now).is_ok())
         };
         let authority = roots.iter().filter(issued);
-        let authority = authority.filter_map(|root| Term::of(root, &*mapping));
-        let authority = authority.max_by_key(Term::until);
+        let authority = authority.filter_map(|root| ValidityPeriod::of(root, &*mapping));
+        let authority = authority.max_by_key(ValidityPeriod::until);
         // Some tools put the authority's certificate into the chain, too.
         let own = chain.iter().filter(|one| !roots.contains(one));
-        let terms = own.filter_map(|one| Term::of(one, &*mapping));
+        let periods = own.filter_map(|one| ValidityPeriod::of(one, &*mapping));
         let private = Arc::new(private);
         Ok(Self {
-            terms: terms.chain(authority).collect(),
+            periods: periods.chain(authority).collect(),
             name: holder.first(),
             verifier: Arc::new(verifier),
             chain,
@@ -258,7 +258,7 @@ mod tests {
             &expired.key_pem,
         ));
         for part in [
-            "node `n1` ended on 2002-01-01",
+            "node `n1` expired on 2002-01-01",
             "issue a new one with `funk ca",
         ] {
             assert!(text.contains(part), "{text}");

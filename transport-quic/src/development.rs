@@ -1,4 +1,4 @@
-//! The authority that all processes of one user on this machine share, made by whoever comes first.
+//! The development CA that all processes of one user on this machine share. The first process creates it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use crate::authority::{Authority, Validity};
 use crate::files;
 
 /// Below the user's data directory.
-const PLACE: &str = "funk/dev-ca";
+const RELATIVE_DIR: &str = "funk/dev-ca";
 const CERTIFICATE: &str = "ca.pem";
 const KEY: &str = "ca.key";
 
-/// Opens the authority, and makes it if there is none. Any number of processes may do that at once: each makes one in a
-/// directory of its own, and the first to give that its final name has made the one that counts.
+/// Opens the CA, and creates it if there is none. Any number of processes may do that at once: each creates one in a directory of
+/// its own, and the first to rename its directory wins.
 pub(crate) fn open() -> Result<Authority, TransportError> {
-    let dir = place()?;
+    let dir = directory()?;
     let key = dir.join(KEY);
     if !key.exists() {
         make(&dir)?;
@@ -26,15 +26,15 @@ pub(crate) fn open() -> Result<Authority, TransportError> {
     let certificate = files::read(&dir.join(CERTIFICATE))?;
     Authority::from_pem(&certificate, &files::read(&key)?).map_err(|error| {
         TransportError::Credentials(format!(
-            "the development authority in {} is damaged: {error}; stop all nodes, remove the directory, and start \
+            "the development authority in {} is corrupt: {error}; stop all nodes, remove the directory, and start \
              them again",
             dir.display()
         ))
     })
 }
 
-/// Where it is.
-pub fn place() -> Result<PathBuf, TransportError> {
+/// The directory of the development CA.
+pub fn directory() -> Result<PathBuf, TransportError> {
     let absolute = |variable| {
         let path = PathBuf::from(std::env::var_os(variable)?);
         path.is_absolute().then_some(path)
@@ -48,7 +48,7 @@ pub fn place() -> Result<PathBuf, TransportError> {
                     .to_owned(),
             )
         })?;
-    Ok(data.join(PLACE))
+    Ok(data.join(RELATIVE_DIR))
 }
 
 fn make(dir: &Path) -> Result<(), TransportError> {
@@ -59,7 +59,7 @@ fn make(dir: &Path) -> Result<(), TransportError> {
             dir.display()
         ))
     };
-    // Peers that are refused name the issuer: this tells whose authority it is.
+    // Rejections name the issuer, so this shows whose CA it is.
     let name = format!("development authority in {}", dir.display());
     let authority = Authority::named(&name, Validity::UNLIMITED)?;
     let above = dir.parent().unwrap_or(dir);

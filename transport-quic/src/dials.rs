@@ -1,4 +1,5 @@
-//! Attempts to connect: one at a time for each address, with pauses that grow, and what waits for them.
+//! Connection attempts: one at a time for each address, with exponential backoff, and the callers and datagrams that wait for
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +12,13 @@ use tokio::sync::watch;
 
 /// Datagrams that wait for one connection; they are worth little later, so few are kept.
 const MAX_QUEUED: usize = 16;
-/// Addresses with attempts under way or in a pause.
+/// Most addresses with an attempt in flight or in backoff.
 const MAX_ATTEMPTS: usize = 4_096;
 
-/// What an attempt came to; `None` while it is under way.
+/// The result of an attempt; `None` while it is in flight.
 pub(crate) type Outcome<C> = Option<Result<Arc<C>, TransportError>>;
 
-/// The pauses between attempts.
+/// The backoff between attempts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     pub(crate) min: Duration,
@@ -25,7 +26,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Doubled by each failure up to the cap; between half of that and all of it, by chance.
+    /// Doubles with each failure up to the cap, with jitter between half and all of that.
     fn pause(&self, failures: u32, chance: u64) -> Duration {
         let doublings = failures.saturating_sub(1).min(20);
         let full = self.min.saturating_mul(1 << doublings).min(self.max);
@@ -104,7 +105,7 @@ impl<C> Dials<C> {
         if start { Queued::Start } else { Queued::Waits }
     }
 
-    /// The attempt under way, or a new one unless it is too early for that.
+    /// The attempt in flight, or a new one unless the address is in backoff.
     fn running(
         &mut self,
         to: &PeerAddr,
@@ -138,7 +139,7 @@ impl<C> Dials<C> {
         Ok((attempt.running.get_or_insert_default(), start))
     }
 
-    /// A connection to a peer exists: whoever waits for it gets it. Returns the datagrams that waited.
+    /// A connection to a peer exists: passes it to all waiters. Returns the queued datagrams.
     pub(crate) fn connected(&mut self, node: &NodeId, at: &PeerAddr, link: &Arc<C>) -> Vec<Bytes> {
         let mut queued = Vec::new();
         for (to, attempt) in &mut self.attempts {
@@ -151,7 +152,7 @@ impl<C> Dials<C> {
             attempt.not_before = Duration::ZERO;
             attempt.failures = 0;
             if let Some(running) = &mut attempt.running {
-                // The attempt goes on; those who join it from now on wait for its own outcome.
+                // The attempt continues; later waiters get its own outcome.
                 let waited = std::mem::take(running);
                 waited.outcome.send_replace(Some(Ok(link.clone())));
                 queued.extend(waited.queued);
@@ -160,7 +161,7 @@ impl<C> Dials<C> {
         queued
     }
 
-    /// The attempt has succeeded. Whoever still waits gets the connection.
+    /// The attempt has succeeded. The remaining waiters get the connection.
     pub(crate) fn succeeded(&mut self, to: &PeerAddr, link: &Arc<C>) -> Vec<Bytes> {
         let attempt = self.attempts.remove(to);
         let Some(running) = attempt.and_then(|attempt| attempt.running) else {

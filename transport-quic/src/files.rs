@@ -1,4 +1,4 @@
-//! Keys on disk, which nobody else may read. For the program `funk`; not covered by semantic versioning.
+//! Private files and size-limited reads, for keys and settings. For the program `funk`; not covered by semantic versioning.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -38,13 +38,13 @@ pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", std::process::id()));
     let fresh = path.with_file_name(name);
-    // Left by a process of the same number that did not get to its end.
+    // Left by a crashed process with the same id.
     let _ = fs::remove_file(&fresh);
     write_new(&fresh, text)?;
     fs::rename(&fresh, path)
 }
 
-/// Refuses a private key that others on the machine can read. A group may: so Kubernetes mounts the keys of a secret.
+/// Rejects a private key that other users can read. The group may read it, because Kubernetes mounts secrets that way.
 pub fn check_secret(path: &Path) -> Result<(), TransportError> {
     #[cfg(unix)]
     {

@@ -1,4 +1,4 @@
-//! What fuzz targets reach into: decoders of what peers send that nothing outside this crate has a use for.
+//! Entry points for fuzz targets: private decoders of what peers send.
 //!
 //! Not covered by semantic versioning.
 
@@ -13,9 +13,9 @@ pub fn peer_name(certificate: &[u8], mapping: &dyn NameMapping) -> Result<PeerNa
     Holder::of(&CertificateDer::from(certificate), mapping).map(|holder| holder.first())
 }
 
-/// Reads an introduction, its length excluded, and writes it again; `None` if it is none.
+/// Decodes a hello without its length prefix, and encodes it again; `None` if it is invalid.
 pub fn reencode_hello(body: &[u8]) -> Option<Vec<u8>> {
-    // A longer one is refused by its length.
+    // The length prefix already rejects longer ones.
     let body = body.get(..MAX_HELLO_BYTES).unwrap_or(body);
     let hello = Hello::decode(body).ok()?;
     Some(hello.encode().split_off(2))

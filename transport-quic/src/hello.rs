@@ -1,21 +1,20 @@
-//! How the two ends of a new connection introduce themselves.
+//! The hello: the application-level handshake on a new connection.
 //!
-//! On the first bidirectional stream the dialling side sends a hello; the other side answers with its own, or closes
-//! the connection with the reason for which it refuses. On the wire, integers big-endian:
+//! On the first bidirectional stream the dialling side sends a hello; the other side responds with its own, or closes the
+//! connection with the reason for rejecting it. On the wire, integers big-endian:
 //!
 //! ```text
 //! length of what follows: u16, at most 512
 //! cluster name:  length u8, bytes
 //! node name:     length u8, bytes
 //! boot id:       u64
-//! dial number:   u64     counts the dials of this run; of two connections one way, the later one is kept
+//! dial number:   u64     counts the dials of this incarnation; of two connections one way, the later one is kept
 //! oldest, newest version of the protocol that it speaks: u8 each
 //! cluster id:    u128    since version 4, and only from a node that has joined a cluster; 0 stands for none
 //! anything else: ignored, for later versions
 //! ```
 //!
-//! These fields stand in this order in every version of the protocol, or nodes could not tell each other that they
-//! have none in common.
+//! Every protocol version keeps these fields in this order; otherwise nodes could not detect that they have no version in common.
 //!
 //! The address that peers listen on is not in it: there is one socket, and packets come from that address.
 
@@ -25,12 +24,12 @@ use funk::versions::VersionRange;
 /// Longest hello, without its length: two names, two numbers and room for later fields.
 pub(crate) const MAX_HELLO_BYTES: usize = 512;
 
-/// What one side says of itself.
+/// One side's identity and protocol versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Hello {
     pub(crate) cluster: ClusterName,
     pub(crate) instance: Instance,
-    /// Number of this dial in the run of the dialling side; the answering side repeats it.
+    /// Number of this dial in the dialling side's incarnation; the accepting side echoes it.
     pub(crate) dial: u64,
     /// The versions of the protocol that it speaks.
     pub(crate) versions: VersionRange,
@@ -40,13 +39,13 @@ pub(crate) struct Hello {
 /// Why a hello could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HelloError {
-    #[error("the introduction has {0} bytes; at most {MAX_HELLO_BYTES} are allowed")]
+    #[error("the handshake message has {0} bytes; at most {MAX_HELLO_BYTES} are allowed")]
     TooLong(usize),
-    #[error("the introduction ends too early")]
+    #[error("the handshake message is truncated")]
     Truncated,
-    #[error("the introduction has an invalid name")]
+    #[error("the handshake message has an invalid name")]
     Name,
-    #[error("the connection was lost during the introduction: {0}")]
+    #[error("the connection was lost during the handshake: {0}")]
     Lost(quinn::ConnectionError),
 }
 

@@ -1,4 +1,4 @@
-//! Whom a certificate stands for.
+//! The nodes or clients that a certificate names.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::names::{NameMapping, PeerName};
 
 /// Names looked at in one certificate; more are a sign of a certificate that is not meant for a node.
 const MAX_NAMES: usize = 64;
-/// Asked for to see whether a wildcard stands for anybody.
+/// A sample name, to test whether a wildcard matches any peer.
 const ANYBODY: &str = "any";
 
 /// The node or client that a certificate was issued to, or several of them. Never both nodes and clients: the certificate

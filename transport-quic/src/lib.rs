@@ -51,10 +51,10 @@ mod runtime;
 mod sending;
 mod socket;
 mod system_socket;
-mod term;
 mod tls;
 mod transport;
 mod unknown_senders;
+mod validity;
 mod verifier;
 
 pub use authority::{Authority, Issued, Validity};
@@ -62,6 +62,6 @@ pub use client_port::ClientPort;
 pub use config::QuicConfig;
 pub use credentials::Credentials;
 #[doc(hidden)]
-pub use development::place as development_dir;
+pub use development::directory as development_dir;
 pub use names::{DnsSuffixes, NameMapping, PeerName};
 pub use transport::QuicTransport;

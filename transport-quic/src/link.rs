@@ -1,4 +1,4 @@
-//! One connection to a peer that has introduced itself, and its streams.
+//! An established connection to a peer, and its streams.
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use crate::batching::Writes;
 use crate::congestion;
 use crate::connections::{Connection, Origin};
 use crate::runtime::Tasks;
-use crate::sending::{Room, SendHalf};
+use crate::sending::{Budget, SendHalf};
 
 /// A connection to a peer.
 #[derive(Debug)]
@@ -32,20 +32,20 @@ pub(crate) struct Link {
     /// Rounds of upkeep for which the connection stays open because a datagram was sent on it.
     warm_for: AtomicUsize,
     /// For large messages of calls.
-    room: Room,
+    budget: Budget,
     writes: Writes,
 }
 
-/// Datagrams of one connection that may be on their way as streams: the peer accepts so many at a time.
+/// Datagrams of one connection that may be in flight as streams: the peer accepts this many at a time.
 const MAX_MESSAGES: usize = crate::config::MAX_MESSAGE_STREAMS as usize;
 
-/// Rounds of upkeep, three to an idle timeout, for which a datagram keeps its connection open. Among fifty nodes gossip comes back to
-/// a peer only about once in an idle timeout, and every piece of news would cost the cluster a hundred handshakes.
+/// Maintenance rounds, three to an idle timeout, for which a datagram keeps its connection open. Among fifty nodes gossip returns
+/// to a peer only about once in an idle timeout, and every update would cost the cluster a hundred handshakes.
 const WARM_ROUNDS: usize = 18;
 
-/// How long a probe may take to be answered: so many looks, with such pauses.
-const PROBE_LOOKS: u32 = 50;
-const PROBE_LOOK: Duration = Duration::from_millis(20);
+/// A probe's timeout: this many polls, at this interval.
+const PROBE_POLLS: u32 = 50;
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a stream carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,7 +71,7 @@ impl Link {
     pub(crate) fn new(peer: Peer, origin: Origin, quic: quinn::Connection, tasks: Tasks) -> Self {
         Self {
             writes: tasks.writes.clone(),
-            room: Room::new(tasks),
+            budget: Budget::new(tasks),
             peer,
             origin,
             quic,
@@ -96,9 +96,9 @@ impl Link {
     }
 
     fn stream(self: &Arc<Self>, send: SendStream, recv: RecvStream, traffic: Traffic) -> Stream {
-        let room = (traffic == Traffic::Calls).then(|| self.room.clone());
+        let budget = (traffic == Traffic::Calls).then(|| self.budget.clone());
         Stream {
-            send: Box::new(SendHalf::new(send, room, Use::of(self))),
+            send: Box::new(SendHalf::new(send, budget, Use::of(self))),
             recv: Box::new(RecvHalf {
                 stream: recv,
                 _use: Use::of(self),
@@ -186,8 +186,8 @@ pub(crate) async fn any_answers(links: &[Arc<Link>], environment: &Environment) 
     let received = |link: &Arc<Link>| link.quic.stats().udp_rx.datagrams;
     let before: Vec<u64> = links.iter().map(received).collect();
     links.iter().for_each(|link| link.probe());
-    for _ in 0..PROBE_LOOKS {
-        environment.sleep(PROBE_LOOK).await;
+    for _ in 0..PROBE_POLLS {
+        environment.sleep(PROBE_POLL_INTERVAL).await;
         let mut looked = links.iter().zip(&before);
         if looked.any(|(link, before)| received(link) > *before) {
             return true;

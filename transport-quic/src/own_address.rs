@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-/// Nobody has these (RFC 5737, RFC 3849), but they are routed like any other far address.
+/// Documentation addresses (RFC 5737, RFC 3849): unassigned, but routed like any distant address.
 const FAR: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -55,8 +55,9 @@ impl OwnAddress {
         !self.candidates.is_empty()
     }
 
-    /// Whether the machine has lost the address, or has a better one than its own loopback; then there is another one now.
-    pub(crate) fn look_again(&self) -> bool {
+    /// Switches to another address if the machine has lost this one, or has gained a better one than loopback. Returns whether it
+    /// did.
+    pub(crate) fn refresh(&self) -> bool {
         let current = self.get();
         if !current.ip().is_loopback() && is_here(current.ip()) {
             return false;
@@ -65,8 +66,8 @@ impl OwnAddress {
         let Some(ip) = sources.filter(|ip| *ip != current.ip()) else {
             return false;
         };
-        let mut place = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        *place = SocketAddr::new(ip, current.port());
+        let mut stored = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        *stored = SocketAddr::new(ip, current.port());
         true
     }
 }
@@ -98,7 +99,7 @@ mod tests {
             let addr = own.get();
             assert!(own.is_followed() && is_here(addr.ip()), "{addr}");
             assert_eq!(addr.port(), 7_401);
-            assert!(!own.look_again(), "nothing has changed");
+            assert!(!own.refresh(), "nothing has changed");
         }
     }
 
@@ -107,7 +108,7 @@ mod tests {
         let own = OwnAddress::find("0.0.0.0:7401".parse().unwrap(), &[]);
         let found = own.get();
         *own.current.lock().unwrap() = "192.0.2.7:7401".parse().unwrap();
-        assert!(own.look_again());
+        assert!(own.refresh());
         assert_eq!(own.get(), found);
     }
 

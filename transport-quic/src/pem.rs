@@ -1,4 +1,4 @@
-//! Certificates and keys as people have them: PEM texts of any tool, from files or from memory.
+//! Parses certificates and keys in PEM, as any tool writes them, from files or from memory.
 
 use std::path::Path;
 
@@ -165,7 +165,7 @@ AR6giMUTMR45nHsIP6Hqg03r1DGhRANCAARJ2gaPcXXwNyG2Aap/afv2sYD+MUif
         assert!(matches!(rsa, PrivateKeyDer::Pkcs1(_)));
     }
 
-    /// OpenSSL reads version 1 of PKCS #8 only; the first release wrote version 2.
+    /// OpenSSL reads only version 1 of PKCS #8, but existing key files may be in version 2, which ring writes.
     #[test]
     fn keys_are_written_for_every_tool_and_those_of_the_first_release_are_read() {
         let authority = Authority::new().unwrap();

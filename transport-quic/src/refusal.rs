@@ -1,4 +1,4 @@
-//! Why connections are refused or end, in words that say what to do, and as codes on the wire.
+//! Why connections are refused or closed: error codes for the wire, and messages that name the remedy.
 
 use std::net::SocketAddr;
 
@@ -10,22 +10,22 @@ use quinn::{ConnectionError, VarInt};
 use crate::hello::HelloError;
 
 /// The node is stopping.
-pub(crate) const GOODBYE: u32 = 1;
+pub(crate) const STOPPING: u32 = 1;
 /// Another connection of the pair is kept.
 pub(crate) const SPARE: u32 = 2;
-/// A newer run of the peer has connected.
+/// A newer incarnation of the peer has connected.
 pub(crate) const REPLACED: u32 = 3;
 /// The node has reached itself.
 pub(crate) const MYSELF: u32 = 4;
 /// The names do not fit: of the cluster, or of the node and its certificate.
 pub(crate) const WRONG_NAME: u32 = 5;
-/// A newer run of the node is known.
-pub(crate) const STALE_RUN: u32 = 6;
-/// The introduction was unreadable or late.
+/// A newer incarnation of the node is known.
+pub(crate) const STALE_INCARNATION: u32 = 6;
+/// The hello was malformed or late.
 pub(crate) const BAD_HELLO: u32 = 7;
 /// The node has too many clients.
 pub(crate) const BUSY: u32 = 9;
-/// The introduction took too long for the side that closes.
+/// The closing side timed out during the exchange of hellos.
 pub(crate) const GIVEN_UP: u32 = 10;
 
 /// The two have no version of the protocol in common.
@@ -35,9 +35,9 @@ pub(crate) const NOT_TRUSTED: u32 = 12;
 
 /// Another process has the node's name, and answers.
 pub(crate) const NAME_TAKEN: u32 = 13;
-/// The node itself, in a newer run: what that means is for the others to say, if there are any.
-pub(crate) const NEWER_NAMESAKE: u32 = 14;
-/// The node itself, in an older run, which ends now.
+/// The peer is a newer incarnation of this node. The other nodes, if there are any, decide which one wins.
+pub(crate) const NEWER_DUPLICATE: u32 = 14;
+/// The peer is an older incarnation of this node, and stops now.
 pub(crate) const GIVES_WAY: u32 = 15;
 
 /// Application error code of a stream half that was dropped before its end.
@@ -50,7 +50,7 @@ const CONNECTION_REFUSED: u64 = 2;
 /// Transport error codes for packets against the rules: of flow control, streams, frames and parameters.
 const PROTOCOL_ERRORS: std::ops::RangeInclusive<u64> = 0x3..=0xa;
 
-/// What is wrong with a peer that proved to be of our authority.
+/// Why a peer with a trusted certificate is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
@@ -77,16 +77,18 @@ pub(crate) enum Refusal {
     )]
     Unexpected { expected: NodeId, theirs: Instance },
     #[error(
-        "two nodes run under the name `{}` (runs {ours} and {theirs}); give each node a name of its own",
+        "two nodes run under the name `{}` (incarnations {ours} and {theirs}); give each node a name of its own",
         ours.node
     )]
     SameName {
         ours: Instance,
         theirs: Instance,
-        /// This node ends, since nobody else can say which of the two stands.
+        /// This node stops, because no other node can decide which of the two wins.
         gives_way: bool,
     },
-    #[error("{theirs} is an old run: run {known} of that node is newer; stop the old process")]
+    #[error(
+        "{theirs} is an old incarnation: incarnation {known} of that node is newer; stop the old process"
+    )]
     StaleRun { theirs: Instance, known: BootId },
     #[error("{theirs} and {ours} (this node) cannot talk to each other: {none}")]
     Version {
@@ -118,7 +120,7 @@ impl Refusal {
             Self::SameName {
                 gives_way: true, ..
             } => GIVES_WAY,
-            Self::SameName { ours, theirs, .. } if theirs.boot < ours.boot => NEWER_NAMESAKE,
+            Self::SameName { ours, theirs, .. } if theirs.boot < ours.boot => NEWER_DUPLICATE,
             Self::Cluster { .. }
             | Self::Foreign(_)
             | Self::Name { .. }
@@ -126,7 +128,7 @@ impl Refusal {
             | Self::Waits { .. }
             | Self::SameName { .. } => WRONG_NAME,
             Self::NameTaken { .. } => NAME_TAKEN,
-            Self::StaleRun { .. } => STALE_RUN,
+            Self::StaleRun { .. } => STALE_INCARNATION,
             Self::Version { .. } => OTHER_VERSION,
             Self::BadHello(_) => BAD_HELLO,
             Self::Myself => MYSELF,
@@ -142,11 +144,11 @@ pub(crate) enum Failure {
     Refused(String),
     /// As `Refused`, because another process has the name of this node.
     NameTaken(String),
-    /// As `Refused`, by a newer run of this node.
-    NewerNamesake(String),
-    /// As `Refused`, by an older run of this node, which ends.
+    /// As `Refused`, by a newer incarnation of this node.
+    NewerDuplicate(String),
+    /// As `Refused`, by an older incarnation of this node, which stops.
     GivesWay(String),
-    /// As `Refused`, because a newer run of this node was seen.
+    /// As `Refused`, because the peer has seen a newer incarnation of this node.
     Superseded { reason: String, by: Option<BootId> },
     /// As `Refused`, and the peer sent nonsense.
     Malformed(String),
@@ -214,18 +216,18 @@ impl From<&ConnectionError> for Failure {
                     Ok(NAME_TAKEN) => {
                         Self::NameTaken(format!("the peer refused the connection: {reason}"))
                     }
-                    Ok(NEWER_NAMESAKE) => {
-                        Self::NewerNamesake(format!("the peer refused the connection: {reason}"))
+                    Ok(NEWER_DUPLICATE) => {
+                        Self::NewerDuplicate(format!("the peer refused the connection: {reason}"))
                     }
                     Ok(GIVES_WAY) => {
                         Self::GivesWay(format!("the peer refused the connection: {reason}"))
                     }
-                    Ok(STALE_RUN | REPLACED) => Self::Superseded {
+                    Ok(STALE_INCARNATION | REPLACED) => Self::Superseded {
                         reason: format!("the peer refused the connection: {reason}"),
                         by: None,
                     },
                     Ok(MYSELF) => Self::Myself,
-                    Ok(GOODBYE) => Self::Unreachable("the peer is stopping".to_owned()),
+                    Ok(STOPPING) => Self::Unreachable("the peer is stopping".to_owned()),
                     _ => Self::Unreachable(format!("the peer closed the connection: {reason}")),
                 }
             }
@@ -241,7 +243,7 @@ impl From<&ConnectionError> for Failure {
     }
 }
 
-/// The close frames that say that the peer went away of its own will; others belong to the making of connections.
+/// Whether the peer closed the connection deliberately; other close frames are part of connection setup.
 pub(crate) fn is_peers_close(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ApplicationClosed(close) => {
@@ -302,19 +304,19 @@ mod tests {
     #[test]
     fn every_code_means_one_thing() {
         let codes = [
-            GOODBYE,
+            STOPPING,
             SPARE,
             REPLACED,
             MYSELF,
             WRONG_NAME,
-            STALE_RUN,
+            STALE_INCARNATION,
             BAD_HELLO,
             BUSY,
             GIVEN_UP,
             OTHER_VERSION,
             NOT_TRUSTED,
             NAME_TAKEN,
-            NEWER_NAMESAKE,
+            NEWER_DUPLICATE,
             GIVES_WAY,
         ];
         let numbers: BTreeSet<u64> = codes.into_iter().map(u64::from).collect();
@@ -325,20 +327,20 @@ mod tests {
 
     #[test]
     fn only_a_farewell_counts_as_one() {
-        assert!(is_peers_close(&closed(GOODBYE)));
+        assert!(is_peers_close(&closed(STOPPING)));
         assert!(is_peers_close(&closed(0)), "the process dropped it");
         for code in [
             SPARE,
             BUSY,
             GIVEN_UP,
             WRONG_NAME,
-            STALE_RUN,
+            STALE_INCARNATION,
             REPLACED,
             MYSELF,
             OTHER_VERSION,
             NOT_TRUSTED,
             NAME_TAKEN,
-            NEWER_NAMESAKE,
+            NEWER_DUPLICATE,
             GIVES_WAY,
         ] {
             assert!(!is_peers_close(&closed(code)), "{code}");

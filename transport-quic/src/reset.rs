@@ -1,13 +1,12 @@
-//! Keys that outlive a run: a restarted node tells its peers that it knows nothing of their connections.
+//! Keys that survive a restart, so that a restarted node can reset its peers' stale connections.
 //!
-//! A node that lost power leaves its peers with connections that nobody answers. When their next packet reaches
-//! the restarted node, it must be able to say so credibly (a stateless reset, RFC 9000, 10.3) and to
-//! recognise the connection id as one of its own. Both keys are derived from the private key, or from that of the authority if
-//! each run is issued another one.
+//! A node that lost power leaves its peers with dead connections. When their next packet reaches the restarted node, it must
+//! recognise the connection id as its own, and send an authentic stateless reset (RFC 9000, 10.3). Both keys are derived from the
+//! private key, or from the CA's key if each incarnation is issued a new one.
 //!
-//! When a node gets another private key while it runs, both keys change with it: the next run will have only that one.
-//! A connection that is older than the change is not reset by the next run; the peers end it when that run dials them, or
-//! by its idle timeout.
+//! When a node gets another private key while it runs, both keys change with it, because the next incarnation will have only that
+//! key. That incarnation cannot reset connections that are older than the change; peers close them when it dials them, or by
+//! their idle timeout.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +24,7 @@ use crate::unknown_senders::UnknownSenders;
 
 /// Bytes in an HMAC-SHA-256.
 const SIGNATURE_BYTES: usize = 32;
-/// Pause between two resets: shorter than quinn's, because all peers of a restarted node come at once.
+/// Minimum interval between two resets: shorter than quinn's, because all peers of a restarted node come at once.
 const MIN_RESET_INTERVAL: std::time::Duration = std::time::Duration::from_millis(2);
 
 struct Hmac {
@@ -74,7 +73,7 @@ impl ResetKeys {
         }
     }
 
-    /// Takes the keys that the next run will have.
+    /// Switches to the keys that the next incarnation will have.
     pub(crate) fn change(&self, credentials: &Credentials, local: &LocalNode) {
         let (resets, ids) = derived(credentials, local);
         *self.resets.write().unwrap_or_else(PoisonError::into_inner) = resets;
@@ -121,7 +120,7 @@ impl HmacKey for ResetKeys {
     }
 }
 
-/// A configuration whose resets are believed by the peers of earlier runs with the same credentials.
+/// A configuration whose resets are accepted by the peers of earlier incarnations with the same credentials.
 pub(crate) fn endpoint_config(
     keys: &Arc<ResetKeys>,
     unknown_senders: &Arc<UnknownSenders>,

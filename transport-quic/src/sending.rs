@@ -1,5 +1,5 @@
-//! Bytes to the peer. All streams of a connection share one window and one path: small messages go before large ones, and
-//! large ones of calls take no more than a part of the window, however slowly the peer reads them.
+//! The sending half of streams. All streams of a connection share one window and one path, so small messages go before large
+//! ones, and large messages of calls take only a part of the window, however slowly the peer reads them.
 
 use std::future::Future;
 use std::io;
@@ -18,21 +18,21 @@ use crate::runtime::Tasks;
 
 /// From so many bytes in one write on a message counts as large: it takes a millisecond on a path of 500 Mbit/s.
 const LARGE: usize = 64 << 10;
-/// KiB of large messages of calls that may be on their way at once. As much again as the largest one takes is left for others.
+/// KiB of large messages of calls that may be in flight. As much again as the largest one takes is left for others.
 const LARGE_AT_ONCE_KIB: u32 = 12 << 10;
 const _: () = assert!(
     ((LARGE_AT_ONCE_KIB as u64) << 10) + STREAM_WINDOW_BYTES as u64 <= SEND_WINDOW_BYTES,
     "large messages fill the window"
 );
 
-/// Room for the large messages of one connection. Cheap to clone; clones share it.
+/// The budget for large messages on one connection. Cheap to clone; clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
+pub(crate) struct Budget {
     kib: Arc<Semaphore>,
     tasks: Tasks,
 }
 
-impl Room {
+impl Budget {
     pub(crate) fn new(tasks: Tasks) -> Self {
         Self {
             kib: Arc::new(Semaphore::new(LARGE_AT_ONCE_KIB as usize)),
@@ -49,14 +49,14 @@ impl Room {
 
 type Taking = Pin<Box<dyn Future<Output = OwnedSemaphorePermit> + Send>>;
 
-/// Quinn ends a dropped stream as if all had been said; ours is reset instead.
+/// Quinn finishes a dropped stream as if it were complete; this one is reset instead.
 pub(crate) struct SendHalf {
     stream: SendStream,
     /// Whether the message that is being written has turned out to be large. A flush ends a message.
     is_large: bool,
     priority: i32,
     /// None for what keeps the cluster together: it does not wait for calls.
-    room: Option<Room>,
+    budget: Option<Budget>,
     taking: Option<Taking>,
     taken: Option<OwnedSemaphorePermit>,
     ended: bool,
@@ -64,12 +64,12 @@ pub(crate) struct SendHalf {
 }
 
 impl SendHalf {
-    pub(crate) fn new(stream: SendStream, room: Option<Room>, of: Use) -> Self {
+    pub(crate) fn new(stream: SendStream, budget: Option<Budget>, of: Use) -> Self {
         Self {
             stream,
             is_large: false,
             priority: 0,
-            room,
+            budget,
             taking: None,
             taken: None,
             ended: false,
@@ -77,10 +77,10 @@ impl SendHalf {
         }
     }
 
-    /// Waits for room if the message needs some and has none.
-    fn poll_room(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<()> {
-        if let (Some(room), None) = (&self.room, &self.taken) {
-            let taking = self.taking.get_or_insert_with(|| room.take(len));
+    /// Waits for a share of the budget, if the message needs one and has none.
+    fn poll_budget(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<()> {
+        if let (Some(budget), None) = (&self.budget, &self.taken) {
+            let taking = self.taking.get_or_insert_with(|| budget.take(len));
             self.taken = Some(ready!(taking.as_mut().poll(cx)));
             self.taking = None;
         }
@@ -95,7 +95,7 @@ impl AsyncWrite for SendHalf {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         if buf.len() >= LARGE {
-            ready!(self.poll_room(cx, buf.len()));
+            ready!(self.poll_budget(cx, buf.len()));
             self.is_large = true;
         }
         let priority = -i32::from(self.is_large);
@@ -121,10 +121,10 @@ impl AsyncWrite for SendHalf {
         }
         self.ended = true;
         let finished = self.stream.finish().map_err(io::Error::from);
-        if let (Some(taken), Some(room)) = (self.taken.take(), &self.room) {
-            // The room is free once the peer has all of it, not once it has answered: that may take long.
+        if let (Some(taken), Some(budget)) = (self.taken.take(), &self.budget) {
+            // The share is returned once the peer has received everything, not when it responds, which may take long.
             let arrived = self.stream.stopped();
-            room.tasks.spawn(async move {
+            budget.tasks.spawn(async move {
                 let _ = arrived.await;
                 drop(taken);
             });

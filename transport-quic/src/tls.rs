@@ -1,4 +1,4 @@
-//! TLS configurations: both sides show a certificate, and both look for a name in the other's.
+//! TLS configurations for mutual authentication: each side checks the name in the other's certificate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Tls {
             .map_err(|error| unusable(&error))?;
         client.alpn_protocols = vec![PROTOCOL.to_vec()];
         client.resumption = Resumption::disabled();
-        // Who is expected concerns nobody on the way.
+        // Observers on the path need not learn the expected name.
         client.enable_sni = false;
 
         let server = QuicServerConfig::try_from(server).map_err(|error| unusable(&error))?;

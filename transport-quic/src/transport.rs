@@ -1,4 +1,4 @@
-//! The transport that users make: a bound socket first, a running endpoint once the node has started.
+//! [`QuicTransport`]: a bound socket at first, and a running endpoint once the node has started.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -122,19 +122,18 @@ impl QuicTransport {
         })
     }
 
-    /// Uses other credentials from now on, for example a certificate that ends later, or another set of trusted
-    /// authorities. Works at any time, before or after the start, and from any thread.
+    /// Replaces the credentials, for example with a renewed certificate or another set of trusted CAs. Works at any time, before
+    /// or after the start, and from any thread.
     ///
-    /// New connections use them at once, in both directions. Existing ones go on and are replaced by new ones where this side
-    /// had opened them. A connection whose peer showed a certificate of an authority that is no longer trusted is closed
-    /// after ten seconds.
+    /// New connections use them at once, in both directions. Existing connections continue, and those that this side opened are
+    /// replaced. A connection whose peer's CA is no longer trusted is closed after ten seconds.
     ///
     /// Fails if they belong to another node or client, and leaves everything as it was.
     pub fn set_credentials(&self, credentials: Credentials) -> Result<(), TransportError> {
         let mut current = self.credentials();
         match self.endpoint.get() {
             Some(endpoint) => endpoint.set_credentials(credentials.clone())?,
-            // Under which name it will run is said, and checked, at the start.
+            // The name is given, and checked, at the start.
             None => credentials.check_kind(current.name().kind())?,
         }
         *current = credentials;

@@ -1,13 +1,11 @@
-//! Packets of connections that this node knows nothing of, and whom to tell.
+//! Finds the senders of packets for unknown connections, so that this node can dial them.
 //!
-//! After a power cut, peers go on sending on connections of the earlier run. Quinn answers with stateless resets, but
-//! only a peer that dialled can believe those: the dialling side has no way to give its peer a reset token in
-//! the handshake (RFC 9000, 10.3 and 18.2). So whoever sends a stray packet is also dialled: the introduction that
-//! follows tells the peer of the new run.
+//! After a power cut, peers keep sending on connections of the earlier incarnation. Quinn responds with stateless resets, but
+//! only a peer that dialled can verify those: the dialling side has no way to give its peer a reset token in the handshake (RFC
+//! 9000, 10.3 and 18.2). So this node also dials the sender of a stray packet, and its hello announces the new incarnation.
 //!
-//! Quinn does not say where a stray came from; it only asks the generator of connection ids whether the id can
-//! be one of ours. Ids asked for are noted here, and the socket looks for them in what arrives: the peer
-//! repeats itself.
+//! Quinn does not report where a stray packet came from; it only asks the generator of connection ids whether the id can be one
+//! of ours. Those ids are recorded here, and the socket searches incoming packets for them, since the peer retransmits.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -24,13 +22,13 @@ const ID_BYTES: usize = 8;
 /// Ids looked for at the same time; past it the oldest are forgotten.
 const MAX_WANTED: usize = 32;
 /// Packets looked at before ids that did not come again are forgotten.
-const MAX_LOOKS: u32 = 4_096;
-/// Senders not yet told; further ones are found again by their next packet.
+const MAX_SCANNED_PACKETS: u32 = 4_096;
+/// Senders not yet dialled; further ones are found again by their next packet.
 const MAX_SENDERS: usize = 64;
 /// Set in the first byte of packets with a long header, which belong to handshakes.
 const LONG_HEADER: u8 = 0x80;
 
-/// What is noted of unknown_senders. Shared by the generator, the socket and the endpoint.
+/// The ids of unknown connections. Shared by the generator, the socket and the endpoint.
 #[derive(Debug)]
 pub(crate) struct UnknownSenders {
     /// Whether there is anything to look for: all that most packets cost.
@@ -46,7 +44,7 @@ struct Wanted {
 }
 
 impl UnknownSenders {
-    /// Also returns where the senders of unknown_senders come out.
+    /// Also returns the receiver of the senders' addresses.
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<SocketAddr>) {
         let (senders, receiver) = mpsc::channel(MAX_SENDERS);
         let unknown_senders = Self {
@@ -57,7 +55,7 @@ impl UnknownSenders {
         (Arc::new(unknown_senders), receiver)
     }
 
-    /// A generator whose ids are recognised by all runs with the same key. The key may change at any time.
+    /// A generator whose ids are recognised by all incarnations with the same key. The key may change at any time.
     pub(crate) fn ids(self: &Arc<Self>, key: Arc<AtomicU64>) -> Box<dyn ConnectionIdGenerator> {
         Box::new(Ids {
             key,
@@ -90,7 +88,7 @@ impl UnknownSenders {
         let before = wanted.ids.len();
         wanted.ids.retain(|other| other != id);
         let found = wanted.ids.len() < before;
-        if wanted.looks >= MAX_LOOKS {
+        if wanted.looks >= MAX_SCANNED_PACKETS {
             wanted.ids.clear();
         }
         self.any.store(!wanted.ids.is_empty(), Ordering::Relaxed);
@@ -203,7 +201,7 @@ mod tests {
             ids(&unknown_senders, 7).validate(&id).unwrap();
         }
         assert_eq!(unknown_senders.wanted().ids.len(), MAX_WANTED);
-        for _ in 0..MAX_LOOKS {
+        for _ in 0..MAX_SCANNED_PACKETS {
             unknown_senders.look(sender, &packet(&foreign), 39);
         }
         assert!(!unknown_senders.any.load(Ordering::Relaxed));

@@ -1,4 +1,4 @@
-//! Whom to believe: certificates of the cluster's authorities that name a node or a client.
+//! Certificate verification: accepts certificates of the cluster's CAs that name a node or a client.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::holder::Holder;
 use crate::names::NameMapping;
-use crate::term::{Term, common_name};
 use crate::tls::{EXPECTED_SUFFIX, provider};
+use crate::validity::{ValidityPeriod, common_name};
 
 /// Which end of a connection shows a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,8 +56,7 @@ impl From<String> for Problem {
     }
 }
 
-/// Believes certificates of the given authorities that name somebody: who accepts must be a node, who dials may be a
-/// client.
+/// Accepts certificates of the given CAs that name a peer. The accepting side must be a node; the dialling side may be a client.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     roots: Arc<RootCertStore>,
@@ -126,10 +125,10 @@ impl Verifier {
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. } => {
                 let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-                let terms = chain
+                let periods = chain
                     .iter()
-                    .filter_map(|certificate| Term::of(certificate, &*self.mapping));
-                let wrong = terms.filter_map(|term| term.wrong_at(now)).next();
+                    .filter_map(|certificate| ValidityPeriod::of(certificate, &*self.mapping));
+                let wrong = periods.filter_map(|period| period.wrong_at(now)).next();
                 wrong.unwrap_or_else(|| error.to_string()).into()
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {

@@ -1,4 +1,4 @@
-//! Calls, one or many: workers that each make one call after the other, at a rate if one is given.
+//! The workers of `funk call`. Each makes one call at a time, at a limited rate if one is given.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,8 +18,8 @@ use crate::INTERRUPTED;
 use crate::counter::protocol::{self, GET, INCREMENT, Refusal, replica};
 use crate::failure::Failure;
 
-/// Pause before a call that the service did not execute is sent again.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Backoff before a call that the service did not execute is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 
 /// What the workers share.
 struct Load {
@@ -32,17 +32,17 @@ struct Load {
     begin: Duration,
     next: AtomicU64,
     end: watch::Sender<End>,
-    /// A call was not made, or its outcome could not be told.
+    /// A call was not made, or its outcome could not be printed.
     is_cut_off: AtomicBool,
 }
 
-/// Whether somebody wants an end before all calls are made.
+/// Whether the load was told to stop early, and how.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum End {
     No,
-    /// Calls under way are finished.
+    /// Calls in flight are completed.
     Soon,
-    /// They are given up.
+    /// Calls in flight are abandoned.
     Now,
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn run(arguments: CallArgs) -> Result<u8, Failure> {
     let status = report.finish(span)?;
     if load.is_cut_off.load(Ordering::Relaxed) {
         let status = if status == 0 { INTERRUPTED } else { status };
-        let reason = "cut off before all calls were made and their outcomes told";
+        let reason = "interrupted before all calls were made and their outcomes printed";
         return Err(Failure::new(status, reason));
     }
     Ok(status)
@@ -110,9 +110,9 @@ async fn work(load: Arc<Load>) {
         let record = load.make(call, &mut end).await;
         if !load
             .report
-            .note(&record, |error| load.arguments.client.explain(error))
+            .record_call(&record, |error| load.arguments.client.explain(error))
         {
-            // Nobody reads any more.
+            // The output has no reader any more.
             load.is_cut_off.store(true, Ordering::Relaxed);
             load.end(End::Soon);
         }
@@ -156,16 +156,16 @@ impl Load {
         (!is_late).then_some(number)
     }
 
-    /// Waits for a time since the beginning, looking up now and then whether the load is over.
+    /// Waits until the given time after the start, polling meanwhile whether the load has stopped.
     async fn wait_until(&self, due: Duration) {
-        const LOOK_UP: Duration = Duration::from_millis(100);
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
         let due = due.min(self.arguments.seconds.unwrap_or(Duration::MAX));
         while !self.is_over() {
             let left = due.saturating_sub(self.elapsed());
             if left.is_zero() {
                 return;
             }
-            self.environment.sleep(left.min(LOOK_UP)).await;
+            self.environment.sleep(left.min(POLL_INTERVAL)).await;
         }
     }
 
@@ -223,8 +223,8 @@ impl Load {
         }
     }
 
-    /// Sends the request until it is answered for good. What the service says that it did not execute is sent again, as
-    /// the client does with what no service saw.
+    /// Sends the request until its outcome is final. Retries if the service reports that it did not execute the request, as the
+    /// client does when no service received it.
     async fn ask(&self, call: &Call, start: Duration, attempts: &mut u32) -> Outcome {
         let may_repeat = call.is_get || call.id.is_some();
         let mut perhaps_executed = false;
@@ -251,10 +251,10 @@ impl Load {
                         .to_owned(),
                 ),
                 Some(refusal) => {
-                    // What was sent more than once, here or on its way, may have been executed all the same.
+                    // A request that was sent more than once, here or by a forwarding node, may still have been executed.
                     perhaps_executed |= refusal == Refusal::Ambiguous || call.id.is_some();
-                    if time_left > PAUSE {
-                        self.environment.sleep(PAUSE).await;
+                    if time_left > RETRY_BACKOFF {
+                        self.environment.sleep(RETRY_BACKOFF).await;
                         continue;
                     }
                     CallError::Deadline {

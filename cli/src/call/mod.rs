@@ -1,4 +1,4 @@
-//! `funk call`: one call of the counter service, or a load of them.
+//! `funk call`: a single call to the counter service, or a load test.
 
 mod load;
 mod report;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::arguments::{Place, place, seconds};
+use crate::arguments::{HostPort, host_port, seconds};
 use crate::client::ClientArgs;
 use crate::failure::Failure;
 
@@ -25,18 +25,18 @@ Examples:
   funk call --connect 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 \\
        --get --increment --idempotent --keys 100 --concurrency 16 --rate 500 --seconds 30 --deadline 10 k
 
-A call goes to the owner of the key, which the nodes in --connect name. If the owner cannot be reached from here, another node
+A call goes to the owner of the key, which the nodes in --connect look up. If the owner cannot be reached from here, another node
 forwards the call. An increment that may or may not have been executed is reported as ambiguous. With --idempotent
-each increment has an id: it is sent again instead, applied only once, and ambiguous only if the deadline passes.
+each increment has an id: it is retried instead, applied only once, and ambiguous only if the deadline passes.
 
-With --json, each call is printed when it has ended. Times are microseconds of the machine's monotonic clock:
+With --json, each call is printed when it completes. Times are microseconds of the machine's monotonic clock:
   {\"start_us\":..,\"end_us\":..,\"key\":..,\"op\":\"get\"|\"increment\",\"id\":..,\"owner\":..,\"shard\":..,\"epoch\":..,\"value\":..,
    \"outcome\":\"ok\"|\"failed\"|\"ambiguous\",\"error\":..,\"attempts\":..}
 The last line is a summary. `machine_stall_ms` is the longest time for which this machine itself did not run the program:
   {\"summary\":{\"ok\":..,\"failed\":..,\"ambiguous\":..,\"seconds\":..,\"rate\":..,\"latency_us\":{..},\"machine_stall_ms\":..}}
 
-SIGINT or SIGTERM ends a load early: calls in flight are finished, and the summary is printed. A second one gives them up.
-It also ends early when nobody reads its output any more.
+SIGINT or SIGTERM ends a load early: calls in flight are finished, and the summary is printed. A second signal abandons them.
+A load also ends early when its output is closed.
 
 Exit status: 0 all calls were made and answered; 1 some failed; 2 invalid arguments; 3 none failed, but some are ambiguous;
 130 it ended early, and all calls until then were answered.";
@@ -46,8 +46,8 @@ Exit status: 0 all calls were made and answered; 1 some failed; 2 invalid argume
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CallArgs {
     /// Addresses of nodes to send calls to, separated by commas
-    #[arg(long, required = true, value_name = "ADDR,...", value_parser = place, value_delimiter = ',')]
-    connect: Vec<Place>,
+    #[arg(long, required = true, value_name = "ADDR,...", value_parser = host_port, value_delimiter = ',')]
+    connect: Vec<HostPort>,
     #[command(flatten)]
     client: ClientArgs,
     /// Read the counter; the default if no operation is given
@@ -77,13 +77,13 @@ pub(crate) struct CallArgs {
     /// Use the counters of --keys in turn instead of at random
     #[arg(long, requires = "keys")]
     in_turn: bool,
-    /// Read the copy of the counter on the node that owns SHARD; unlike --get, it may lag behind
+    /// Read the counter from the replica on the node that owns SHARD; unlike --get, the value may be stale
     #[arg(long, value_name = "SHARD", conflicts_with_all = ["increment", "mix"])]
     replica: Option<u32>,
     /// Fraction of calls that read, 0 to 1; the others increment (default: 0.5 with --get and --increment)
     #[arg(long, value_name = "SHARE", value_parser = share)]
     mix: Option<f64>,
-    /// Time limit for each call, in seconds
+    /// Timeout of each call, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = seconds)]
     deadline: Duration,
     /// Give each increment an id, so that it can be retried and is applied only once

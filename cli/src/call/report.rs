@@ -1,4 +1,4 @@
-//! What became of the calls: a line for each, progress on a terminal, a summary.
+//! The output of `funk call`: a line for each call, progress on a terminal, and a summary.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,14 +12,14 @@ use serde_json::json;
 use crate::demo::{Histogram, Ticker, milliseconds};
 use crate::failure::{ERROR, Failure};
 
-/// None failed, but some may have been executed or not.
+/// Exit status: no call failed, but some are ambiguous.
 const AMBIGUOUS: u8 = 3;
-/// Failures that are told one by one; the others are only counted.
-const MAX_TOLD: u64 = 5;
+/// Failures that are printed one by one; the others are only counted.
+const MAX_PRINTED: u64 = 5;
 /// How often the line on the terminal is drawn.
-const REDRAW: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What one call came to.
+/// The outcome of one call.
 pub(super) enum Outcome {
     Ok {
         owner: NodeId,
@@ -45,10 +45,10 @@ pub(super) struct Record {
 /// All calls so far.
 pub(super) struct Report {
     json: bool,
-    /// One call only: its answer is told, and there is nothing to sum up.
+    /// There is only one call: its response is printed, and no summary.
     is_single: bool,
     bar: ProgressBar,
-    /// How long this machine itself stood still; a single call is over too soon for that.
+    /// Measures stalls of this machine; a single call is too short for that.
     ticker: Option<Ticker>,
     counts: Mutex<Counts>,
 }
@@ -59,7 +59,7 @@ struct Counts {
     failed: u64,
     ambiguous: u64,
     latency: Histogram,
-    /// The rate on the line: when it was last taken, and how many were answered then.
+    /// For the rate on the progress line: the time of the last sample, and the number of responses until then.
     drawn: (Duration, u64),
     began: Option<Duration>,
 }
@@ -118,7 +118,7 @@ impl Report {
         if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed:>4}  {msg}") {
             bar.set_style(style);
         }
-        bar.enable_steady_tick(REDRAW);
+        bar.enable_steady_tick(REDRAW_INTERVAL);
         Self {
             json,
             is_single,
@@ -128,8 +128,12 @@ impl Report {
         }
     }
 
-    /// Takes a call down; whether its line, if it has one, could be written.
-    pub(super) fn note(&self, record: &Record, explain: impl FnOnce(&CallError) -> String) -> bool {
+    /// Records a call. Returns whether its line, if it has one, could be written.
+    pub(super) fn record_call(
+        &self,
+        record: &Record,
+        explain: impl FnOnce(&CallError) -> String,
+    ) -> bool {
         let mut counts = self.counts();
         let complaint = match &record.outcome {
             Outcome::Ok { .. } => {
@@ -148,9 +152,9 @@ impl Report {
         };
         self.draw(&mut counts, record.end);
         let told = counts.failed + counts.ambiguous;
-        if let Some((what, error)) = complaint.filter(|_| told <= MAX_TOLD) {
+        if let Some((what, error)) = complaint.filter(|_| told <= MAX_PRINTED) {
             let op = if record.is_get { "get" } else { "increment" };
-            let more = if told == MAX_TOLD && !self.is_single {
+            let more = if told == MAX_PRINTED && !self.is_single {
                 " (further errors are counted, but not shown)"
             } else {
                 ""
@@ -181,12 +185,12 @@ impl Report {
     }
 
     fn draw(&self, counts: &mut Counts, now: Duration) {
-        const RATE_OVER: Duration = Duration::from_millis(500);
+        const RATE_WINDOW: Duration = Duration::from_millis(500);
         let began = *counts.began.get_or_insert(now);
         let (at, answered) = counts.drawn;
         let at = at.max(began);
         let span = now.saturating_sub(at);
-        if self.bar.is_hidden() || span < RATE_OVER {
+        if self.bar.is_hidden() || span < RATE_WINDOW {
             return;
         }
         let rate = (counts.ok - answered) as f64 / span.as_secs_f64();

@@ -1,25 +1,25 @@
-//! What callers and the counter service say to each other.
+//! The requests and responses of the counter service.
 //!
-//! The key of a request is the counter's name; its body says what to do with it: [`GET`], [`INCREMENT`], or
-//! [`increment`] with an id, which is applied once however often it is sent. Sent to a shard, [`replica`] asks for what
-//! the node that owns it has of any counter.
+//! The key of a request is the counter's name, and its body is the operation: [`GET`], [`INCREMENT`], or [`increment`] with an
+//! id, which is applied once however often it is sent. [`replica`] is sent to a shard, and reads any counter from the replica of
+//! that shard's owner.
 
 use bytes::Bytes;
 use funk::{ProposeError, ServiceError};
 
 /// Body of a request that adds one to the counter of its key.
 pub(crate) const INCREMENT: &[u8] = b"increment";
-/// Body of a request that asks for the counter of its key, or, sent to a shard, whether it is answered.
+/// Body of a request that reads the counter of its key. Sent to a shard, it checks that the shard is served.
 pub(crate) const GET: &[u8] = b"get";
 
-/// What the service says when it did not do what was asked.
+/// The errors of the service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
-    /// Certainly not executed: ask again.
+    /// Certainly not executed: the caller can retry.
     NotExecuted,
     /// It may be executed or not.
     Ambiguous,
-    /// A body that means nothing, or a key that is no text.
+    /// An unknown operation, or a key that is not UTF-8.
     BadRequest,
 }
 
@@ -30,7 +30,7 @@ impl Refusal {
         (Self::BadRequest, "bad request"),
     ];
 
-    /// Reads what [`Counter`] answered; `None`: it said something else.
+    /// Decodes an error of the service; `None` if it is not one of these.
     pub(crate) fn decode(error: &[u8]) -> Option<Self> {
         let found = Self::ALL.iter().find(|(_, text)| text.as_bytes() == error);
         found.map(|(refusal, _)| *refusal)

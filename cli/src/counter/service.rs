@@ -1,8 +1,8 @@
-//! The service on one node: `get` from the owner's replica, `increment` through the log, `replica` as it happens to be.
+//! The counter service: `get` reads the owner's replica, `increment` goes through the log, and `replica` may read a stale value.
 //!
-//! The owner's replica misses nothing that was acknowledged: a shard is served only after the commit of the map that
-//! gave it away has been applied here, what the former owner acknowledged stands before that commit in the log, and
-//! what it proposed later is refused for its token.
+//! The owner's replica contains every acknowledged increment. The node serves a shard only after it has applied the commit of the
+//! map that moved the shard. Whatever the former owner acknowledged precedes that commit in the log, and its later proposals are
+//! rejected because of their epoch.
 
 use bytes::Bytes;
 use funk::{Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
@@ -13,7 +13,7 @@ use super::state::{Entry, Replica};
 /// Answers for the counters of the shards that this node owns.
 pub(crate) struct Counter {
     pub(crate) replica: Replica,
-    /// Told how many shards are put down. The counters themselves are in the log: nothing has to be saved.
+    /// Receives the number of released shards. The counters are in the log, so nothing has to be saved.
     pub(crate) on_release: Box<dyn Fn(usize) + Send + Sync>,
 }
 

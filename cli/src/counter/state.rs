@@ -58,7 +58,7 @@ impl Entry<'_> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Counters {
     values: BTreeMap<String, u64>,
-    /// What the latest increments with an id made of their counters.
+    /// The results of the latest increments that had an id.
     results: BTreeMap<Encoded, u64>,
     /// Invariant: the keys of `results`, oldest first; at most [`MAX_IDS`].
     order: VecDeque<Encoded>,
@@ -88,7 +88,7 @@ impl Serialize for Latest<'_> {
 }
 
 impl Counters {
-    /// Adds one, or answers what an increment of the same id and key was answered. `None`: this is no increment.
+    /// Adds one, or repeats the result of an earlier increment with the same id and key. `None` if the entry is not an increment.
     fn increment(&mut self, encoded: &[u8]) -> Option<u64> {
         if let Some(result) = self.results.get(encoded) {
             return Some(*result);
@@ -125,7 +125,7 @@ impl ReplicatedState for CounterState {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
         let replica = &self.replica.0;
         let mut counters = replica.write().unwrap_or_else(PoisonError::into_inner);
-        // Every replica ignores alike what is not of this service.
+        // All replicas alike ignore entries of other services.
         counters
             .increment(entry.bytes)
             .map(encode)

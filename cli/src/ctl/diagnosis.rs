@@ -1,4 +1,4 @@
-//! One file for a bug report.
+//! `funk ctl diag`: collects the state of all nodes in one file for a bug report.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::Args;
 use funk::{Client, NodeStatus};
 use serde_json::{Value, json};
 
-use super::Asking;
+use super::CommonArgs;
 use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "\
@@ -14,10 +14,10 @@ Examples:
   funk ctl diag                        writes funk-diag.json
   funk ctl diag --out - | less
 
-All nodes are asked that the first one knows. The file has their status, their last events and changes of the shard map. It has no
-keys, no certificates and no data of your service. Passwords in endpoints are left out. Look through it before you send it.
+Queries every node that the first one knows. The file contains their status, recent events and changes of the shard map. It has no
+keys, no certificates and no data of your service. Passwords in endpoints are left out. Review it before you send it.
 
-Exit status: 0 the file is written; 1 it is not, or no node answered; 2 invalid arguments.";
+Exit status: 0 the file is written; 1 it is not, or no node responded; 2 invalid arguments.";
 
 /// Arguments of `funk ctl diag`.
 #[derive(Args, Clone, Debug)]
@@ -26,11 +26,11 @@ pub(super) struct DiagnosisArgs {
     #[arg(long, value_name = "FILE", default_value = "funk-diag.json")]
     out: PathBuf,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
 pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<String, Failure> {
-    let asked = arguments.asking.ask(async |client, addr| {
+    let asked = arguments.common.ask(async |client, addr| {
         let status = client.status(addr).await?;
         let mut nodes = Vec::new();
         for member in &status.members {
@@ -61,19 +61,19 @@ pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<String, Failure> {
         ))
     })?;
     Ok(format!(
-        "wrote {}: what {count} of {all} nodes say\n",
+        "wrote {}: reports from {count} of {all} nodes\n",
         arguments.out.display()
     ))
 }
 
-/// What a node says, or why it says nothing.
+/// A node's status, history and events, or the error that prevented fetching them.
 async fn describe(client: &Client, addr: std::net::SocketAddr) -> Value {
     let mut status = match client.status(addr).await {
         Ok(status) => status,
         Err(error) => return json!({ "error": error.to_string() }),
     };
     hide_passwords(&mut status);
-    // An earlier release does not know the questions.
+    // An older node does not support these requests.
     let history = client.history(addr).await.ok();
     let events = client.events(addr, 0).await.ok();
     json!({ "status": status, "history": history, "events": events })

@@ -1,11 +1,11 @@
-//! What has happened on a node.
+//! `funk ctl events`: a node's recent events.
 
 use std::time::Duration;
 
 use clap::Args;
 use funk::PastEvent;
 
-use super::{Asking, json};
+use super::{CommonArgs, json};
 use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "\
@@ -13,13 +13,13 @@ Examples:
   funk ctl events
   funk ctl events --follow --json | jq -r .text
 
-Each node has events of its own, and remembers the last 1,000 since its start. With --follow, which Ctrl-C ends, a node that does not
-answer is asked again.
+Each node has events of its own, and remembers the last 1,000 since its start. --follow runs until Ctrl-C, and retries a node
+that does not respond.
 
-Exit status: 0 the node answered; 1 it did not; 2 invalid arguments.";
+Exit status: 0 the node responded; 1 it did not; 2 invalid arguments.";
 
-/// Pause before a node that did not answer is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Backoff before retrying a node that did not respond.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Arguments of `funk ctl events`.
 #[derive(Args, Clone, Debug)]
@@ -27,11 +27,11 @@ pub(super) struct EventsArgs {
     /// Show at most N past events
     #[arg(long, value_name = "N", default_value = "20")]
     last: usize,
-    /// Go on with what happens from now on
+    /// Keep running and print new events as they happen
     #[arg(long)]
     follow: bool,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
 pub(super) async fn run(arguments: &EventsArgs) -> Result<u8, Failure> {
@@ -40,11 +40,11 @@ pub(super) async fn run(arguments: &EventsArgs) -> Result<u8, Failure> {
     let mut last = None;
     while show(&events, arguments)? && arguments.follow {
         last = events.pop().or(last);
-        events = match news(arguments, last.as_ref()).await {
-            Ok(news) => news,
+        events = match new_events(arguments, last.as_ref()).await {
+            Ok(new_events) => new_events,
             Err(failure) => {
                 crate::output::errln!("funk ctl: {}", failure.message);
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
                 Vec::new()
             }
         };
@@ -52,29 +52,32 @@ pub(super) async fn run(arguments: &EventsArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// What has happened since the last event that was shown. A node that was restarted since counts from the beginning.
-async fn news(arguments: &EventsArgs, last: Option<&PastEvent>) -> Result<Vec<PastEvent>, Failure> {
+/// The events after the last one that was printed. A restarted node numbers its events from the beginning.
+async fn new_events(
+    arguments: &EventsArgs,
+    last: Option<&PastEvent>,
+) -> Result<Vec<PastEvent>, Failure> {
     let Some(last) = last else {
         return ask(arguments, 0).await;
     };
-    let news = ask(arguments, last.number).await?;
+    let new_events = ask(arguments, last.number).await?;
     let is_same_run = ask(arguments, last.number - 1).await?.first() == Some(last);
     match is_same_run {
-        true => Ok(news),
+        true => Ok(new_events),
         false => ask(arguments, 0).await,
     }
 }
 
 async fn ask(arguments: &EventsArgs, after: u64) -> Result<Vec<PastEvent>, Failure> {
     let asked = arguments
-        .asking
+        .common
         .ask(async |client, addr| client.events(addr, after).await);
     asked.await
 }
 
-/// Whether somebody still reads them.
+/// Prints the events. Returns whether the output still has a reader.
 fn show(events: &[PastEvent], arguments: &EventsArgs) -> Result<bool, Failure> {
-    let line = |event: &PastEvent| match arguments.asking.json {
+    let line = |event: &PastEvent| match arguments.common.json {
         true => json(event),
         false => format!("{}  {}\n", time_of_day(event.at_ms), event.text),
     };

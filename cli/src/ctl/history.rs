@@ -1,11 +1,11 @@
-//! Why shards moved.
+//! `funk ctl history`: changes of the shard map, with their reasons and durations.
 
 use std::fmt::Write as _;
 
 use clap::Args;
 use funk::{MapChange, MemberState, PhaseTimes, ShardId};
 
-use super::{Asking, age, direction, json, shards};
+use super::{CommonArgs, age, direction, json, shards};
 use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "\
@@ -14,11 +14,11 @@ Examples:
   funk ctl history --shard 17
   funk ctl history --last 1000 --json | jq 'select(.reason | contains(\"n3\"))'
 
-A node remembers the last 1,000 changes that it has seen since its start. Ask the one that has run for longest. How long each phase took
-is that of the slowest node: the last requests on shards that move end (drained), the services release them, and other nodes
+A node remembers the last 1,000 changes that it has seen since its start. Query the one that has run longest. The duration of each phase
+is that of the slowest node: the last requests on the moving shards complete (drained), the services release them, and other nodes
 acquire them.
 
-Exit status: 0 the node answered; 1 it did not; 2 invalid arguments.";
+Exit status: 0 the node responded; 1 it did not; 2 invalid arguments.";
 
 /// Arguments of `funk ctl history`.
 #[derive(Args, Clone, Debug)]
@@ -30,15 +30,15 @@ pub(super) struct HistoryArgs {
     #[arg(long, value_name = "N", default_value = "20")]
     last: usize,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
 pub(super) async fn run(arguments: &HistoryArgs) -> Result<String, Failure> {
-    let asked = arguments.asking.ask(async |client, addr| {
+    let asked = arguments.common.ask(async |client, addr| {
         let mut history = client.history(addr).await?;
         for member in client.status(addr).await?.members {
             if member.addr != addr && member.state == MemberState::Alive {
-                // Each knows how long its own part took. One of an earlier release does not say.
+                // Each node knows only the duration of its own part. Older nodes do not report it.
                 let theirs = client.history(member.addr).await.unwrap_or_default();
                 add_phases(&mut history, &theirs);
             }
@@ -56,7 +56,7 @@ pub(super) async fn run(arguments: &HistoryArgs) -> Result<String, Failure> {
     }
     let first = history.len().saturating_sub(arguments.last);
     let shown = history[first..].iter();
-    Ok(match arguments.asking.json {
+    Ok(match arguments.common.json {
         true => shown.map(json).collect(),
         false => shown.map(text).collect(),
     })
@@ -72,9 +72,9 @@ fn add_phases(history: &mut [MapChange], theirs: &[MapChange]) {
 
 fn text(change: &MapChange) -> String {
     let became = match (change.took_ms, change.superseded_by) {
-        (Some(took), _) => format!("in force after {took} ms"),
-        (None, Some(later)) => format!("replaced by {later} before it was in force"),
-        (None, None) => "not in force yet".to_owned(),
+        (Some(took), _) => format!("committed after {took} ms"),
+        (None, Some(later)) => format!("replaced by {later} before it was committed"),
+        (None, None) => "not committed yet".to_owned(),
     };
     let (age, map, reason) = (age(change), change.map, &change.reason);
     let moved = shards(change.moved);

@@ -1,10 +1,10 @@
-//! `funk ctl`: questions about a running cluster, which change nothing, and the orders of operators.
+//! `funk ctl`: read-only queries about a running cluster, and admin commands.
 
 mod diagnosis;
 mod events;
 mod history;
 mod orders;
-mod places;
+mod ownership;
 mod plan;
 
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use funk::{CallError, Client, Cordon, MapChange, NodeId, Order, ShardId, ShardMove};
 use serde::Serialize;
 
-use crate::arguments::{Place, node_name, place};
+use crate::arguments::{HostPort, host_port, node_name};
 use crate::client::ClientArgs;
 use crate::cordon::{self, CordonArgs};
 use crate::failure::Failure;
@@ -23,44 +23,44 @@ use crate::failure::Failure;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CtlArgs {
     #[command(subcommand)]
-    question: Question,
+    command: Command,
 }
 
 #[derive(Subcommand, Clone, Debug)]
-enum Question {
-    /// List the nodes: who is there, who leads, and how many shards each owns
-    Nodes(Asking),
+enum Command {
+    /// List the nodes with their state, role and number of shards
+    Nodes(CommonArgs),
     /// List the addresses that the nodes offer for other purposes, such as HTTP
     Endpoints {
         /// Only endpoints whose name contains this
         #[arg(value_name = "FILTER", default_value = "")]
         filter: String,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
     /// List the shards with their owners and fencing tokens
     Shards {
-        /// Only those of this node
+        /// Only the shards of this node
         #[arg(long, value_name = "NODE", value_parser = node_name)]
         node: Option<NodeId>,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
     /// Find out which node owns a key, since when, and why
-    #[command(after_help = places::EXAMPLES)]
-    Shard(places::ShardArgs),
-    /// Show what would move if nodes came, went, or got another capacity. This changes nothing
+    #[command(after_help = ownership::EXAMPLES)]
+    Shard(ownership::ShardArgs),
+    /// Show which shards would move if nodes joined, left or changed their capacity. This changes nothing
     #[command(after_help = plan::EXAMPLES)]
     Plan(plan::PlanArgs),
     /// Show the last changes of the shard map: why shards moved, which, and how long it took
     #[command(after_help = history::EXAMPLES)]
     History(history::HistoryArgs),
-    /// List the orders that stand: pinned shards, a freeze, admitted nodes
-    Orders(Asking),
-    /// Show what has happened on a node lately
+    /// List the standing orders: pinned shards, a freeze, admitted nodes
+    Orders(CommonArgs),
+    /// Show the recent events of a node
     #[command(after_help = events::EXAMPLES)]
     Events(events::EventsArgs),
-    /// Write what a bug report needs into one file: what all nodes say of themselves, without secrets
+    /// Collect the status, events and history of all nodes in one file for a bug report, without secrets
     #[command(after_help = diagnosis::EXAMPLES)]
     Diag(diagnosis::DiagnosisArgs),
     /// Give a node no new shards; it keeps the ones it owns
@@ -72,68 +72,68 @@ enum Question {
     /// Allow a cordoned or drained node to own shards again
     #[command(after_help = cordon::UNCORDON)]
     Uncordon(CordonTarget),
-    /// Order: move a shard to a node and keep it there, whatever the balance
+    /// Move a shard to a node and keep it there, regardless of the balance
     #[command(after_help = orders::EXAMPLES)]
     Pin {
-        /// Number of the shard; `funk ctl shard KEY` tells it
+        /// Number of the shard; `funk ctl shard KEY` prints it
         #[arg(value_name = "SHARD")]
         shard: u32,
-        /// The node (default: the one that has it)
+        /// The node (default: the current owner)
         #[arg(value_name = "NODE", value_parser = node_name)]
         node: Option<NodeId>,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
-    /// Order: let a pinned shard be anywhere again
+    /// Allow a pinned shard to move again
     #[command(after_help = orders::EXAMPLES)]
     Unpin {
         /// Number of the shard
         #[arg(value_name = "SHARD")]
         shard: u32,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
-    /// Order: keep all shards where they are, unless their node is gone, leaves or is drained
+    /// Stop rebalancing: shards move only if their node fails, leaves or is drained
     #[command(after_help = orders::EXAMPLES)]
-    Freeze(Asking),
-    /// Order: let shards move again after `freeze`
+    Freeze(CommonArgs),
+    /// Resume rebalancing after `freeze`
     #[command(after_help = orders::EXAMPLES)]
-    Thaw(Asking),
-    /// Order: have another node lead
+    Thaw(CommonArgs),
+    /// Transfer the leadership to another node
     #[command(after_help = orders::EXAMPLES)]
     StepDown {
-        /// The node that is to lead (default: the one that is best prepared)
+        /// The new leader (default: the best-prepared node)
         #[arg(long, value_name = "NODE", value_parser = node_name)]
         to: Option<NodeId>,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
-    /// Order: take a node out of the cluster. One that runs hands its shards over first and then ends; a dead one goes at once
+    /// Remove a node from the cluster. A running node hands over its shards first and then exits; a dead one is removed at once
     #[command(after_help = orders::EXAMPLES)]
     Remove {
         /// The node
         #[arg(value_name = "NODE", value_parser = node_name)]
         node: NodeId,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
-    /// Order: allow a node to join a cluster whose nodes run with `--admit-by-hand`
+    /// Allow a node to join a cluster whose nodes run with `--admit-by-hand`
     #[command(after_help = orders::EXAMPLES)]
     Admit {
-        /// The node, which need not be there yet
+        /// The node, which need not be running yet
         #[arg(value_name = "NODE", value_parser = node_name)]
         node: NodeId,
         #[command(flatten)]
-        asking: Asking,
+        common: CommonArgs,
     },
 }
 
-/// Whom to ask, and how to show the answer.
+/// The arguments of every `ctl` command: the node to contact, and the output format.
 #[derive(Args, Clone, Debug)]
-struct Asking {
+struct CommonArgs {
     /// Address of any node of the cluster
-    #[arg(long, value_name = "ADDR", value_parser = place, default_value = "127.0.0.1:7401")]
-    connect: Place,
+    #[arg(long, value_name = "ADDR", value_parser = host_port, default_value = "127.0.0.1:7401")]
+    connect: HostPort,
     #[command(flatten)]
     client: ClientArgs,
     /// Print JSON, one object per line
@@ -148,66 +148,66 @@ struct CordonTarget {
     #[arg(value_name = "NODE", value_parser = node_name)]
     node: NodeId,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
 impl CordonTarget {
     async fn set(self, state: Option<Cordon>) -> Result<u8, Failure> {
         let arguments = CordonArgs {
             node: self.node,
-            connect: self.asking.connect,
-            client: self.asking.client,
-            json: self.asking.json,
+            connect: self.common.connect,
+            client: self.common.client,
+            json: self.common.json,
         };
         cordon::run(arguments, state).await
     }
 }
 
 pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
-    let text = match arguments.question {
-        Question::Nodes(asking) => places::nodes(&asking).await?,
-        Question::Endpoints { filter, asking } => places::endpoints(&asking, &filter).await?,
-        Question::Shards { node, asking } => places::shards(&asking, node.as_ref()).await?,
-        Question::Shard(arguments) => places::shard(&arguments).await?,
-        Question::Plan(arguments) => plan::run(&arguments).await?,
-        Question::History(arguments) => history::run(&arguments).await?,
-        Question::Orders(asking) => orders::list(&asking).await?,
-        Question::Events(arguments) => return events::run(&arguments).await,
-        Question::Diag(arguments) => diagnosis::run(&arguments).await?,
-        Question::Cordon(target) => return target.set(Some(Cordon::Cordoned)).await,
-        Question::Drain(target) => return target.set(Some(Cordon::Drained)).await,
-        Question::Uncordon(target) => return target.set(None).await,
-        Question::Pin {
+    let text = match arguments.command {
+        Command::Nodes(common) => ownership::nodes(&common).await?,
+        Command::Endpoints { filter, common } => ownership::endpoints(&common, &filter).await?,
+        Command::Shards { node, common } => ownership::shards(&common, node.as_ref()).await?,
+        Command::Shard(arguments) => ownership::shard(&arguments).await?,
+        Command::Plan(arguments) => plan::run(&arguments).await?,
+        Command::History(arguments) => history::run(&arguments).await?,
+        Command::Orders(common) => orders::list(&common).await?,
+        Command::Events(arguments) => return events::run(&arguments).await,
+        Command::Diag(arguments) => diagnosis::run(&arguments).await?,
+        Command::Cordon(target) => return target.set(Some(Cordon::Cordoned)).await,
+        Command::Drain(target) => return target.set(Some(Cordon::Drained)).await,
+        Command::Uncordon(target) => return target.set(None).await,
+        Command::Pin {
             shard,
             node,
-            asking,
+            common,
         } => {
             let shard = ShardId(shard);
-            orders::give(&asking, Order::Pin { shard, node }).await?
+            orders::give(&common, Order::Pin { shard, node }).await?
         }
-        Question::Unpin { shard, asking } => {
+        Command::Unpin { shard, common } => {
             let shard = ShardId(shard);
-            orders::give(&asking, Order::Unpin { shard }).await?
+            orders::give(&common, Order::Unpin { shard }).await?
         }
-        Question::Freeze(asking) => orders::give(&asking, Order::Freeze).await?,
-        Question::Thaw(asking) => orders::give(&asking, Order::Thaw).await?,
-        Question::StepDown { to, asking } => orders::give(&asking, Order::StepDown { to }).await?,
-        Question::Remove { node, asking } => orders::give(&asking, Order::Remove { node }).await?,
-        Question::Admit { node, asking } => orders::give(&asking, Order::Admit { node }).await?,
+        Command::Freeze(common) => orders::give(&common, Order::Freeze).await?,
+        Command::Thaw(common) => orders::give(&common, Order::Thaw).await?,
+        Command::StepDown { to, common } => orders::give(&common, Order::StepDown { to }).await?,
+        Command::Remove { node, common } => orders::give(&common, Order::Remove { node }).await?,
+        Command::Admit { node, common } => orders::give(&common, Order::Admit { node }).await?,
     };
     crate::write_out(&text)
 }
 
-impl Asking {
-    /// Asks the node, at the first of its addresses that answers.
+impl CommonArgs {
+    /// Sends the request to each address of the node in turn, until one responds.
     async fn ask<T>(
         &self,
-        question: impl AsyncFn(&Client, SocketAddr) -> Result<T, CallError>,
+        request: impl AsyncFn(&Client, SocketAddr) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         let (client, addresses) = self.client.start(slice::from_ref(&self.connect))?;
         let mut asked = Err(CallError::Unreachable("there is no address".to_owned()));
         for addr in addresses {
-            asked = question(&client, addr).await;
+            asked = request(&client, addr).await;
             if asked.is_ok() {
                 break;
             }
@@ -239,7 +239,7 @@ fn age(change: &MapChange) -> String {
     ago(change.at_ms)
 }
 
-/// How long ago that was, in milliseconds since 1970.
+/// Formats the age of a time that is given in milliseconds since 1970.
 fn ago(at_ms: u64) -> String {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now_ms = now.map_or(0, |now| now.as_millis() as u64);

@@ -1,11 +1,11 @@
-//! The orders of operators.
+//! The admin commands of `funk ctl`, each of which sends an [`Order`], and `funk ctl orders`.
 
 use std::slice;
 
 use funk::{NodeId, NodeStatus, Order, OrderError};
 use serde_json::json;
 
-use super::{Asking, json};
+use super::{CommonArgs, json};
 use crate::client;
 use crate::failure::Failure;
 
@@ -14,17 +14,18 @@ Examples:
   funk ctl pin 17 n3             and back: funk ctl unpin 17
   funk ctl freeze                before work on the network; funk ctl thaw afterwards
   funk ctl step-down --to n2
-  funk ctl remove n4             it is gone for good: nobody waits for it any more
+  funk ctl remove n4             permanently: the cluster stops waiting for it
 
-Any node takes an order; the leader carries it out. Pins and a freeze stand until they are taken back, through restarts and changes
-of leader. `funk ctl orders` lists them. With --tls, orders need a certificate of `funk ca issue DIR NAME --operator`, and --client NAME.
+Any node accepts these commands; the leader executes them. Pins and a freeze are standing orders: they survive restarts and changes
+of leader until they are undone, and `funk ctl orders` lists them. With --tls, these commands need a certificate from
+`funk ca issue DIR NAME --operator`, and --client NAME.
 
 A node that is removed while it runs exits with status 0. If its supervisor starts it again, it joins again: disable the service.
 
-Exit status: 0 it is done; 1 it is not, or no node answered; 2 invalid arguments.";
+Exit status: 0 it is done; 1 it is not, or no node responded; 2 invalid arguments.";
 
-pub(super) async fn give(asking: &Asking, order: Order) -> Result<String, Failure> {
-    let (client, addresses) = asking.client.start(slice::from_ref(&asking.connect))?;
+pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<String, Failure> {
+    let (client, addresses) = common.client.start(slice::from_ref(&common.connect))?;
     let mut given = Err(OrderError::Unreachable("there is no address".to_owned()));
     for addr in &addresses {
         given = client.order(*addr, order.clone()).await;
@@ -42,15 +43,15 @@ pub(super) async fn give(asking: &Asking, order: Order) -> Result<String, Failur
     };
     client.close().await;
     given.map_err(Failure::error)?;
-    // A node that was removed need not answer any more.
-    Ok(done(asking.json, &order, status.as_ref(), owner.as_ref()))
+    // A removed node may no longer respond.
+    Ok(done(common.json, &order, status.as_ref(), owner.as_ref()))
 }
 
-/// What stands.
-pub(super) async fn list(asking: &Asking) -> Result<String, Failure> {
-    let asked = asking.ask(async |client, addr| client.status(addr).await);
+/// Lists the standing orders.
+pub(super) async fn list(common: &CommonArgs) -> Result<String, Failure> {
+    let asked = common.ask(async |client, addr| client.status(addr).await);
     let orders = asked.await?.orders;
-    if asking.json {
+    if common.json {
         return Ok(json(&orders));
     }
     let frozen = orders.frozen.then(|| "shards are frozen\n".to_owned());
@@ -64,12 +65,12 @@ pub(super) async fn list(asking: &Asking) -> Result<String, Failure> {
         .map(|node| format!("{node} may join\n"));
     let all: String = frozen.into_iter().chain(pins).chain(admitted).collect();
     Ok(match all.is_empty() {
-        true => "no orders stand\n".to_owned(),
+        true => "no standing orders\n".to_owned(),
         false => all,
     })
 }
 
-/// What is so now.
+/// Describes the result of an order.
 fn done(
     as_json: bool,
     order: &Order,
@@ -92,7 +93,7 @@ fn done(
         }
         Order::Unpin { shard } => {
             let what = json!({ "order": "unpin", "shard": shard });
-            (what, format!("shard {shard} may be anywhere"))
+            (what, format!("shard {shard} is no longer pinned"))
         }
         Order::Freeze => (
             json!({ "order": "freeze" }),

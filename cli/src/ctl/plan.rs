@@ -1,11 +1,11 @@
-//! What would move, if.
+//! `funk ctl plan`: previews the moves that a change of nodes or capacities would cause.
 
 use std::fmt::Write as _;
 
 use clap::Args;
 use funk::{Cordon, NodeId, Plan, PlanError};
 
-use super::{Asking, direction, json, shards};
+use super::{CommonArgs, direction, json, shards};
 use crate::arguments::node_name;
 use crate::failure::Failure;
 
@@ -17,19 +17,19 @@ Examples:
 
 A restart moves the same shards twice: away, and back.
 
-Exit status: 0 the plan is possible; 1 it is not, or no node answered; 2 invalid arguments.";
+Exit status: 0 the plan is possible; 1 it is not, or no node responded; 2 invalid arguments.";
 
 /// Arguments of `funk ctl plan`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct PlanArgs {
-    /// A node that would go or be drained; can be repeated
+    /// A node that would leave or be drained; can be repeated
     #[arg(long, value_name = "NODE", value_parser = node_name)]
     without: Vec<NodeId>,
-    /// A node that would come, or get this capacity (default: 1); can be repeated
+    /// A node that would join, or change to this capacity (default: 1); can be repeated
     #[arg(long, value_name = "NODE[:CAPACITY]", value_parser = sized)]
     with: Vec<(NodeId, u32)>,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
 fn sized(text: &str) -> Result<(NodeId, u32), String> {
@@ -41,7 +41,7 @@ fn sized(text: &str) -> Result<(NodeId, u32), String> {
 
 pub(super) async fn run(arguments: &PlanArgs) -> Result<String, Failure> {
     let asked = arguments
-        .asking
+        .common
         .ask(async |client, addr| Ok((client.shard_map(addr).await?, client.status(addr).await?)));
     let (map, status) = asked.await?;
     let mut plan = Plan::new(&map);
@@ -51,7 +51,7 @@ pub(super) async fn run(arguments: &PlanArgs) -> Result<String, Failure> {
         }
     }
     let planned = change(&mut plan, arguments).map_err(Failure::error)?;
-    if arguments.asking.json {
+    if arguments.common.json {
         return Ok(json(&planned));
     }
     let moved = planned.moves.iter().map(|moved| moved.shards.len()).sum();

@@ -1,4 +1,4 @@
-//! `funk demo --console`: the cluster runs on behind a page with buttons, until Ctrl-C.
+//! `funk demo --console`: runs the cluster until Ctrl-C, with a page whose buttons inject faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::load::{Load, Requests};
 use super::measure::ledger::Ledger;
 use super::measure::windows::Windows;
 use super::options::Options;
-use crate::arguments::Place;
+use crate::arguments::HostPort;
 use crate::failure::Failure;
 use crate::node::web::listen;
 
@@ -27,13 +27,13 @@ const UNCORDON: &str = "end drain";
 const START: &str = "start";
 
 /// The nodes, as the page sees them.
-struct Arena {
+struct DemoStage {
     names: Vec<NodeId>,
     callers: Callers,
     acts: mpsc::UnboundedSender<(NodeId, &'static str)>,
 }
 
-impl Stage for Arena {
+impl Stage for DemoStage {
     fn cluster(&self) -> Option<Cluster> {
         self.callers.choose(0).map(|live| live.cluster.clone())
     }
@@ -63,22 +63,22 @@ impl Stage for Arena {
         let act = known.into_iter().find(|known| *known == act);
         let node = self.names.iter().find(|name| name.as_str() == node);
         if let (Some(node), Some(act)) = (node, act) {
-            // Nobody listens when the demo ends.
+            // The receiver is gone when the demo stops.
             let _ = self.acts.send((node.clone(), act));
         }
     }
 }
 
 /// Runs until it is dropped.
-pub(crate) async fn run(options: &Options, place: &Place) -> Result<u8, Failure> {
-    let (listener, address) = listen("--console", place).await?;
+pub(crate) async fn run(options: &Options, host_port: &HostPort) -> Result<u8, Failure> {
+    let (listener, address) = listen("--console", host_port).await?;
     let ledger = Arc::new(Ledger::new(options.shards));
     let fleet = Fleet::start(options, ledger)
         .await
         .map_err(Failure::error)?;
     let callers = fleet.callers();
     let (acts, mut asked) = mpsc::unbounded_channel();
-    let arena = Arena {
+    let arena = DemoStage {
         names: fleet
             .live()
             .iter()
@@ -99,7 +99,7 @@ pub(crate) async fn run(options: &Options, place: &Place) -> Result<u8, Failure>
     while let Some((node, act)) = asked.recv().await {
         let fleet = fleet.clone();
         tokio::spawn(async move {
-            if let Err(error) = carry_out(&fleet, &node, act).await {
+            if let Err(error) = execute(&fleet, &node, act).await {
                 crate::output::errln!("funk demo: {act} {node}: {}", error.message);
             }
         });
@@ -118,7 +118,7 @@ async fn start_load(options: Options, callers: Callers) -> Load {
     Load::start(Arc::new(requests), options.rate, options.seed)
 }
 
-async fn carry_out(fleet: &Mutex<Fleet>, node: &NodeId, act: &str) -> Result<(), Failure> {
+async fn execute(fleet: &Mutex<Fleet>, node: &NodeId, act: &str) -> Result<(), Failure> {
     match act {
         KILL => {
             let cut = fleet.lock().await.cut(node);

@@ -1,8 +1,7 @@
 //! The demo's service: counters. `increment` goes through the log, `get` is answered from the owner's replica.
 //!
-//! The owner's replica misses nothing that was acknowledged: a shard is served only after the commit of the map that
-//! gave it away has been applied here, what the former owner acknowledged stands before that commit in the log, and
-//! what it proposed later is refused for its token. Increments are not deduplicated, so that one executed twice shows.
+//! The owner's replica contains every acknowledged increment, for the reason given in `counter/service.rs`. Increments
+//! are not deduplicated, so that the demo detects one that is executed twice.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};

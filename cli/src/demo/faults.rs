@@ -1,4 +1,4 @@
-//! The faults, one after the other, and when all is well again after each.
+//! Injects the faults one after the other, and measures the recovery from each.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::options::Preset;
 use super::probe::{Probes, Touched};
 use super::progress::Progress;
 
-/// How often it is looked whether all is well again.
-const LOOK: Duration = Duration::from_millis(1);
+/// How often the demo checks whether the cluster has recovered.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Undisturbed time before the first fault.
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -31,15 +31,15 @@ const WARM_UP: Duration = Duration::from_secs(1);
 pub(crate) enum Kind {
     /// The power of a node that does not lead is cut.
     KillNode,
-    /// It comes back, with nothing remembered.
+    /// That node restarts without its state.
     RestartNode,
     /// The leader's power is cut.
     KillLeader,
-    /// It comes back, with nothing remembered.
+    /// That node restarts without its state.
     RestartLeader,
     /// The leader hands the lead to another node.
     StepDown,
-    /// A node leaves in order.
+    /// A node leaves gracefully.
     Leave,
     /// It comes back.
     Return,
@@ -81,13 +81,13 @@ impl fmt::Display for Kind {
 pub(crate) enum FaultError {
     #[error("the cluster had no common map, no leader or too few voters after {0:?}")]
     NotReady(Duration),
-    #[error("{node} did not end within {patience:?}")]
-    NotStopped { node: NodeId, patience: Duration },
+    #[error("{node} did not stop within {timeout:?}")]
+    NotStopped { node: NodeId, timeout: Duration },
     #[error("after {0:?} the live nodes had no common map with exactly these nodes")]
     NotSettled(Duration),
     #[error("{0} shards did not answer")]
     Unanswered(usize),
-    #[error("{node} was killed without a farewell, but its peers saw {frames} close frames")]
+    #[error("{node} was killed as by a power cut, but its peers saw {frames} close frames")]
     CloseFrame { node: NodeId, frames: u64 },
     #[error(transparent)]
     Start(#[from] FleetError),
@@ -168,30 +168,30 @@ fn changed_owner<'a>(
 }
 
 impl Faults<'_> {
-    /// Waits until the cluster is as a fault should find it, with one map, one leader and enough voters. Who leads.
+    /// Waits until the cluster is ready for a fault: one map, one leader and enough voters. Returns the leader.
     pub(crate) async fn ready(&self) -> Result<NodeId, FaultError> {
-        let patience = self.preset.patience();
+        let timeout = self.preset.timeout();
         let wait = async {
             loop {
                 let settled = self.fleet.settled_map().is_some() && self.fleet.has_voters();
                 if let Some(leader) = self.fleet.leader().filter(|_| settled) {
                     return leader;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let waited = tokio::time::timeout(patience, wait).await;
-        waited.map_err(|_| FaultError::NotReady(patience))
+        let waited = tokio::time::timeout(timeout, wait).await;
+        waited.map_err(|_| FaultError::NotReady(timeout))
     }
 
-    /// All faults, spread over `span`; each waits for the one before to be over. Ends at the first that fails.
+    /// Runs all faults, spread over `duration`; each waits for the recovery from the previous one. Stops at the first that fails.
     pub(crate) async fn run(
         &mut self,
         begin: Time,
-        span: Duration,
+        duration: Duration,
     ) -> (Vec<Fault>, Option<(Kind, FaultError)>) {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
-        let slot = span.saturating_sub(WARM_UP * 2) / Kind::SCHEDULE.len() as u32;
+        let slot = duration.saturating_sub(WARM_UP * 2) / Kind::SCHEDULE.len() as u32;
         let mut over: Vec<Fault> = Vec::new();
         for (kind, number) in Kind::SCHEDULE.into_iter().zip(0..) {
             let due = begin + WARM_UP + slot * number;
@@ -250,7 +250,7 @@ impl Faults<'_> {
         mut observer: Observer,
         seed: u64,
     ) -> Result<Fault, FaultError> {
-        let patience = self.preset.patience();
+        let timeout = self.preset.timeout();
         let shards_of = |map: &ShardMap| -> Vec<ShardId> {
             let member = map.member(&victim).map(|member| member.instance.clone());
             member
@@ -292,11 +292,11 @@ impl Faults<'_> {
             other_leader && fleet.settled_map().is_some()
         };
         while !is_over(self.fleet) {
-            if now().since(at) > patience {
-                return Err(FaultError::NotSettled(patience));
+            if now().since(at) > timeout {
+                return Err(FaultError::NotSettled(timeout));
             }
             observer.look();
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let settled = now();
         observer.look();
@@ -323,11 +323,11 @@ impl Faults<'_> {
         self.probes.requests.windows.close(window, recovered);
 
         if let Some(ends) = ends {
-            let ended = tokio::time::timeout(patience, ends).await;
+            let ended = tokio::time::timeout(timeout, ends).await;
             ended
                 .map_err(|_| FaultError::NotStopped {
                     node: victim.clone(),
-                    patience,
+                    timeout,
                 })?
                 .ok();
         }
@@ -377,7 +377,7 @@ impl Faults<'_> {
     }
 }
 
-/// Shards that moved and whose new owner has not been heard yet.
+/// Moved shards whose new owner has not responded yet.
 fn unanswered_by_new_owner(observer: &Observer, answers: &[(ShardId, Epoch)]) -> Vec<ShardId> {
     let map = &observer.last;
     let mut heard = vec![false; map.shards() as usize];

@@ -23,9 +23,9 @@ const CLUSTER: &str = "demo";
 const BOOTSTRAP_EXPECT: usize = 3;
 /// Seeds that a node is given; the builder takes no more.
 const SEEDS: usize = 16;
-/// How long a node that comes back waits for its port, which its former run may still be letting go of.
-const PORT_PATIENCE: Duration = Duration::from_secs(5);
-const PORT_PAUSE: Duration = Duration::from_millis(2);
+/// How long a restarting node waits for its port, which its previous incarnation may still hold.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
+const BIND_BACKOFF: Duration = Duration::from_millis(2);
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +40,7 @@ pub(crate) enum FleetError {
     Start { node: NodeId, error: StartError },
 }
 
-/// One run of a node.
+/// One incarnation of a node.
 pub(crate) struct LiveNode {
     pub(crate) cluster: Cluster,
     transport: Arc<QuicTransport>,
@@ -65,10 +65,10 @@ impl LiveNode {
         *self.cut.borrow()
     }
 
-    /// Resolves when the power is cut; then nobody on this node sees what comes after.
+    /// Resolves when the power is cut. Callers on this node see nothing that happens later.
     pub(crate) async fn was_cut(&self) {
         let mut cut = self.cut.subscribe();
-        // An error says that the node has gone, which is as good.
+        // An error means that the node is gone, which counts as cut.
         let _ = cut.wait_for(|cut| *cut).await;
     }
 
@@ -88,7 +88,7 @@ impl LiveNode {
     }
 }
 
-/// A call that is under way.
+/// A call in flight.
 pub(crate) struct InFlight(Arc<LiveNode>);
 
 impl Drop for InFlight {
@@ -97,7 +97,7 @@ impl Drop for InFlight {
     }
 }
 
-/// A node's place: its name, address and credentials stay, its runs come and go.
+/// What a node keeps across its incarnations: name, address and credentials.
 struct Slot {
     name: NodeId,
     addr: SocketAddr,
@@ -120,7 +120,7 @@ pub(crate) struct Fleet {
 pub(crate) struct Callers(Arc<RwLock<Arc<[Arc<LiveNode>]>>>);
 
 impl Callers {
-    /// The `random`th of the nodes that are there, counted round and round; `None`: there are none.
+    /// The running node at index `random` modulo their number; `None` if no node runs.
     pub(crate) fn choose(&self, random: u64) -> Option<Arc<LiveNode>> {
         let nodes = self
             .0
@@ -226,8 +226,8 @@ impl Fleet {
         let transport = loop {
             match QuicTransport::bind(slot.addr, slot.credentials.clone(), QuicConfig::default()) {
                 Ok(transport) => break transport,
-                Err(TransportError::Bind { .. }) if begin.elapsed() < PORT_PATIENCE => {
-                    tokio::time::sleep(PORT_PAUSE).await;
+                Err(TransportError::Bind { .. }) if begin.elapsed() < BIND_TIMEOUT => {
+                    tokio::time::sleep(BIND_BACKOFF).await;
                 }
                 Err(error) => {
                     return Err(FleetError::Transport {
@@ -244,9 +244,9 @@ impl Fleet {
             .expect("it was started just now"))
     }
 
-    /// Cuts a node's power: it is deaf and dumb at once, then the callers on it are gone, then its tasks.
+    /// Cuts a node's power: first its network stops, then its callers, then its tasks.
     ///
-    /// Returns what ends the tasks, so that the caller can look at the survivors meanwhile.
+    /// Returns a future that stops the tasks, so that the caller can observe the survivors meanwhile.
     pub(crate) fn cut(
         &mut self,
         node: &NodeId,
@@ -260,7 +260,7 @@ impl Fleet {
         Some(async move { live.cluster.stop().await })
     }
 
-    /// A node leaves in order: nobody calls from it any more, what was begun there is finished, then it goes.
+    /// Makes a node leave gracefully: it takes no new callers, completes its calls in flight, then leaves.
     pub(crate) fn leave(
         &mut self,
         node: &NodeId,
@@ -321,8 +321,8 @@ impl Fleet {
         (agree && live.iter().any(|node| *node.name() == leader)).then_some(leader)
     }
 
-    /// Whether one map of exactly the live nodes is in force on all of them, nothing is pending, and all agree on the
-    /// leader; then the map.
+    /// The map, if all live nodes have committed the same one, it names exactly them, nothing is pending, and they agree on the
+    /// leader.
     pub(crate) fn settled_map(&self) -> Option<Arc<ShardMap>> {
         let live = self.live();
         self.leader()?;

@@ -5,7 +5,7 @@
 //!
 //! - *ok*: answered.
 //! - *ambiguous*: an increment that may have been executed or not. Increments are never sent twice.
-//! - *abandoned*: the node it was sent from was killed meanwhile, so that nobody was left to hear the answer. That is
+//! - *abandoned*: the node it was sent from was killed meanwhile, so that no caller was left to receive the response. That is
 //!   the caller's death, not a failure of the cluster; an increment counts as ambiguous then, a get not at all.
 //! - *failed*: everything else; for a get, no answer before the deadline.
 //!
@@ -34,13 +34,13 @@ use crate::counter::protocol::{self, GET, INCREMENT, Refusal};
 
 /// Counters that the load uses.
 const KEYS: usize = 4_096;
-/// How often it is looked whether requests are due.
+/// How often the generator checks for requests that are due.
 const TICK: Duration = Duration::from_millis(1);
-/// Pause before a request that was certainly not executed is sent again.
-const PAUSE: Duration = Duration::from_millis(2);
+/// Backoff before retrying a request that was certainly not executed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(2);
 /// Descriptions of failures that are kept.
 const MAX_REASONS: usize = 5;
-/// Gets under way at once when all counters are read at the end.
+/// Gets in flight when all counters are read at the end.
 const READERS: usize = 32;
 
 /// What requests share.
@@ -114,7 +114,7 @@ impl Requests {
     }
 
     /// A request failed: one of the load, or a probe.
-    pub(crate) fn note_failure(&self, reason: String) {
+    pub(crate) fn record_failure(&self, reason: String) {
         let mut results = self.locked();
         results.failed += 1;
         if results.reasons.len() < MAX_REASONS {
@@ -137,7 +137,7 @@ impl Requests {
         };
         let end = now();
         let outcome = match outcome {
-            // What a node without power tells its own callers is heard by nobody.
+            // Callers on a node without power cannot receive its errors.
             Outcome::Failed(_) | Outcome::Ambiguous if node.is_cut() => Outcome::Abandoned,
             outcome => outcome,
         };
@@ -166,10 +166,10 @@ impl Requests {
             }
             (Outcome::Abandoned, Kind::Get) => self.locked().abandoned += 1,
             (Outcome::Ambiguous, Kind::Get) => {
-                self.note_failure("a get was reported as ambiguous".to_owned())
+                self.record_failure("a get was reported as ambiguous".to_owned())
             }
             (Outcome::Failed(reason), _) => {
-                self.note_failure(format!(
+                self.record_failure(format!(
                     "{kind:?} of shard {} from {}: {reason}",
                     self.shards[key],
                     node.name()
@@ -196,12 +196,16 @@ impl Requests {
             };
             match (&error, kind) {
                 (CallError::Service(refusal), _) => match Refusal::decode(refusal) {
-                    Some(Refusal::NotExecuted) if Instant::now() + PAUSE < deadline => {
+                    Some(Refusal::NotExecuted) if Instant::now() + RETRY_BACKOFF < deadline => {
                         self.locked().asked_again += 1;
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_BACKOFF).await;
                     }
                     Some(Refusal::Ambiguous) => return Outcome::Ambiguous,
-                    refusal => return Outcome::Failed(format!("the service refused: {refusal:?}")),
+                    refusal => {
+                        return Outcome::Failed(format!(
+                            "the service returned an error: {refusal:?}"
+                        ));
+                    }
                 },
                 (CallError::Ambiguous(_), Kind::Increment) => return Outcome::Ambiguous,
                 _ => return Outcome::Failed(error.to_string()),
@@ -243,29 +247,29 @@ impl Requests {
 
 /// A running load.
 pub(crate) struct Load {
-    pacer: JoinHandle<()>,
+    generator: JoinHandle<()>,
     stop: watch::Sender<bool>,
 }
 
 impl Load {
     pub(crate) fn start(requests: Arc<Requests>, rate: u32, seed: u64) -> Self {
         let stop = watch::Sender::new(false);
-        let pacer = tokio::spawn(pace(requests, rate, seed, stop.subscribe()));
-        Self { pacer, stop }
+        let generator = tokio::spawn(generate(requests, rate, seed, stop.subscribe()));
+        Self { generator, stop }
     }
 
     /// Sends no more and waits until nothing is in flight any more.
     pub(crate) async fn finish(self) {
         self.stop.send_replace(true);
         // A panic in the pacer has been printed, and shows as too few requests.
-        let _ = self.pacer.await;
+        let _ = self.generator.await;
     }
 }
 
-async fn pace(requests: Arc<Requests>, rate: u32, seed: u64, stop: watch::Receiver<bool>) {
+async fn generate(requests: Arc<Requests>, rate: u32, seed: u64, stop: watch::Receiver<bool>) {
     // Two seconds' worth: the longest outage that is expected, several times over.
     let most = (rate * 2).clamp(512, 16_384);
-    let places = Arc::new(Semaphore::new(most as usize));
+    let permits = Arc::new(Semaphore::new(most as usize));
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -282,18 +286,18 @@ async fn pace(requests: Arc<Requests>, rate: u32, seed: u64, stop: watch::Receiv
             } else {
                 Kind::Increment
             };
-            let place = places.clone().try_acquire_owned();
-            let (Ok(place), Some(node)) = (place, requests.callers.choose(caller)) else {
+            let permit = permits.clone().try_acquire_owned();
+            let (Ok(permit), Some(node)) = (permit, requests.callers.choose(caller)) else {
                 requests.locked().skipped += 1;
                 continue;
             };
             let requests = requests.clone();
             tokio::spawn(async move {
                 requests.run(&node, key, kind).await;
-                drop(place);
+                drop(permit);
             });
         }
     }
-    // Everything that is under way ends by its deadline.
-    let _ = places.acquire_many(most).await;
+    // Every request in flight completes by its deadline.
+    let _ = permits.acquire_many(most).await;
 }

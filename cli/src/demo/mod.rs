@@ -94,10 +94,10 @@ async fn with_fleet(
     faults.progress.follow(requests.clone());
     let begin = now();
     let load = Load::start(requests.clone(), options.rate, rng.random());
-    let span = Duration::from_secs(options.seconds);
-    let (over, broken) = faults.run(begin, span).await;
+    let duration = Duration::from_secs(options.seconds);
+    let (over, broken) = faults.run(begin, duration).await;
     faults.progress.say("running without faults");
-    tokio::time::sleep((begin + span).since(now())).await;
+    tokio::time::sleep((begin + duration).since(now())).await;
     faults.progress.say("waiting for the last answers");
     load.finish().await;
     faults.progress.say("reading all counters");

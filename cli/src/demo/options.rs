@@ -1,4 +1,4 @@
-//! What the demo can be told, checked as a whole.
+//! The arguments of `funk demo`, and their validation.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use funk::Timing;
 use funk::limits::MAX_SHARDS;
 
-use crate::arguments::{Place, place_or_port};
+use crate::arguments::{HostPort, host_port_or_port};
 
 /// Fewer nodes would lose their quorum when one is killed; more are more than one process should carry.
 const NODES: (usize, usize) = (3, 50);
@@ -21,12 +21,12 @@ Examples:
   funk demo --nodes 9 --shards 10000     a larger cluster
   funk demo --timing fast --rate 3000    shorter leases, more load
   funk demo --json | jq .faults          one JSON object on standard output
-  funk demo --console                    a page to look at, and to kill nodes yourself; runs until Ctrl-C
+  funk demo --console                    a web page on which you kill nodes yourself; runs until Ctrl-C
   funk demo --seed 7                     the same faults and keys as any other run with seed 7
 
 All nodes run in this process, each with its own QUIC endpoint on a loopback port. Random nodes send requests for
-random keys. Meanwhile nodes are killed (as by a power cut: their peers are told nothing) and restarted without their
-memory, the leader steps down, and a node leaves and comes back. The demo checks from outside the library that no
+random keys. Meanwhile nodes are killed (as by a power cut: their peers are not notified) and restarted without their
+state, the leader steps down, and a node leaves and comes back. The demo checks from outside the library that no
 shard has two owners at a time, that only the owner answers, that every acknowledged increment counts exactly once,
 and that no request fails.
 
@@ -60,17 +60,17 @@ pub(crate) struct DemoArgs {
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Run until Ctrl-C, and show the cluster on a page with buttons that kill, restart and drain nodes. The address is a port of
-    /// this machine unless it says more
-    #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "7480", value_parser = place_or_port,
+    /// Run until Ctrl-C, and show the cluster on a page with buttons that kill, restart and drain nodes. A port alone listens on
+    /// this machine only
+    #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "7480", value_parser = host_port_or_port,
         conflicts_with_all = ["json", "seconds"])]
-    pub(crate) console: Option<Place>,
+    pub(crate) console: Option<HostPort>,
 }
 
 /// Presets of the library.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Preset {
-    /// As short as round trips and disks allow, measured all the time: leases of 170 ms to 11 s
+    /// Adapts continuously to round-trip and disk times: leases of 170 ms to 11 s
     Auto,
     /// Leases of 170 ms, for a fast and quiet network
     Fast,
@@ -105,7 +105,7 @@ impl Preset {
     }
 
     /// How long one fault may take to be over before the demo gives up.
-    pub(crate) fn patience(self) -> Duration {
+    pub(crate) fn timeout(self) -> Duration {
         Duration::from_secs(if self == Self::Wan { 90 } else { 15 })
     }
 
@@ -119,7 +119,7 @@ impl Preset {
         if self == Self::Wan { 90 } else { 10 }
     }
 
-    /// Until when the shards of a node that was killed should be answered again: not the leader's, the leader's.
+    /// Target times until the shards of a killed node are served again: for a follower, and for the leader.
     pub(crate) fn recovery_targets(self) -> (Duration, Duration) {
         let (node, leader) = match self {
             Self::Fast => (200, 300),
@@ -130,7 +130,7 @@ impl Preset {
     }
 }
 
-/// An argument that is not possible.
+/// An invalid argument.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{argument} {value} is out of range: use {allowed}")]
 pub(crate) struct OptionError {
@@ -139,7 +139,7 @@ pub(crate) struct OptionError {
     allowed: String,
 }
 
-/// Arguments that were found to be possible.
+/// Validated arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) nodes: usize,

@@ -1,4 +1,4 @@
-//! Gets of the demo's own around faults: to every shard that a fault concerns, and to random ones all the while.
+//! Probes around faults: gets for every affected shard, and continuously for random shards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use super::measure::now;
 use crate::counter::protocol::{GET, Refusal};
 
 /// Time between two probes of random shards: about what a stall of a millisecond needs to be seen.
-const PERIOD: Duration = Duration::from_millis(1);
-/// Gets under way at once when many shards are touched.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
+/// Gets in flight when many shards are probed.
 const LANES: usize = 32;
 /// Shards touched at most, spread evenly: more would measure the machine.
 const MAX_TOUCHED: usize = 8_192;
-/// Pause before a probe is sent again from elsewhere.
-const PAUSE: Duration = Duration::from_millis(1);
+/// Backoff before a probe is retried from another node.
+const RETRY_BACKOFF: Duration = Duration::from_millis(1);
 
 /// What a probe needs.
 #[derive(Clone)]
@@ -106,9 +106,9 @@ impl Probes {
                     self.requests.windows.note_get(shard, start, end);
                     return Some((answer, end));
                 }
-                // The caller was killed, or the guard lapsed: once more, from elsewhere.
-                Ok(None) if Instant::now() + PAUSE < deadline => {
-                    tokio::time::sleep(PAUSE).await;
+                // The caller was killed, or the guard expired: retry from another node.
+                Ok(None) if Instant::now() + RETRY_BACKOFF < deadline => {
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                     continue;
                 }
                 Ok(None) => "it was not executed before the deadline".to_owned(),
@@ -116,7 +116,7 @@ impl Probes {
             };
             self.requests.windows.note_get(shard, start, now());
             self.requests
-                .note_failure(format!("probe of shard {shard}: {reason}"));
+                .record_failure(format!("probe of shard {shard}: {reason}"));
             return None;
         }
     }
@@ -126,7 +126,7 @@ impl Probes {
         let probes = self.clone();
         Prober(tokio::spawn(async move {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let mut ticks = tokio::time::interval(PERIOD);
+            let mut ticks = tokio::time::interval(PROBE_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             loop {
                 ticks.tick().await;
@@ -163,7 +163,7 @@ async fn ask(
     }
 }
 
-/// Probes under way. Those that were sent are still answered after it is dropped.
+/// Running probes. Those in flight still complete after this is dropped.
 pub(crate) struct Prober(JoinHandle<()>);
 
 impl Drop for Prober {

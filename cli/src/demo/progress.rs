@@ -1,4 +1,4 @@
-//! What is happening, on one line of a terminal; nothing where there is no terminal.
+//! The demo's progress line, which is shown only on a terminal.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 use super::load::Requests;
 
 /// How often the line is drawn.
-const REDRAW: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Time over which the rate on the line is taken.
-const RATE_OVER: u32 = 5;
+const RATE_WINDOW: u32 = 5;
 
 /// The line.
 pub(crate) struct Progress {
@@ -27,7 +27,7 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed:>4}  {msg}") {
             bar.set_style(style);
         }
-        bar.enable_steady_tick(REDRAW);
+        bar.enable_steady_tick(REDRAW_INTERVAL);
         Self {
             bar,
             what: Arc::default(),
@@ -50,14 +50,15 @@ impl Progress {
         }
         let (bar, what) = (self.bar.clone(), self.what.clone());
         self.redraws = Some(tokio::spawn(async move {
-            let mut redraws = tokio::time::interval(REDRAW);
+            let mut redraws = tokio::time::interval(REDRAW_INTERVAL);
             let (mut last, mut rate, mut drawn) = (requests.answered(), 0, 0u32);
             loop {
                 redraws.tick().await;
                 drawn = drawn.wrapping_add(1);
-                if drawn.is_multiple_of(RATE_OVER) {
+                if drawn.is_multiple_of(RATE_WINDOW) {
                     let answered = requests.answered();
-                    rate = (answered - last) * 1_000 / (REDRAW * RATE_OVER).as_millis() as u64;
+                    rate = (answered - last) * 1_000
+                        / (REDRAW_INTERVAL * RATE_WINDOW).as_millis() as u64;
                     last = answered;
                 }
                 let what = what.lock().unwrap_or_else(PoisonError::into_inner).clone();

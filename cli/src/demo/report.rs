@@ -1,4 +1,4 @@
-//! What came out, as one JSON object, and whether it is good enough.
+//! The demo's result as a JSON object, and the checks that it must pass.
 
 use serde::Serialize;
 
@@ -119,7 +119,7 @@ pub(crate) struct Evidence<'a> {
     pub(crate) findings: &'a [String],
 }
 
-/// Everything that is not as it must be, each with its value and what to do next; empty: the run was good.
+/// Lists the failed checks, each with its value and what to do next. Empty if all passed.
 pub(crate) fn verdict(report: &Report, evidence: &Evidence<'_>) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut need = |holds: bool, text: String| {

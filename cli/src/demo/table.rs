@@ -1,4 +1,4 @@
-//! The report for people: measured beside what is aimed at.
+//! The demo's result as a table, with measured values beside their targets.
 
 use std::fmt::Write as _;
 

@@ -1,7 +1,7 @@
-//! `funk node`: one node with the counter service, for as long as the process is not told to go.
+//! `funk node`: runs one node with the counter service until a signal stops it.
 
-pub(crate) mod lines;
 pub(crate) mod open_files;
+pub(crate) mod printer;
 mod saving;
 mod supervisor;
 pub(crate) mod web;
@@ -13,26 +13,26 @@ use std::time::Duration;
 use clap::Args;
 use funk::runtime::Environment;
 use funk::{Builder, Cluster, Ending, Event, Events, Notice, Signals};
-use funk_config::{Config, Place, place_or_port};
+use funk_config::{Config, HostPort, host_port_or_port};
 
 use crate::counter::{Counter, CounterState};
 use crate::failure::{ERROR, Failure};
-use lines::{End, Lines};
+use printer::{End, Printer};
 use saving::SaveSignal;
 use web::Web;
 
-/// The node did not leave: the time for it passed, or a second signal came.
+/// Exit status: the node did not leave, because the shutdown timeout expired or a second signal arrived.
 const NOT_LEFT: u8 = 3;
-/// A newer run of the same name is in the cluster.
+/// Exit status: a newer incarnation of this node is in the cluster.
 const SUPERSEDED: u8 = 5;
-/// A node that stops waits for nobody else; should it hang, on a disk that does not answer, it is not waited for.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
-/// One that hangs has no last words.
-const LAST_WORDS_WITHIN: Duration = Duration::from_millis(100);
+/// A stopping node waits for no peer. This limits the wait if it hangs anyway, for example on its disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits the wait for the final events, which a node that hangs never sends.
+const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  funk node                                            several of them on one machine are a cluster
+  funk node                                            several on one machine form a cluster
   funk node --tls certs --name n1                      the same on a network that lets mDNS through
   funk node --name n1 --listen 127.0.0.1:7401 --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 --bootstrap-expect 3
   funk node --name n2 --listen 127.0.0.1:7402 --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 --bootstrap-expect 3
@@ -42,17 +42,17 @@ Examples:
 
 All nodes can get the same --join list, which may contain their own address. Start them in any order, or all at once.
 
-Each flag above but --json, --http and --http-host can be a variable (FUNK_DATA_DIR for --data-dir) or stand in the TOML file of --config. `funk
-config` shows what counts, and where it comes from.
+Every flag above except --json, --http and --http-host can also be set by an environment variable (FUNK_DATA_DIR for
+--data-dir) or in the TOML file of --config. `funk config check` shows the effective values and their sources.
 
-With --data-dir, everything the node acknowledges is on its disk, and after a restart it goes on with that. Without it
+With --data-dir, everything the node acknowledges is on its disk, and after a restart it resumes from there. Without it
 the log is kept in memory only: a restarted node gets everything from the others, and if all nodes stop, the cluster's
 state is lost.
 
 On SIGTERM or SIGINT the node hands its shards to other nodes and leaves the cluster, within --shutdown-timeout. A second
 signal stops it at once. You can stop all nodes together: each exits with status 0 once all of them have released
-their shards. If they have data directories, nothing is lost, and the cluster goes on when most of them are started
-again. On SIGUSR1 the node writes everything that it holds to a new data directory: see `funk recover --help`.
+their shards. If they have data directories, nothing is lost, and the cluster resumes when most of them are started
+again. On SIGUSR1 the node writes its log and state to a new data directory: see `funk recover --help`.
 
 With --json, every line on standard output is an object with `at_ms` (milliseconds of the machine's monotonic clock)
 and `event`. The first is {\"event\":\"listening\",\"addr\":..,\"node\":..,\"boot\":..}, the last
@@ -63,13 +63,13 @@ Exit status:
   0  the node left the cluster, on a signal or because an operator removed it
   1  an error that a restart may cure, such as a full disk or a panic
   2  invalid arguments
-  3  it stopped without leaving: --shutdown-timeout passed, or a second signal came
+  3  it stopped without leaving: --shutdown-timeout expired, or a second signal arrived
   4  it cannot listen on an address
   5  a newer process runs under the same node name
-  6  the data directory cannot be used: not writable, damaged, in use, or another node's. The message says what to do
+  6  the data directory cannot be used: not writable, corrupt, in use, or another node's. The message says what to do
 
 The log on standard error has warnings and errors. For more, set FUNK_LOG to info, to debug, or to a filter such as
-funk=debug. Lines that standard output or standard error does not take are dropped and counted: they never stop the node.";
+funk=debug. Lines that standard output or standard error does not accept are dropped and counted: they never stop the node.";
 
 /// Arguments that `funk node` and `funk proxy` share.
 #[derive(Args, Clone, Debug)]
@@ -88,8 +88,8 @@ pub(crate) struct CountingNodeArgs {
     node: NodeArgs,
     /// TCP address for the console, probes and monitoring over HTTP: /console, /livez, /readyz, /settledz, /status and /metrics. A port alone
     /// listens on this machine only
-    #[arg(long, value_name = "ADDR", value_parser = place_or_port)]
-    http: Option<Place>,
+    #[arg(long, value_name = "ADDR", value_parser = host_port_or_port)]
+    http: Option<HostPort>,
     /// Host names that requests to --http may use, besides its addresses and `localhost`
     #[arg(
         long,
@@ -103,7 +103,7 @@ pub(crate) struct CountingNodeArgs {
 /// Runs a node with the service of counters.
 pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
     let web = Web::bind("--http", arguments.http.as_ref(), arguments.http_host).await?;
-    let counters = |builder: Builder, lines: &Arc<Lines>| {
+    let counters = |builder: Builder, lines: &Arc<Printer>| {
         let (state, lines) = (CounterState::default(), lines.clone());
         let service = Counter {
             replica: state.replica.clone(),
@@ -111,7 +111,7 @@ pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
         };
         builder.service(service).state(state)
     };
-    let started = |cluster: &Cluster, lines: &Lines| {
+    let started = |cluster: &Cluster, lines: &Printer| {
         if let Some(web) = web {
             web.serve(cluster, lines);
         }
@@ -119,25 +119,25 @@ pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
     run_with(arguments.node, counters, started).await
 }
 
-/// Runs a node with what `describe` gives it, until it is told to go or ends by itself. `started` is called once it runs.
+/// Runs a node with what `describe` adds, until it is signalled or stops by itself. Calls `started` once it runs.
 pub(crate) async fn run_with(
     arguments: NodeArgs,
-    describe: impl FnOnce(Builder, &Arc<Lines>) -> Builder,
-    started: impl FnOnce(&Cluster, &Lines),
+    describe: impl FnOnce(Builder, &Arc<Printer>) -> Builder,
+    started: impl FnOnce(&Cluster, &Printer),
 ) -> Result<u8, Failure> {
-    // Before anything else: a signal that comes early must not kill.
+    // First of all, so that an early signal does not kill the process.
     let failed = |error| Failure::error(format!("cannot listen for signals: {error}"));
     let mut signals = Signals::new().map_err(failed)?;
     let mut save = SaveSignal::new().map_err(failed)?;
     open_files::raise_limit();
     let prepared = arguments.config.load()?.prepare()?;
-    let (addr, within) = (prepared.local_addr(), prepared.shutdown_timeout());
+    let (addr, timeout) = (prepared.local_addr(), prepared.shutdown_timeout());
     let no_thread = |error| Failure::error(format!("cannot start a thread: {error}"));
-    let lines = Arc::new(Lines::new(arguments.json).map_err(no_thread)?);
+    let lines = Arc::new(Printer::new(arguments.json).map_err(no_thread)?);
     let cluster = prepared.start(|builder| describe(builder, &lines)).await?;
     lines.listening(addr, cluster.instance(), cluster.name());
     started(&cluster, &lines);
-    let status = watch(within, &cluster, (&mut signals, &mut save), &lines).await;
+    let status = watch(timeout, &cluster, (&mut signals, &mut save), &lines).await;
     if status == SUPERSEDED {
         return Err(Failure::new(
             SUPERSEDED,
@@ -158,12 +158,12 @@ pub(crate) async fn run_with(
 
 /// Prints what happens until the node has ended; the exit status.
 async fn watch(
-    within: Duration,
+    timeout: Duration,
     cluster: &Cluster,
     (signals, save): (&mut Signals, &mut SaveSignal),
-    lines: &Lines,
+    lines: &Printer,
 ) -> u8 {
-    let mut news = News {
+    let mut event_log = EventLog {
         events: cluster.events(),
         lines,
         superseded: false,
@@ -177,15 +177,15 @@ async fn watch(
                 Ok(dir) => lines.saved(&dir),
                 Err(error) => tracing::error!(error, "this node's log and state could not be saved"),
             },
-            more = news.next() => if !more { break false },
+            more = event_log.next() => if !more { break false },
         }
     };
     let ending = if asked {
-        leave(within, cluster, signals, &mut news).await
+        leave(timeout, cluster, signals, &mut event_log).await
     } else {
         None
     };
-    let end = if news.superseded {
+    let end = if event_log.superseded {
         End::Superseded
     } else if cluster.failure().is_some() {
         End::Failed
@@ -206,45 +206,47 @@ async fn watch(
 
 /// Leaves, or stops the node at a second signal (`None`).
 async fn leave(
-    within: Duration,
+    timeout: Duration,
     cluster: &Cluster,
     signals: &mut Signals,
-    news: &mut News<'_>,
+    event_log: &mut EventLog<'_>,
 ) -> Option<Ending> {
     let environment = Environment::current();
-    news.lines.leaving(within);
-    supervisor::leaving(within);
-    let mut shutdown = pin!(cluster.shutdown(within));
+    event_log.lines.leaving(timeout);
+    supervisor::leaving(timeout);
+    let mut shutdown = pin!(cluster.shutdown(timeout));
     let mut more = true;
     let ending = loop {
         tokio::select! {
             biased;
             ending = &mut shutdown => break Some(ending),
             () = signals.next() => break None,
-            still = news.next(), if more => more = still,
+            still = event_log.next(), if more => more = still,
         }
     };
     if ending.is_none() {
-        environment.timeout(STOP_WITHIN, cluster.stop()).await;
+        environment.timeout(STOP_TIMEOUT, cluster.stop()).await;
     }
-    let last_words = async {
+    let final_events = async {
         while more {
-            more = news.next().await;
+            more = event_log.next().await;
         }
     };
-    environment.timeout(LAST_WORDS_WITHIN, last_words).await;
+    environment
+        .timeout(FINAL_EVENTS_TIMEOUT, final_events)
+        .await;
     ending
 }
 
-/// What happens, as it is printed.
-struct News<'a> {
+/// Prints the node's events.
+struct EventLog<'a> {
     events: Events,
-    lines: &'a Lines,
-    /// A newer run of the node's name is there.
+    lines: &'a Printer,
+    /// A newer incarnation of this node exists.
     superseded: bool,
 }
 
-impl News<'_> {
+impl EventLog<'_> {
     /// Prints the next event; `false`: the node has ended.
     async fn next(&mut self) -> bool {
         let Some(notice) = self.events.next().await else {

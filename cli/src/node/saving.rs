@@ -1,11 +1,11 @@
-//! On SIGUSR1 a node writes what it holds to a new data directory: what `funk recover` needs if there is none.
+//! On SIGUSR1 a node writes its log and state to a new data directory, which `funk recover` needs if the node has none.
 
 use std::io;
 use std::path::PathBuf;
 
 use funk::Cluster;
 
-/// The signal that asks for it, where there is such a thing.
+/// SIGUSR1, on systems that have it.
 pub(super) struct SaveSignal {
     #[cfg(unix)]
     signal: tokio::signal::unix::Signal,

@@ -1,32 +1,32 @@
-//! What the service manager is told of the node, if it wants to know: `Type=notify` of systemd.
+//! Reports the node's state to the service manager, for systemd's `Type=notify`.
 
 use std::time::Duration;
 
 use funk::{Event, NodeState, Notice};
 
-/// How much longer than its own bound a node that leaves may take, before the service manager kills it.
+/// How long a leaving node may exceed its shutdown timeout before the service manager kills it.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Says what the node does now. It counts as started when it serves for the first time.
+/// Reports the node's current state. The node counts as started when it first serves.
 pub(super) fn notice(notice: &Notice) {
     match notice {
         Notice::Event(Event::StateChanged { to, .. }) => {
-            tell(&to.to_string(), *to == NodeState::Operational, None);
+            notify(&to.to_string(), *to == NodeState::Operational, None);
         }
         Notice::Event(Event::StandsStill(standstill)) => {
-            tell(&standstill.to_string(), false, None);
+            notify(&standstill.to_string(), false, None);
         }
         _ => {}
     }
 }
 
 /// The node leaves the cluster: it must not be killed meanwhile.
-pub(super) fn leaving(within: Duration) {
-    tell("leaving the cluster", false, Some(within + GRACE));
+pub(super) fn leaving(timeout: Duration) {
+    notify("leaving the cluster", false, Some(timeout + GRACE));
 }
 
 #[cfg(unix)]
-fn tell(status: &str, serves: bool, stops_within: Option<Duration>) {
+fn notify(status: &str, serves: bool, stop_timeout: Option<Duration>) {
     use sd_notify::NotifyState;
 
     // Each line is a message of its own.
@@ -35,18 +35,18 @@ fn tell(status: &str, serves: bool, stops_within: Option<Duration>) {
     if serves {
         states.push(NotifyState::Ready);
     }
-    if let Some(within) = stops_within {
-        let within = u32::try_from(within.as_micros()).unwrap_or(u32::MAX);
+    if let Some(timeout) = stop_timeout {
+        let timeout = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
         states.extend([
             NotifyState::Stopping,
-            NotifyState::ExtendTimeoutUsec(within),
+            NotifyState::ExtendTimeoutUsec(timeout),
         ]);
     }
-    // Nothing happens where nobody asked.
+    // Does nothing if no service manager listens.
     if let Err(error) = sd_notify::notify(&states) {
-        tracing::warn!(%error, "the service manager cannot be told what this node does");
+        tracing::warn!(%error, "cannot report this node's state to the service manager");
     }
 }
 
 #[cfg(not(unix))]
-fn tell(_: &str, _: bool, _: Option<Duration>) {}
+fn notify(_: &str, _: bool, _: Option<Duration>) {}

@@ -9,11 +9,11 @@ use funk::{Cluster, NodeId};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
-use super::lines::Lines;
-use crate::arguments::Place;
+use super::printer::Printer;
+use crate::arguments::HostPort;
 use crate::failure::{CANNOT_LISTEN, Failure};
 
-/// Tells the other nodes where this one's console is: an open page goes on there when its own node is gone.
+/// Publishes the URL of this node's console, so that an open page can switch to it when its own node fails.
 fn offer_console(cluster: Cluster, address: SocketAddr) {
     let ip = match address.ip().is_unspecified() {
         true => cluster.local_addr().ip(),
@@ -30,9 +30,9 @@ fn offer_console(cluster: Cluster, address: SocketAddr) {
 /// Listens for HTTP clients.
 pub(crate) async fn listen(
     argument: &str,
-    place: &Place,
+    host_port: &HostPort,
 ) -> Result<(TcpListener, SocketAddr), Failure> {
-    let addresses = place.addresses(argument)?;
+    let addresses = host_port.addresses(argument)?;
     let listener = TcpListener::bind(&*addresses).await;
     let listener = listener.map_err(|error| {
         let what = format!("{argument}: cannot listen on {}: {error}", addresses[0]);
@@ -46,8 +46,8 @@ pub(crate) async fn listen(
 const BUCKETS: [f64; 14] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
-/// How often measured times are put into their buckets, whether anybody asks or not.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+/// How often recorded durations are moved into their buckets, even if nothing scrapes the metrics.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The program's own metric, in Prometheus's text format.
 fn dropped_lines(node: &NodeId) -> String {
@@ -70,11 +70,13 @@ impl Web {
     /// To be called before the node starts, or its metrics are not recorded.
     pub(crate) async fn bind(
         argument: &str,
-        place: Option<&Place>,
+        host_port: Option<&HostPort>,
         hosts: Vec<String>,
     ) -> Result<Option<Self>, Failure> {
-        let Some(place) = place else { return Ok(None) };
-        let (listener, address) = listen(argument, place).await?;
+        let Some(host_port) = host_port else {
+            return Ok(None);
+        };
+        let (listener, address) = listen(argument, host_port).await?;
         let recorder = PrometheusBuilder::new().set_buckets(&BUCKETS);
         let metrics = recorder.and_then(PrometheusBuilder::install_recorder);
         Ok(Some(Self {
@@ -86,7 +88,7 @@ impl Web {
     }
 
     /// Answers for as long as the process runs: a node that leaves is still watched.
-    pub(crate) fn serve(self, cluster: &Cluster, lines: &Lines) {
+    pub(crate) fn serve(self, cluster: &Cluster, lines: &Printer) {
         let hosts: Vec<&str> = self.hosts.iter().map(String::as_str).collect();
         let (metrics, kept) = (self.metrics.clone(), self.metrics);
         let node = cluster.node_id().clone();
@@ -100,7 +102,7 @@ impl Web {
         offer_console(cluster.clone(), self.address);
         cluster.spawn_supervised("the upkeep of metrics", async move {
             loop {
-                tokio::time::sleep(UPKEEP_EVERY).await;
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
                 kept.run_upkeep();
             }
         });

@@ -1,7 +1,7 @@
-//! Tells each new process of the program which shards it has.
+//! Detects restarts of the upstream program, and sends each new process its shards.
 //!
-//! A connection to the program is kept open and in use. When it breaks, or none is accepted, the process has ended, and the next
-//! one knows of nothing.
+//! The proxy keeps one connection to the program open and in use. When that breaks, or a connection is refused, the process has
+//! exited, and its successor knows of no shards.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,21 +22,21 @@ use tokio::sync::{RwLock, watch};
 use super::upstream::Upstream;
 
 /// Programs close connections that are idle for a few seconds.
-const USE_EVERY: Duration = Duration::from_secs(1);
-/// Pause before another attempt to reach the program, or to have it take the shards.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// Backoff before another attempt to reach the program, or to send it its shards.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a new process may take to make all shards ready.
-const READY_WITHIN: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for a process that knows its shard.
-const WAIT: Duration = Duration::from_secs(1);
+const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shards that the program was told of by `--acquire`.
+/// The shards that were posted to the program's `--acquire` hook.
 pub(super) struct Acquired {
     /// `--acquire`. Without it the program need not know anything.
     path: Option<String>,
-    /// Locked for writing while a new process is told of them all: none comes or goes meanwhile.
+    /// Write-locked while a new process is sent all shards, so that the set does not change meanwhile.
     shards: RwLock<Mutex<BTreeMap<ShardId, Epoch>>>,
-    /// The process that runs now has not been told.
+    /// The current process has not been sent its shards.
     is_new: watch::Sender<bool>,
     /// The connection that is kept open.
     kept: Mutex<Option<std::net::TcpStream>>,
@@ -86,17 +86,17 @@ impl Acquired {
         Ok(())
     }
 
-    /// Forgets these shards while `tell` tells the program that it loses them.
+    /// Removes these shards while `notify` notifies the program that it loses them.
     pub(super) async fn release<R>(
         &self,
         shards: &[OwnedShard],
-        tell: impl Future<Output = R>,
+        notify: impl Future<Output = R>,
     ) -> R {
         let acquired = self.shards.read().await;
         for owned in shards {
             lock(&acquired).remove(&owned.shard);
         }
-        tell.await
+        notify.await
     }
 
     /// Whether the process that runs now knows its shards.
@@ -113,7 +113,7 @@ impl Acquired {
         !*self.is_new.borrow()
     }
 
-    /// Waits a little for a new process to take its shards; otherwise says why it cannot be asked.
+    /// Waits briefly for a new process to accept its shards; otherwise returns why it cannot take requests.
     pub(super) async fn comes_up_to_date(&self, program: &Upstream) -> Result<(), String> {
         if self.is_up_to_date() {
             return Ok(());
@@ -125,7 +125,9 @@ impl Acquired {
             let told = is_new.wait_for(|is_new| !is_new).await;
             told.map(drop).map_err(|error| error.to_string())
         };
-        let told = Environment::current().timeout(WAIT, told).await;
+        let told = Environment::current()
+            .timeout(REQUEST_WAIT_TIMEOUT, told)
+            .await;
         told.unwrap_or_else(|| Err("it does not know of its shards yet".to_owned()))
     }
 
@@ -136,38 +138,39 @@ impl Acquired {
         }
     }
 
-    /// Looks after the program for as long as the proxy runs.
+    /// Monitors the program for as long as the proxy runs.
     pub(super) async fn keep(&self, program: &Upstream) {
         let Some(path) = &self.path else { return };
         let environment = Environment::current();
         loop {
             let pause = match self.follow(program, path).await {
-                Ok(()) => USE_EVERY,
+                Ok(()) => PING_INTERVAL,
                 Err(reason) => {
-                    tracing::debug!(reason, "the program is out of reach");
-                    AGAIN_AFTER
+                    tracing::debug!(reason, "the program is unreachable");
+                    RETRY_BACKOFF
                 }
             };
             environment.sleep(pause).await;
         }
     }
 
-    /// Uses one connection until it ends. `Ok`: the program is one that closes connections, which says nothing of its end.
+    /// Uses one connection until it closes. `Ok`: the program always closes connections, so this does not indicate an exit.
     async fn follow(&self, program: &Upstream, path: &str) -> Result<(), String> {
-        let mut line = Line::open(program).await?;
-        // Found out before it is told of its shards, so that a restart right after that is not taken for a habit. Some programs
-        // close connections without a word, which shows only at the second request.
-        let is_kept = line.ping(program, path).await? && line.ping(program, path).await == Ok(true);
+        let mut connection = MonitorConnection::open(program).await?;
+        // Checked before the shards are sent, so that a restart right afterwards is not mistaken for a program that always closes
+        // connections. Some programs close without announcing it, which shows only at the second request.
+        let is_kept = connection.ping(program, path).await?
+            && connection.ping(program, path).await == Ok(true);
         if !is_kept {
             if !self.is_up_to_date() {
-                let mut line = Line::open(program).await?;
-                self.tell(program, path, &mut line.sender).await?;
+                let mut connection = MonitorConnection::open(program).await?;
+                self.notify(program, path, &mut connection.sender).await?;
             }
             return Ok(());
         }
-        let kept = line.stream.try_clone();
+        let kept = connection.stream.try_clone();
         *lock(&self.kept) = Some(kept.map_err(|error| error.to_string())?);
-        let used = self.keep_in_use(program, path, &mut line).await;
+        let used = self.keep_in_use(program, path, &mut connection).await;
         if used.is_err() {
             self.has_ended();
         }
@@ -180,25 +183,25 @@ impl Acquired {
         &self,
         program: &Upstream,
         path: &str,
-        line: &mut Line,
+        connection: &mut MonitorConnection,
     ) -> Result<(), String> {
         let mut is_kept = true;
         while is_kept {
             if !self.is_up_to_date() {
-                is_kept = self.tell(program, path, &mut line.sender).await?;
+                is_kept = self.notify(program, path, &mut connection.sender).await?;
                 continue;
             }
             tokio::select! {
-                _ = &mut line.task => return Err("it closed the connection".to_owned()),
-                () = Environment::current().sleep(USE_EVERY) => {}
+                _ = &mut connection.task => return Err("it closed the connection".to_owned()),
+                () = Environment::current().sleep(PING_INTERVAL) => {}
             }
-            is_kept = line.ping(program, path).await?;
+            is_kept = connection.ping(program, path).await?;
         }
         Ok(())
     }
 
-    /// Tells a new process of all shards. Whether the connection is kept open.
-    async fn tell(
+    /// Sends all shards to a new process. Returns whether the connection stays open.
+    async fn notify(
         &self,
         program: &Upstream,
         path: &str,
@@ -208,29 +211,29 @@ impl Acquired {
         let owned = |(&shard, &epoch)| OwnedShard { shard, epoch };
         let shards: Vec<_> = lock(&acquired).iter().map(owned).collect();
         let asked = program.ask_by(sender, path, list(&shards));
-        let response = Environment::current().timeout(READY_WITHIN, asked).await;
-        let response = response.ok_or("it does not take its shards in time")??;
+        let response = Environment::current().timeout(ACQUIRE_TIMEOUT, asked).await;
+        let response = response.ok_or("it did not accept its shards in time")??;
         if !response.status().is_success() {
             return Err(format!("{path} answered with {}", response.status()));
         }
         self.is_new.send_replace(false);
         tracing::info!(
             shards = shards.len(),
-            "a new process of the program was told of its shards"
+            "sent its shards to a new process of the program"
         );
         Ok(stays_open(&response))
     }
 }
 
 /// A connection of the proxy's own to the program.
-struct Line {
+struct MonitorConnection {
     sender: SendRequest<Body>,
     /// Ends with the connection.
     task: Task<hyper::Result<()>>,
     stream: std::net::TcpStream,
 }
 
-impl Line {
+impl MonitorConnection {
     async fn open(program: &Upstream) -> Result<Self, String> {
         let failed = |error: io::Error| error.to_string();
         let stream = program.connect().await.map_err(failed)?;

@@ -1,4 +1,4 @@
-//! What the program hears of the shards that it gets and loses.
+//! Calls the program's `--acquire`, `--release` and `--ready` hooks.
 
 use bytes::Bytes;
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
@@ -14,7 +14,7 @@ pub(super) struct Hooks {
 
 impl Service for Hooks {
     async fn call(&self, _: ServiceRequest) -> Result<Bytes, ServiceError> {
-        Err("the nodes of this cluster are asked over HTTP".into())
+        Err("the nodes of this cluster take requests over HTTP only".into())
     }
 
     async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
@@ -37,7 +37,7 @@ impl Service for Hooks {
             tracing::warn!(
                 error,
                 shards = shards.len(),
-                "the program was not told that it lost shards"
+                "cannot notify the program that it lost shards"
             );
         }
     }

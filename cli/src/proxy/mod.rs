@@ -21,7 +21,7 @@ use http::{HeaderValue, Request, Uri};
 use tokio::net::TcpListener;
 use tower::{Layer, ServiceExt};
 
-use crate::arguments::{Place, place, place_or_port, seconds};
+use crate::arguments::{HostPort, host_port, host_port_or_port, seconds};
 use crate::failure::Failure;
 use crate::node::web::{self, Web};
 use crate::node::{self, NodeArgs};
@@ -32,33 +32,34 @@ use listener::LimitedListener;
 use reserved::Reserved;
 use upstream::Upstream;
 
-/// How long responses that are under way may take once the node has ended.
-const LAST_RESPONSES: Duration = Duration::from_secs(1);
-/// Names those by way of whom a request came.
+/// How long responses in flight may take after the node has stopped.
+const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Lists the client and the proxies that a request has passed through.
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   funk proxy --name n1 --listen 127.0.0.1:7401 --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 --bootstrap-expect 3 \\
        --http 127.0.0.1:8081 --upstream http://127.0.0.1:3001 --key path:1
-  curl http://127.0.0.1:8081/carts/ann          any proxy can be asked; the program beside the owner of `ann` answers
+  curl http://127.0.0.1:8081/carts/ann          use any proxy; the program beside the owner of `ann` responds
 
-Start one proxy beside each copy of your program, which needs to know nothing of funk. Requests with the same key are answered
-by one copy at a time, also while nodes fail, join and leave. HTTP/1, HTTP/2, gRPC, streams and WebSockets are carried. A request
-without a key goes to the program beside the proxy that it arrives at.
+Start one proxy beside each instance of your program, which needs to know nothing of funk. Requests with the same key go to
+one instance at a time, also while nodes fail, join and leave; that instance receives them concurrently.
+HTTP/1, HTTP/2, gRPC, streams and WebSockets are supported. A request without a key goes to the program beside the
+proxy that receives it.
 
 The program finds the shard of a request in the header `funk-shard` and its fencing token in `funk-epoch`. Pass the token to
-stores that all copies write to, and let them refuse older ones. Responses say in `funk-owner` which node answered; those that are
-the proxy's own say in `funk-executed` whether the request may have been executed (`no` or `maybe`).
+stores that all instances write to, and make them reject older ones. The header `funk-owner` names the node that responded. The
+proxy's own error responses state in `funk-executed` whether the request may have been executed (`no` or `maybe`).
 
 --acquire and --release are for programs that keep state by shard. The proxy posts {\"shards\":[{\"shard\":3,\"epoch\":17},..]} there:
-before it passes on requests for these shards, and after the last of them has ended, before another node gets them. If --acquire
-does not answer with a status of 2xx, it is tried again, and after a few failures the shards go elsewhere. Clients that ask for one of
+before it forwards requests for these shards, and after the last of them has completed, before another node gets them. If --acquire
+does not respond with 2xx, it is retried, and after a few failures the shards go elsewhere. Clients that request one of
 these two paths get 403, whatever the method and the query.
 
-When the program restarts, its new process is told of all shards that it has before requests go on. If it does not take them within
-a few seconds, they go elsewhere. The proxy sees a restart by a connection that breaks or is refused. It keeps one open for that, on
-which it posts an empty list to --acquire each second. It does not see the restart of a program that closes each connection after the
+When the program restarts, the proxy posts all its shards to the new process before requests resume. If it does not accept them within
+a few seconds, they go elsewhere. The proxy detects a restart by a connection that breaks or is refused. It keeps one open for that, on
+which it posts an empty list to --acquire each second. It cannot detect the restart of a program that closes each connection after the
 response, if its port is closed for less than a second.
 
 The other arguments, the events and the exit status are those of `funk node`.";
@@ -69,11 +70,11 @@ pub(crate) struct ProxyArgs {
     #[command(flatten)]
     node: NodeArgs,
     /// TCP address for HTTP clients
-    #[arg(long, value_name = "ADDR", value_parser = place)]
-    http: Place,
+    #[arg(long, value_name = "ADDR", value_parser = host_port)]
+    http: HostPort,
     /// TCP address for probes and monitoring of this node itself, as --http of `funk node`
-    #[arg(long, value_name = "ADDR", value_parser = place_or_port)]
-    node_http: Option<Place>,
+    #[arg(long, value_name = "ADDR", value_parser = host_port_or_port)]
+    node_http: Option<HostPort>,
     /// Host names that requests to --node-http may use, besides its addresses and `localhost`
     #[arg(
         long,
@@ -82,13 +83,13 @@ pub(crate) struct ProxyArgs {
         requires = "node_http"
     )]
     node_http_host: Vec<String>,
-    /// The program that answers the requests for this node's shards
+    /// The program that handles the requests for this node's shards
     #[arg(long, value_name = "URL", value_parser = upstream::address)]
     upstream: Uri,
     /// Where the key of a request is: path:N (a segment of the path, counted from 0), header:NAME, query:NAME or cookie:NAME
     #[arg(long, value_name = "WHERE", value_parser = key::parse)]
     key: KeyIn,
-    /// Longest time until a response begins, in seconds; gRPC clients set their own
+    /// Timeout until a response begins, in seconds; gRPC clients set their own
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
     deadline: Duration,
     /// Path of the program to which shards are posted before they are served
@@ -97,7 +98,8 @@ pub(crate) struct ProxyArgs {
     /// Path of the program to which shards are posted after their last request
     #[arg(long, value_name = "PATH", value_parser = upstream::path)]
     release: Option<String>,
-    /// Path of the program that answers with 2xx while it may have shards (default: it may while it accepts connections)
+    /// Path of the program that responds with 2xx while it is ready to own shards (default: it is ready while it accepts
+    /// connections)
     #[arg(long, value_name = "PATH", value_parser = upstream::path)]
     ready: Option<String>,
 }
@@ -123,7 +125,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
             let keep = async move { program.acquired.keep(&program).await };
             cluster.spawn_supervised("the task that watches the program", keep);
             let layer = ShardLayer::new(cluster.clone(), arguments.key.key());
-            let application = tower::service_fn(move |request| upstream.clone().pass_on(request));
+            let application = tower::service_fn(move |request| upstream.clone().forward(request));
             let sharded = layer.deadline(arguments.deadline).layer(application);
             let serve = serve(listener, sharded, cluster.events());
             server = Some(cluster.spawn_supervised("the HTTP server", serve));
@@ -136,14 +138,14 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let status = status.await;
     if let Some(server) = server {
         let environment = Environment::current();
-        environment.timeout(LAST_RESPONSES, server).await;
+        environment.timeout(FINAL_RESPONSES_TIMEOUT, server).await;
     }
     status
 }
 
 /// Answers HTTP clients until the node leaves the cluster, and then those that are still being served.
 async fn serve(listener: TcpListener, sharded: Sharded, events: Events) {
-    let sharded = sharded.map_request(name_the_client);
+    let sharded = sharded.map_request(add_forwarded_for);
     let app = Router::new().fallback_service(sharded);
     let app = app.into_make_service_with_connect_info::<SocketAddr>();
     // Axum knows the clients' addresses of another listener only through this adapter.
@@ -164,7 +166,7 @@ async fn leaving(mut events: Events) {
     }
 }
 
-fn name_the_client(mut request: Request<axum::body::Body>) -> Request<axum::body::Body> {
+fn add_forwarded_for(mut request: Request<axum::body::Body>) -> Request<axum::body::Body> {
     if let Some(ConnectInfo(client)) = request.extensions().get::<ConnectInfo<SocketAddr>>() {
         let client = client.ip().to_canonical().to_string();
         let before = request.headers().get(FORWARDED_FOR);

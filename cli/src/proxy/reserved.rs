@@ -1,6 +1,6 @@
 //! Keeps clients away from `--acquire` and `--release`, by which they could take a program's shards or invent tokens.
 //!
-//! The proxy does not know how the program reads a path, so it refuses the spellings that common servers take for the same.
+//! The proxy does not know how the program parses a path, so it rejects every spelling that common servers treat as the same.
 
 use http::HeaderMap;
 use http::header::UPGRADE;
@@ -60,8 +60,8 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
     segments.filter(|segment| !matches!(*segment, "" | "."))
 }
 
-/// Takes away an offer to go on in another version of HTTP, after which the proxy would pass on requests without seeing their
-/// paths or their keys. The client is answered in HTTP/1, as by any server that ignores the offer.
+/// Removes an offer to upgrade to another HTTP version, after which the proxy would forward requests without seeing their paths
+/// or keys. The client gets an HTTP/1 response, as from any server that ignores the offer.
 pub(super) fn decline_upgrade_to_http(headers: &mut HeaderMap) {
     let offers = headers.get_all(UPGRADE).iter();
     let mut names = offers.flat_map(|offer| offer.as_bytes().split(|byte| b", \t/".contains(byte)));

@@ -1,10 +1,10 @@
-//! The program beside the proxy, as an HTTP client sees it.
+//! The HTTP client for the upstream program.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk_http::proxy::{Failure, is_grpc, remove_hops, with_copy};
+use funk_http::proxy::{Failure, is_grpc, remove_hops, with_duplicate};
 use funk_http::{Body, BoxError, EPOCH, SHARD, Shard};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -83,8 +83,8 @@ impl Upstream {
         uri.build().expect("all parts are there")
     }
 
-    /// Has the program answer a request of the cluster.
-    pub(super) async fn pass_on(
+    /// Forwards a request from the cluster to the program.
+    pub(super) async fn forward(
         self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
@@ -118,14 +118,14 @@ impl Upstream {
             .contains_key(UPGRADE)
             .then(|| hyper::upgrade::on(&mut request));
         let client = if is_grpc { &self.http2 } else { &self.http1 };
-        // What the client spoke with the proxy is another matter.
+        // The client's HTTP version does not determine the one used upstream.
         *request.version_mut() = http::Version::HTTP_11;
-        let (mut request, again) = with_copy(request);
+        let (mut request, again) = with_duplicate(request);
         if !is_grpc {
             announce_chunks(&mut request);
         }
         let mut answered = client.request(request).await;
-        // A program that restarts closes connections on which requests are on their way.
+        // A restarting program closes connections that have requests in flight.
         if answered.as_ref().is_err_and(|error| !error.is_connect())
             && let Some(again) = again
         {
@@ -167,7 +167,7 @@ impl Upstream {
         }
     }
 
-    /// Asks the program for something of the proxy's own; whether it answered with 2xx.
+    /// Calls a hook of the program, and checks that it responds with 2xx.
     pub(super) async fn ask(&self, path: &str, content: Option<String>) -> Result<(), String> {
         let path: PathAndQuery = path.parse().map_err(|error| format!("{path}: {error}"))?;
         let request = Request::builder().uri(self.uri(path.clone()));
@@ -192,7 +192,7 @@ impl Upstream {
         }
     }
 
-    /// The same by a connection that the caller keeps, for whatever answer there is.
+    /// Calls a hook over a connection that the caller keeps, and returns the response whatever its status.
     pub(super) async fn ask_by(
         &self,
         connection: &mut SendRequest<Body>,

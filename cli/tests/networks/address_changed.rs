@@ -7,8 +7,8 @@ use serde_json::Value;
 use crate::arguments;
 use crate::fleet::{Fleet, Site, is};
 use crate::load::{Load, judge};
-use crate::place::Place;
 use crate::scene::{GOING_ON, LOAD, NODES, fleet, host, network, site};
+use crate::test_dir::TestDir;
 
 /// The node whose address changes.
 const MOVED: usize = 0;
@@ -27,11 +27,11 @@ fn believed(fleet: &Fleet<'_>, status: &Value) -> Option<String> {
 
 /// A node that listens on all addresses of its machine, and is told this of the one that others use.
 fn change(test: &str, told: &[String], follows: bool) {
-    let mut place = Place::new(test);
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new(test);
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
-    let (mut fleet, tls) = fleet(&place, &network, NEWCOMER);
+    let (mut fleet, tls) = fleet(&test_dir, &network, NEWCOMER);
     let moved = |address| {
         let site = site(&network, MOVED, address);
         let listen = arguments!["--listen", format!("0.0.0.0:{}", site.address.port())];
@@ -43,7 +43,7 @@ fn change(test: &str, told: &[String], follows: bool) {
     fleet.move_to(MOVED, moved(host(MOVED)));
     fleet.start_all();
     let id = fleet.wait_whole();
-    let load = Load::start(&place, &fleet, Some(&tls));
+    let load = Load::start(&test_dir, &fleet, Some(&tls));
     load.wait_answers(GOING_ON, "before the address changed");
 
     let address = host(NODES + 1);
@@ -53,7 +53,7 @@ fn change(test: &str, told: &[String], follows: bool) {
     load.wait_answers(GOING_ON, "after the address had changed");
     let address = fleet.address(MOVED).to_string();
     // Whatever they ask for, and whoever owns that.
-    let through_it = Load::shaped(&address, &place, Some(&tls), LOAD);
+    let through_it = Load::shaped(&address, &test_dir, Some(&tls), LOAD);
     through_it.wait_answers(GOING_ON, "from the node with the new address");
     let took = begin.elapsed();
     if follows {
@@ -70,7 +70,7 @@ fn change(test: &str, told: &[String], follows: bool) {
 
     let mut calls = load.stop();
     calls.extend(through_it.stop());
-    let report = judge(&place, &fleet, Some(&tls), calls);
+    let report = judge(&test_dir, &fleet, Some(&tls), calls);
     println!("{test}: back after {took:?}; {}", report.summary());
     assert!(report.is_good(), "{report}\n{}", fleet.describe());
 }

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use crate::load::{Load, judge};
-use crate::place::Place;
 use crate::scene::{GOING_ON, LOAD, NODES, fleet, host, network, site};
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 /// How often, unless `FUNK_EXCHANGES` says otherwise.
 const TIMES: usize = 3;
@@ -13,14 +13,14 @@ const TIMES: usize = 3;
 #[test]
 fn all_back_at_the_addresses_of_others_go_on() {
     let times = number("FUNK_EXCHANGES", TIMES);
-    let mut place = Place::new("addresses-exchanged");
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new("addresses-exchanged");
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
-    let (mut fleet, tls) = fleet(&place, &network, NODES);
+    let (mut fleet, tls) = fleet(&test_dir, &network, NODES);
     fleet.start_all();
     let id = fleet.wait_whole();
-    let load = Load::shaped(&fleet.addresses(), &place, Some(&tls), LOAD);
+    let load = Load::shaped(&fleet.addresses(), &test_dir, Some(&tls), LOAD);
     load.wait_answers(GOING_ON, "before the first exchange");
     let all: Vec<usize> = (0..NODES).collect();
     for time in 1..=times {
@@ -37,7 +37,7 @@ fn all_back_at_the_addresses_of_others_go_on() {
         assert_eq!(fleet.wait_whole(), id, "they formed another cluster");
         println!("addresses exchanged: {time} of {times}, calls went on after {took:?}");
     }
-    let report = judge(&place, &fleet, Some(&tls), load.stop());
+    let report = judge(&test_dir, &fleet, Some(&tls), load.stop());
     println!("addresses exchanged: {}", report.summary());
     assert!(report.is_good(), "{report}\n{}", fleet.describe());
 }

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 
 use crate::authority::authority;
-use crate::place::Place;
 use crate::scene::network;
+use crate::test_dir::TestDir;
 
 /// A node that ends with the test.
 struct Started(Child);
@@ -22,12 +22,12 @@ impl Drop for Started {
 
 #[test]
 fn nodes_on_one_network_are_a_cluster_without_being_told() {
-    let mut place = Place::new("discovery");
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new("discovery");
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
     let names = ["n1", "n2", "n3"];
-    let tls = authority(&place, "tls", &names);
+    let tls = authority(&test_dir, "tls", &names);
     let start = |(machine, name): (usize, &&str)| {
         let way = network.way(machine);
         let run = |words: &[&str]| {

@@ -1,17 +1,17 @@
 //! Two followers cannot reach each other, while both reach the leader.
 
 use crate::load::{Load, Shape, judge};
-use crate::place::Place;
 use crate::process::PATIENCE;
 use crate::scene::{CLIENT, GOING_ON, LOAD, fleet, host, network, warning};
+use crate::test_dir::TestDir;
 
 #[test]
 fn calls_between_two_followers_are_relayed_and_the_peer_is_named() {
-    let mut place = Place::new("followers-cut");
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new("followers-cut");
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
-    let (mut fleet, tls) = fleet(&place, &network, 3);
+    let (mut fleet, tls) = fleet(&test_dir, &network, 3);
     fleet.start_all();
     fleet.wait_whole();
     let leader = fleet.leader(0);
@@ -22,7 +22,7 @@ fn calls_between_two_followers_are_relayed_and_the_peer_is_named() {
     let shape = Shape { keys: 40, ..LOAD };
     let load = Load::shaped(
         &fleet.address(origin).to_string(),
-        &place,
+        &test_dir,
         Some(&tls),
         shape,
     );
@@ -46,6 +46,6 @@ fn calls_between_two_followers_are_relayed_and_the_peer_is_named() {
     });
     network.drop_packets(CLIENT, host(leader), false);
     network.drop_packets(CLIENT, host(owner), false);
-    let report = judge(&place, &fleet, Some(&tls), load.stop());
+    let report = judge(&test_dir, &fleet, Some(&tls), load.stop());
     assert!(report.is_good(), "{report}\n{}", fleet.describe());
 }

@@ -7,10 +7,10 @@ use serde_json::Value;
 use crate::fleet::Fleet;
 use crate::load::{Load, judge};
 use crate::network::Link;
-use crate::place::Place;
 use crate::process::PATIENCE;
 use crate::scene::{GOING_ON, LOAD, NODES, fleet, host, network};
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 /// How long the links stay cut after everybody has noticed, unless `FUNK_CUT_SECONDS` says otherwise: all connections and
 /// everything that waits for an answer have ended by then.
@@ -36,11 +36,11 @@ fn wait_failed(fleet: &Fleet<'_>, node: usize, from: usize, others: &[usize]) {
 #[test]
 fn cut_off_for_long_nodes_come_back_by_themselves() {
     let cut_for = Duration::from_secs(number("FUNK_CUT_SECONDS", CUT_SECONDS));
-    let mut place = Place::new("links-cut");
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new("links-cut");
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
-    let (mut fleet, tls) = fleet(&place, &network, NODES);
+    let (mut fleet, tls) = fleet(&test_dir, &network, NODES);
     let hosts = (0..NODES).map(|node| (format!("{}.funk.test", fleet.name(node)), host(node)));
     let hosts: Vec<_> = hosts.collect();
     network.set_hosts(&hosts);
@@ -50,7 +50,7 @@ fn cut_off_for_long_nodes_come_back_by_themselves() {
     fleet.joins(named.join(","));
     fleet.start_all();
     let id = fleet.wait_whole();
-    let load = Load::shaped(&named.join(","), &place, Some(&tls), LOAD);
+    let load = Load::shaped(&named.join(","), &test_dir, Some(&tls), LOAD);
     load.wait_answers(GOING_ON, "before the links were cut");
 
     let leader = fleet.leader(0);
@@ -77,7 +77,7 @@ fn cut_off_for_long_nodes_come_back_by_themselves() {
     assert_eq!(fleet.wait_whole(), id, "they formed another cluster");
     load.wait_answers(GOING_ON, "after the links were back");
 
-    let report = judge(&place, &fleet, Some(&tls), load.stop());
+    let report = judge(&test_dir, &fleet, Some(&tls), load.stop());
     println!("links cut: {}", report.summary());
     assert!(report.is_good(), "{report}\n{}", fleet.describe());
 }

@@ -20,4 +20,4 @@ mod small_mtu;
 
 #[path = "../processes/mod.rs"]
 mod processes;
-use processes::{authority, fleet, load, place, process, settings};
+use processes::{authority, fleet, load, process, settings, test_dir};

@@ -10,7 +10,7 @@ use crate::authority::authority;
 use crate::fleet::{Fleet, Site};
 use crate::load::Shape;
 use crate::network::Network;
-use crate::place::Place;
+use crate::test_dir::TestDir;
 
 pub(crate) const NODES: usize = 5;
 /// The machine of the client, after those of the nodes.
@@ -34,12 +34,12 @@ pub(crate) fn host(number: usize) -> Ipv4Addr {
 }
 
 /// The machines, with their addresses; commands of this place run on that of the client. `None`: the test is skipped.
-pub(crate) fn network(place: &mut Place) -> Option<Network> {
+pub(crate) fn network(test_dir: &mut TestDir) -> Option<Network> {
     let network = Network::new(NODES + 1)?;
     for machine in 0..=NODES {
         network.set_address(machine, host(machine));
     }
-    place.start_by(network.way(CLIENT));
+    test_dir.start_by(network.way(CLIENT));
     Some(network)
 }
 
@@ -55,12 +55,16 @@ pub(crate) fn site(network: &Network, machine: usize, host: Ipv4Addr) -> Site {
 
 /// So many nodes on the first machines, with data directories and certificates, which are in the folder. There are
 /// certificates for one on each machine.
-pub(crate) fn fleet<'a>(place: &'a Place, network: &Network, size: usize) -> (Fleet<'a>, PathBuf) {
+pub(crate) fn fleet<'a>(
+    test_dir: &'a TestDir,
+    network: &Network,
+    size: usize,
+) -> (Fleet<'a>, PathBuf) {
     let names: Vec<_> = (1..=NODES).map(|number| format!("n{number}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
-    let tls = authority(place, "tls", &names);
+    let tls = authority(test_dir, "tls", &names);
     let sites = (0..size).map(|machine| site(network, machine, host(machine)));
-    let fleet = Fleet::at(place, sites, Some(tls.clone())).durable(SHARDS);
+    let fleet = Fleet::at(test_dir, sites, Some(tls.clone())).durable(SHARDS);
     (fleet, tls)
 }
 

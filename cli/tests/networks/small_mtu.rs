@@ -1,22 +1,22 @@
 //! A network whose MTU is one byte less than QUIC needs.
 
-use crate::place::Place;
 use crate::process::PATIENCE;
 use crate::scene::{fleet, network, warning};
+use crate::test_dir::TestDir;
 
 const LEAST_MTU: u32 = 1_228;
 
 #[test]
 fn too_small_an_mtu_is_named_and_the_documented_one_works() {
-    let mut place = Place::new("small-mtu");
-    let Some(network) = network(&mut place) else {
+    let mut test_dir = TestDir::new("small-mtu");
+    let Some(network) = network(&mut test_dir) else {
         return;
     };
     // From there, the status does not travel over the network.
-    place.start_by(network.way(0));
+    test_dir.start_by(network.way(0));
     let set_mtu = |mtu| (0..2).for_each(|machine| network.set_mtu(machine, mtu));
     set_mtu(LEAST_MTU - 1);
-    let (mut fleet, _) = fleet(&place, &network, 2);
+    let (mut fleet, _) = fleet(&test_dir, &network, 2);
     fleet.start_all();
     let named = format!("the MTU towards {} is too small", fleet.address(1));
     let is_logged = |line: &str| line.contains(&named).then_some(());

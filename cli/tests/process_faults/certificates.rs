@@ -14,8 +14,8 @@ use funk_quic::{Authority, PeerName, Validity};
 use crate::authority::authority;
 use crate::fleet::Fleet;
 use crate::load::{Load, judge};
-use crate::place::Place;
 use crate::process::{PATIENCE, Process};
+use crate::test_dir::TestDir;
 
 const NODES: usize = 3;
 /// The name under which strangers come.
@@ -23,13 +23,13 @@ const STRANGER: &str = "n9";
 
 /// A folder for `--tls` with the authority of another, and these as the stranger's certificate and key.
 fn folder_of_stranger(
-    place: &Place,
+    test_dir: &TestDir,
     name: &str,
     ca: &Path,
     certificate: &str,
     key: &str,
 ) -> PathBuf {
-    let folder = place.folder().join(name);
+    let folder = test_dir.folder().join(name);
     let fill = || {
         fs::create_dir(&folder)?;
         fs::copy(ca.join("ca.pem"), folder.join("ca.pem"))?;
@@ -50,10 +50,10 @@ fn read(folder: &Path, file: &str) -> String {
 }
 
 /// Starts the stranger, and waits until he and the first node of the cluster have said `reason` of each other.
-fn is_refused(place: &Place, fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
+fn is_refused(test_dir: &TestDir, fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
     let node = fleet.process(0);
     let from = node.stderr.count();
-    let address = place.address();
+    let address = test_dir.address();
     let stranger = fleet.spawn(STRANGER, address, Some(tls));
     let (to, from_whom) = (fleet.address(0).to_string(), address.to_string());
     let says = |process: &Process, from, about: &str| {
@@ -71,16 +71,16 @@ fn is_refused(place: &Place, fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
 
 #[test]
 fn strangers_are_refused_and_both_sides_say_why() {
-    let place = Place::new("certificates");
-    let tls = authority(&place, "tls", &["n1", "n2", "n3"]);
-    let mut fleet = Fleet::new(&place, NODES, Some(tls.clone()));
+    let test_dir = TestDir::new("certificates");
+    let tls = authority(&test_dir, "tls", &["n1", "n2", "n3"]);
+    let mut fleet = Fleet::new(&test_dir, NODES, Some(tls.clone()));
     fleet.start_all();
     fleet.wait_whole();
-    let load = Load::start(&place, &fleet, Some(&tls));
+    let load = Load::start(&test_dir, &fleet, Some(&tls));
     load.wait_answers(1, "before the first stranger");
 
-    let other = authority(&place, "other", &[STRANGER]);
-    is_refused(&place, &fleet, &other, "another authority");
+    let other = authority(&test_dir, "other", &[STRANGER]);
+    is_refused(&test_dir, &fleet, &other, "another authority");
 
     let ours = Authority::from_pem(&read(&tls, "ca.pem"), &read(&tls, "ca.key"))
         .expect("it was just made");
@@ -88,19 +88,19 @@ fn strangers_are_refused_and_both_sides_say_why() {
     let past = Validity::days((2020, 1, 1), (2020, 2, 1));
     let expired = ours.issue(&name, past).expect("both are days");
     let (certificate, key) = (&expired.certificate_pem, &expired.key_pem);
-    let expired = folder_of_stranger(&place, "expired", &tls, certificate, key);
+    let expired = folder_of_stranger(&test_dir, "expired", &tls, certificate, key);
     // Its own node refuses it before it says a word; that peers would, too, is tested in `transport-quic`.
-    let mut late = fleet.spawn(STRANGER, place.address(), Some(&expired));
+    let mut late = fleet.spawn(STRANGER, test_dir.address(), Some(&expired));
     let (status, said) = (late.wait(), late.stderr.lines().join("\n"));
     assert!(!status.success());
     assert!(
-        said.contains("the certificate of node `n9` ended on 2020-02-01"),
+        said.contains("the certificate of node `n9` expired on 2020-02-01"),
         "{said}"
     );
 
     let (certificate, key) = (read(&tls, "n2.pem"), read(&tls, "n2.key"));
-    let stolen = folder_of_stranger(&place, "stolen", &tls, &certificate, &key);
-    let mut thief = fleet.spawn(STRANGER, place.address(), Some(&stolen));
+    let stolen = folder_of_stranger(&test_dir, "stolen", &tls, &certificate, &key);
+    let mut thief = fleet.spawn(STRANGER, test_dir.address(), Some(&stolen));
     let (status, said) = (thief.wait(), thief.stderr.lines().join("\n"));
     assert!(!status.success());
     assert!(
@@ -108,7 +108,7 @@ fn strangers_are_refused_and_both_sides_say_why() {
         "{said}"
     );
 
-    let report = judge(&place, &fleet, Some(&tls), load.stop());
+    let report = judge(&test_dir, &fleet, Some(&tls), load.stop());
     let id = fleet.wait_whole();
     for node in 0..NODES {
         let known = fleet.status(node).unwrap_or_default()["members"].to_string();

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
-use crate::place::Place;
 use crate::process::Process;
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
 const SHARDS: u32 = 20;
@@ -64,8 +64,8 @@ fn all_leave(fleet: &mut Fleet<'_>) -> u64 {
 #[test]
 fn all_told_to_stop_at_once_release_their_shards_and_lose_nothing() {
     let rounds = number("FUNK_DEPARTURES", ROUNDS);
-    let place = Place::new("departure");
-    let mut fleet = Fleet::new(&place, NODES, None).durable(SHARDS);
+    let test_dir = TestDir::new("departure");
+    let mut fleet = Fleet::new(&test_dir, NODES, None).durable(SHARDS);
     fleet.leaves_within(WITHIN_SECONDS);
     let shape = Shape {
         name: "departure",
@@ -78,7 +78,7 @@ fn all_told_to_stop_at_once_release_their_shards_and_lose_nothing() {
     for _ in 0..rounds {
         fleet.start_all();
         fleet.wait_whole();
-        let load = Load::shaped(&fleet.addresses(), &place, None, shape);
+        let load = Load::shaped(&fleet.addresses(), &test_dir, None, shape);
         load.wait_answers(SOME, "before all were told to stop");
         took.push(all_leave(&mut fleet));
         // Most of its last calls have found nobody.
@@ -86,7 +86,7 @@ fn all_told_to_stop_at_once_release_their_shards_and_lose_nothing() {
     }
     fleet.start_all();
     fleet.wait_whole();
-    calls.extend(read_all(&place, &fleet, shape, None).calls);
+    calls.extend(read_all(&test_dir, &fleet, shape, None).calls);
     let report = Report::new(&calls, BUDGET);
     println!("departure: {}", report.summary());
     println!(
@@ -98,8 +98,8 @@ fn all_told_to_stop_at_once_release_their_shards_and_lose_nothing() {
 
 #[test]
 fn without_data_directories_they_release_their_shards_too() {
-    let place = Place::new("departure-memory");
-    let mut fleet = Fleet::new(&place, NODES, None);
+    let test_dir = TestDir::new("departure-memory");
+    let mut fleet = Fleet::new(&test_dir, NODES, None);
     fleet.leaves_within(WITHIN_SECONDS);
     fleet.start_all();
     fleet.wait_whole();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::fleet::Fleet;
 use crate::load::{Load, judge};
-use crate::place::Place;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
 /// How long a process is stopped: many leases, and longer than gossip waits before it calls a node failed.
@@ -17,7 +17,7 @@ const GOING_ON: usize = 50;
 
 /// A cluster with its load, and the faults in order.
 struct Scene<'a> {
-    place: &'a Place,
+    test_dir: &'a TestDir,
     fleet: Fleet<'a>,
     load: Load,
     /// The calls of loads that have ended.
@@ -40,7 +40,7 @@ impl Scene<'_> {
     /// goes on, and would be the first to get what it has no right to say.
     fn pause(&mut self, victim: usize) {
         let address = self.fleet.address(victim).to_string();
-        let faithful = Load::through(&address, self.place, None);
+        let faithful = Load::through(&address, self.test_dir, None);
         faithful.wait_answers(GOING_ON, "before a process was stopped");
         self.fleet.process(victim).signal(Signal::STOP);
         // The fault itself.
@@ -79,14 +79,14 @@ impl Scene<'_> {
 
 #[test]
 fn killed_stopped_and_restarted_under_load_nothing_is_lost_twice_or_stale() {
-    let place = Place::new("faults");
-    let mut fleet = Fleet::new(&place, NODES, None);
+    let test_dir = TestDir::new("faults");
+    let mut fleet = Fleet::new(&test_dir, NODES, None);
     fleet.start_all();
     fleet.wait_whole();
     let begin = Instant::now();
-    let load = Load::start(&place, &fleet, None);
+    let load = Load::start(&test_dir, &fleet, None);
     let mut scene = Scene {
-        place: &place,
+        test_dir: &test_dir,
         fleet,
         load,
         calls: Vec::new(),
@@ -107,7 +107,7 @@ fn killed_stopped_and_restarted_under_load_nothing_is_lost_twice_or_stale() {
         ..
     } = scene;
     calls.extend(load.stop());
-    let report = judge(&place, &fleet, None, calls);
+    let report = judge(&test_dir, &fleet, None, calls);
     println!("faults: {took:?}; {}", report.summary());
     assert!(report.is_good(), "{report}\n{}", fleet.describe());
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::fleet::Fleet;
-use crate::place::Place;
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
 /// How often, unless `FUNK_FORMATIONS` says otherwise.
@@ -24,8 +24,8 @@ fn five_that_start_at_once_form_one_cluster() {
 
 /// From nothing: not even the development authority is there, and all five need it at once.
 fn form() -> Duration {
-    let place = Place::new("formation");
-    let mut fleet = Fleet::new(&place, NODES, None);
+    let test_dir = TestDir::new("formation");
+    let mut fleet = Fleet::new(&test_dir, NODES, None);
     let begin = Instant::now();
     fleet.start_all();
     for node in 0..NODES {

@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::fleet::Fleet;
 use crate::load::{Load, judge};
-use crate::place::Place;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 3;
 /// Answers that must come in while the flood runs.
@@ -28,12 +28,12 @@ const INITIAL_BYTES: usize = 1_200;
 
 #[test]
 fn a_flood_of_garbage_costs_no_call() {
-    let place = Place::new("garbage");
-    let mut fleet = Fleet::new(&place, NODES, None);
+    let test_dir = TestDir::new("garbage");
+    let mut fleet = Fleet::new(&test_dir, NODES, None);
     fleet.start_all();
     fleet.wait_whole();
     let targets: Vec<_> = (0..NODES).map(|node| fleet.address(node)).collect();
-    let load = Load::start(&place, &fleet, None);
+    let load = Load::start(&test_dir, &fleet, None);
     load.wait_answers(1, "before the flood");
     let over = AtomicBool::new(false);
     let sent = std::thread::scope(|scope| {
@@ -44,7 +44,7 @@ fn a_flood_of_garbage_costs_no_call() {
         over.store(true, Ordering::Relaxed);
         flood.join().expect("sending to loopback does not panic")
     });
-    let report = judge(&place, &fleet, None, load.stop());
+    let report = judge(&test_dir, &fleet, None, load.stop());
     println!("garbage: {sent} packets; {}", report.summary());
     assert!(sent > BURST, "{sent}");
     assert!(report.is_good(), "{report}\n{}", fleet.describe());

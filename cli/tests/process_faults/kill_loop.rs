@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use crate::arguments;
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
-use crate::place::Place;
 use crate::process::Process;
 use crate::replicas::wait_for_all;
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
 /// Few, so that the load sees the token of each all the time.
@@ -164,13 +164,13 @@ fn by_shard(calls: &[Call], shards: &BTreeMap<String, u32>) -> Vec<Call> {
 
 /// Checks every byte of the directories, of which the nodes have just been killed. All are of one cluster. How many have a
 /// snapshot.
-fn inspect(place: &Place) -> usize {
+fn inspect(test_dir: &TestDir) -> usize {
     let mut ids = BTreeSet::new();
     let mut snapshots = 0;
     for node in 1..=NODES {
-        let dir = place.folder().join(format!("disk-n{node}"));
+        let dir = test_dir.folder().join(format!("disk-n{node}"));
         let arguments = arguments!["inspect", "--data-dir", dir.display(), "--json"];
-        let mut process = Process::start(place, "inspect", &arguments);
+        let mut process = Process::start(test_dir, "inspect", &arguments);
         assert!(process.wait().success(), "{}", process.describe());
         let found: Value = serde_json::from_str(&process.stdout.lines().join("\n"))
             .unwrap_or_else(|error| panic!("{error}: {}", process.describe()));
@@ -187,8 +187,8 @@ fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let bound = Duration::from_secs(number("FUNK_KILL_SECONDS", SECONDS));
     let seed: u64 = number("FUNK_KILL_SEED", rand::random());
     println!("kill loop: FUNK_KILL_SEED={seed} kills the same nodes");
-    let place = Place::new("kill-loop");
-    let mut fleet = Fleet::new(&place, NODES, None).durable(SHARDS);
+    let test_dir = TestDir::new("kill-loop");
+    let mut fleet = Fleet::new(&test_dir, NODES, None).durable(SHARDS);
     fleet.start_all();
     fleet.wait_whole();
     let addresses = fleet.addresses();
@@ -196,8 +196,8 @@ fn killed_again_and_again_nothing_acknowledged_is_lost() {
         rate: number("FUNK_KILL_RATE", RATE),
         ..ONCE
     };
-    let once = Load::shaped(&addresses, &place, None, once_shape);
-    let plain = Load::shaped(&addresses, &place, None, PLAIN);
+    let once = Load::shaped(&addresses, &test_dir, None, once_shape);
+    let plain = Load::shaped(&addresses, &test_dir, None, PLAIN);
     let mut scene = Scene {
         fleet,
         once,
@@ -233,10 +233,10 @@ fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let mut reports = Vec::new();
     for (load, shape) in [(once, ONCE), (plain, PLAIN)] {
         let mut recording = load.stop_recording();
-        let last = read_all(&place, &fleet, shape, None);
+        let last = read_all(&test_dir, &fleet, shape, None);
         recording.calls.extend(last.calls.iter().cloned());
         recording.shards.extend(last.shards);
-        wait_for_all(&place, &fleet, SHARDS, shape, &last.calls);
+        wait_for_all(&test_dir, &fleet, SHARDS, shape, &last.calls);
         let report = Report::new(&recording.calls, BUDGET);
         println!("kill loop, {}: {}", shape.name, report.summary());
         totals.add(&report, &recording.summary);
@@ -248,7 +248,7 @@ fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let described = fleet.describe();
     let all: Vec<usize> = (0..NODES).collect();
     fleet.kill(&all);
-    totals.snapshots = inspect(&place);
+    totals.snapshots = inspect(&test_dir);
     let tokens_back = fencing::backwards(&totals.by_shard);
     println!("{}", totals.json(seed, &done, seconds, tokens_back.len()));
     for report in &reports {

@@ -22,4 +22,4 @@ mod upgrade;
 
 #[path = "../processes/mod.rs"]
 mod processes;
-use processes::{authority, fleet, load, place, process, settings};
+use processes::{authority, fleet, load, process, settings, test_dir};

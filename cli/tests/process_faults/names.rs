@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::fleet::{Fleet, status};
 use crate::load::{Load, judge};
-use crate::place::Place;
 use crate::process::{PATIENCE, Process};
+use crate::test_dir::TestDir;
 
 const NODES: usize = 3;
 /// The node whose name is used twice.
@@ -30,13 +30,13 @@ fn serves(status: &Value) -> bool {
 
 #[test]
 fn of_two_under_one_name_one_serves() {
-    let place = Place::new("names");
-    let mut fleet = Fleet::new(&place, NODES, None);
+    let test_dir = TestDir::new("names");
+    let mut fleet = Fleet::new(&test_dir, NODES, None);
     fleet.start_all();
     fleet.wait_whole();
-    let load = Load::start(&place, &fleet, None);
+    let load = Load::start(&test_dir, &fleet, None);
     load.wait_answers(1, "before the second process");
-    let (first, second) = (fleet.address(TWICE), place.address());
+    let (first, second) = (fleet.address(TWICE), test_dir.address());
     let intruder = fleet.spawn(fleet.name(TWICE), second, None);
     let processes = [fleet.process(TWICE), &intruder];
     // Who of the two served, as often as that changed: one of them each time, for they are asked one after the other.
@@ -44,7 +44,7 @@ fn of_two_under_one_name_one_serves() {
     for _ in 0..ASKED {
         for (which, address) in [first, second].into_iter().enumerate() {
             let served = processes[which].is_running()
-                && status(&place, address, None).is_some_and(|status| serves(&status));
+                && status(&test_dir, address, None).is_some_and(|status| serves(&status));
             if served && turns.last() != Some(&which) {
                 turns.push(which);
             }
@@ -52,7 +52,7 @@ fn of_two_under_one_name_one_serves() {
     }
     let running = processes.map(Process::is_running);
     load.wait_answers(ANSWERS, "with two processes under one name");
-    let report = judge(&place, &fleet, None, load.stop());
+    let report = judge(&test_dir, &fleet, None, load.stop());
     println!(
         "names: running {running:?}, served by turns {turns:?}; {}",
         report.summary()

@@ -7,8 +7,8 @@ use funk_history::calls::{Call, Outcome};
 
 use crate::fleet::Fleet;
 use crate::load::{Shape, read_all};
-use crate::place::Place;
 use crate::process::PATIENCE;
+use crate::test_dir::TestDir;
 
 /// Values by counter.
 type Values = BTreeMap<String, u64>;
@@ -32,7 +32,7 @@ fn reading(calls: &[Call]) -> Option<(String, Values)> {
 
 /// Waits until every node of the fleet has what the owners answered in `last`. Each is asked for a shard that it owns.
 pub(crate) fn wait_for_all(
-    place: &Place,
+    test_dir: &TestDir,
     fleet: &Fleet<'_>,
     shards: u32,
     shape: Shape,
@@ -48,7 +48,7 @@ pub(crate) fn wait_for_all(
     let mut seen: BTreeMap<String, Values> = BTreeMap::new();
     let until = Instant::now() + PATIENCE;
     for shard in (0..shards).cycle() {
-        let calls = read_all(place, fleet, shape, Some(shard)).calls;
+        let calls = read_all(test_dir, fleet, shape, Some(shard)).calls;
         if let Some((owner, values)) = reading(&calls) {
             if values == expected {
                 missing.remove(owner.as_str());

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::fleet::{Fleet, is};
 use crate::load::{Load, Shape, read_all};
-use crate::place::Place;
 use crate::settings::number;
+use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
 /// Few, so that each is called often: only a call can tell whether a shard is served.
@@ -122,8 +122,8 @@ fn restarted_one_after_another_under_load_no_call_fails() {
     let asked_rate = std::env::var_os("FUNK_ROLLING_RATE").is_some();
     let rate = number("FUNK_ROLLING_RATE", RATE);
     let rounds = number("FUNK_ROLLING_ROUNDS", ROUNDS);
-    let place = Place::new("rolling");
-    let mut fleet = Fleet::new(&place, NODES, None).durable(SHARDS);
+    let test_dir = TestDir::new("rolling");
+    let mut fleet = Fleet::new(&test_dir, NODES, None).durable(SHARDS);
     fleet.start_all();
     fleet.wait_whole();
     let shape = Shape {
@@ -135,7 +135,7 @@ fn restarted_one_after_another_under_load_no_call_fails() {
         longest_seconds: 900,
         idempotent: true,
     };
-    let load = Load::shaped(&fleet.addresses(), &place, None, shape);
+    let load = Load::shaped(&fleet.addresses(), &test_dir, None, shape);
     load.wait_answers(GOING_ON, "before the first restart");
     let begin = Instant::now();
     for round in 1..=rounds {
@@ -150,7 +150,7 @@ fn restarted_one_after_another_under_load_no_call_fails() {
         }
     }
     let mut recording = load.stop_recording();
-    let last = read_all(&place, &fleet, shape, None);
+    let last = read_all(&test_dir, &fleet, shape, None);
     let moved = moves(&recording.calls, &recording.shards);
     recording.calls.extend(last.calls);
     let report = Report::new(&recording.calls, BUDGET);

@@ -6,8 +6,8 @@ use serde_json::json;
 use crate::arguments;
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
-use crate::place::Place;
 use crate::process::{FUNK, Process};
+use crate::test_dir::TestDir;
 
 /// With three, the two nodes that remain during a restart are both needed for a quorum, whatever their releases.
 const NODES: usize = 3;
@@ -27,7 +27,7 @@ struct Release<'a> {
 
 /// A cluster that clients of both releases call.
 struct Rollout<'a> {
-    place: &'a Place,
+    test_dir: &'a TestDir,
     fleet: Fleet<'a>,
     loads: [(Shape, Load); 2],
 }
@@ -66,7 +66,7 @@ impl Rollout<'_> {
         if self.fleet.leader(node) != node {
             let (name, address) = (self.fleet.name(node), self.fleet.address(node));
             let order = arguments!["ctl", "step-down", "--to", name, "--connect", address];
-            let mut ctl = Process::start(self.place, "step-down", &order);
+            let mut ctl = Process::start(self.test_dir, "step-down", &order);
             assert!(ctl.wait().success(), "{}", ctl.describe());
         }
         self.wait_answers("under another leader");
@@ -85,7 +85,7 @@ impl Rollout<'_> {
     fn judge(self) {
         for (shape, load) in self.loads {
             let mut recording = load.stop_recording();
-            let last = read_all(self.place, &self.fleet, shape, None);
+            let last = read_all(self.test_dir, &self.fleet, shape, None);
             recording.calls.extend(last.calls);
             let (report, summary) = (Report::new(&recording.calls, BUDGET), recording.summary);
             println!("{}", json!({"client": shape.name, "load": summary}));
@@ -112,8 +112,8 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
         program: FUNK,
         version: funk::versions::VersionRange::SPOKEN.newest,
     };
-    let place = Place::new("upgrade");
-    let mut fleet = Fleet::new(&place, NODES, None).durable(SHARDS);
+    let test_dir = TestDir::new("upgrade");
+    let mut fleet = Fleet::new(&test_dir, NODES, None).durable(SHARDS);
     fleet.use_program(old.program);
     fleet.start_all();
     fleet.wait_whole();
@@ -125,11 +125,11 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
             longest_seconds: 900,
             ..Shape::USUAL
         };
-        let load = Load::from_program(client.program, &fleet.addresses(), &place, None, shape);
+        let load = Load::from_program(client.program, &fleet.addresses(), &test_dir, None, shape);
         (shape, load)
     });
     let mut rollout = Rollout {
-        place: &place,
+        test_dir: &test_dir,
         fleet,
         loads,
     };

@@ -2,26 +2,29 @@
 
 use std::path::PathBuf;
 
-use super::place::Place;
 use super::process::Process;
+use super::test_dir::TestDir;
 use crate::arguments;
 
 /// The name of the client, unless it is told another.
 const CLIENT: &str = "cli";
 
 /// `funk ca init`, and `funk ca issue` for these nodes and a client.
-pub(crate) fn authority(place: &Place, folder: &str, nodes: &[&str]) -> PathBuf {
-    let folder = place.folder().join(folder);
+pub(crate) fn authority(test_dir: &TestDir, folder: &str, nodes: &[&str]) -> PathBuf {
+    let folder = test_dir.folder().join(folder);
     let shown = folder.display();
-    funk_ca(place, arguments!["ca", "init", shown]);
+    funk_ca(test_dir, arguments!["ca", "init", shown]);
     for node in nodes {
-        funk_ca(place, arguments!["ca", "issue", shown, node]);
+        funk_ca(test_dir, arguments!["ca", "issue", shown, node]);
     }
-    funk_ca(place, arguments!["ca", "issue", shown, CLIENT, "--client"]);
+    funk_ca(
+        test_dir,
+        arguments!["ca", "issue", shown, CLIENT, "--client"],
+    );
     folder
 }
 
-fn funk_ca(place: &Place, arguments: Vec<String>) {
-    let mut process = Process::start(place, "ca", &arguments);
+fn funk_ca(test_dir: &TestDir, arguments: Vec<String>) {
+    let mut process = Process::start(test_dir, "ca", &arguments);
     assert!(process.wait().success(), "{}", process.describe());
 }

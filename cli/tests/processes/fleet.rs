@@ -7,8 +7,8 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::place::Place;
 use super::process::{FUNK, PATIENCE, Process};
+use super::test_dir::TestDir;
 use crate::arguments;
 
 /// Where a node runs.
@@ -42,7 +42,7 @@ struct Node {
 
 /// The nodes of one cluster.
 pub(crate) struct Fleet<'a> {
-    place: &'a Place,
+    test_dir: &'a TestDir,
     nodes: Vec<Node>,
     /// How many form the cluster; those after them only join it.
     founders: usize,
@@ -61,19 +61,19 @@ pub(crate) struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     /// Nodes `n1`, `n2`, and so on. None runs yet. Without `tls` they use the development authority.
-    pub(crate) fn new(place: &'a Place, size: usize, tls: Option<PathBuf>) -> Self {
-        let sites = (0..size).map(|_| Site::here(place.address()));
-        Self::at(place, sites, tls)
+    pub(crate) fn new(test_dir: &'a TestDir, size: usize, tls: Option<PathBuf>) -> Self {
+        let sites = (0..size).map(|_| Site::here(test_dir.address()));
+        Self::at(test_dir, sites, tls)
     }
 
     /// The same, each where it is told to be.
     pub(crate) fn at(
-        place: &'a Place,
+        test_dir: &'a TestDir,
         sites: impl IntoIterator<Item = Site>,
         tls: Option<PathBuf>,
     ) -> Self {
         let mut fleet = Self {
-            place,
+            test_dir,
             nodes: Vec::new(),
             founders: 0,
             joins: None,
@@ -179,10 +179,10 @@ impl<'a> Fleet<'a> {
             arguments.extend(arguments!["--drain-timeout", seconds]);
         }
         if self.durable {
-            let dir = self.place.folder().join(format!("disk-{name}"));
+            let dir = self.test_dir.folder().join(format!("disk-{name}"));
             arguments.extend(arguments!["--data-dir", dir.display()]);
         }
-        Process::start_program(&self.program, &site.way, self.place, name, &arguments)
+        Process::start_program(&self.program, &site.way, self.test_dir, name, &arguments)
     }
 
     pub(crate) fn start(&mut self, node: usize) {
@@ -260,7 +260,7 @@ impl<'a> Fleet<'a> {
 
     /// What a node says about itself; `None`: it did not answer.
     pub(crate) fn status(&self, node: usize) -> Option<Value> {
-        status(self.place, self.address(node), self.tls.as_ref())
+        status(self.test_dir, self.address(node), self.tls.as_ref())
     }
 
     /// Asks a node until what it says is `wanted`.
@@ -359,12 +359,16 @@ pub(crate) fn is(value: &Value, word: &str) -> bool {
 }
 
 /// What the node at an address says about itself; `None`: it did not answer.
-pub(crate) fn status(place: &Place, address: SocketAddr, tls: Option<&PathBuf>) -> Option<Value> {
+pub(crate) fn status(
+    test_dir: &TestDir,
+    address: SocketAddr,
+    tls: Option<&PathBuf>,
+) -> Option<Value> {
     let mut arguments = arguments!["status", "--connect", address, "--json"];
     if let Some(tls) = tls {
         arguments.extend(arguments!["--tls", tls.display()]);
     }
-    let mut process = Process::start(place, "status", &arguments);
+    let mut process = Process::start(test_dir, "status", &arguments);
     if !process.wait().success() {
         return None;
     }

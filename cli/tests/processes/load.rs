@@ -7,9 +7,9 @@ use funk_history::report::{BUDGET, Report};
 use rustix::process::Signal;
 
 use super::fleet::Fleet;
-use super::place::Place;
 use super::process::{FUNK, PATIENCE, Process};
 use super::records::{Recording, is_answer, parse};
+use super::test_dir::TestDir;
 use crate::arguments;
 
 /// A call that has no answer after this has failed, unless the load says otherwise.
@@ -54,30 +54,30 @@ pub(crate) struct Load {
 
 impl Load {
     /// Idempotent increments and gets through all nodes, until it is stopped.
-    pub(crate) fn start(place: &Place, fleet: &Fleet<'_>, tls: Option<&PathBuf>) -> Self {
-        Self::through(&fleet.addresses(), place, tls)
+    pub(crate) fn start(test_dir: &TestDir, fleet: &Fleet<'_>, tls: Option<&PathBuf>) -> Self {
+        Self::through(&fleet.addresses(), test_dir, tls)
     }
 
     /// The same through the nodes at these addresses only.
-    pub(crate) fn through(addresses: &str, place: &Place, tls: Option<&PathBuf>) -> Self {
-        Self::shaped(addresses, place, tls, Shape::USUAL)
+    pub(crate) fn through(addresses: &str, test_dir: &TestDir, tls: Option<&PathBuf>) -> Self {
+        Self::shaped(addresses, test_dir, tls, Shape::USUAL)
     }
 
     /// Gets and increments as `shape` says.
     pub(crate) fn shaped(
         addresses: &str,
-        place: &Place,
+        test_dir: &TestDir,
         tls: Option<&PathBuf>,
         shape: Shape,
     ) -> Self {
-        Self::from_program(FUNK, addresses, place, tls, shape)
+        Self::from_program(FUNK, addresses, test_dir, tls, shape)
     }
 
     /// The same with any build of `funk` as the client.
     pub(crate) fn from_program(
         program: &str,
         addresses: &str,
-        place: &Place,
+        test_dir: &TestDir,
         tls: Option<&PathBuf>,
         shape: Shape,
     ) -> Self {
@@ -107,7 +107,7 @@ impl Load {
             arguments.extend(arguments!["--tls", tls.display()]);
         }
         Self {
-            process: Process::start_program(program, place.way(), place, "load", &arguments),
+            process: Process::start_program(program, test_dir.way(), test_dir, "load", &arguments),
         }
     }
 
@@ -155,7 +155,7 @@ impl Load {
 
 /// Reads every counter of a load once; with `replica` as the owner of that shard has it, which may lag behind.
 pub(crate) fn read_all(
-    place: &Place,
+    test_dir: &TestDir,
     fleet: &Fleet<'_>,
     shape: Shape,
     replica: Option<u32>,
@@ -178,13 +178,13 @@ pub(crate) fn read_all(
     if let Some(shard) = replica {
         arguments.extend(arguments!["--replica", shard]);
     }
-    let process = Process::start(place, "read", &arguments);
+    let process = Process::start(test_dir, "read", &arguments);
     Load { process }.finish()
 }
 
 /// Reads every counter of a history once more, and judges all of it.
 pub(crate) fn judge(
-    place: &Place,
+    test_dir: &TestDir,
     fleet: &Fleet<'_>,
     tls: Option<&PathBuf>,
     mut calls: Vec<Call>,
@@ -204,7 +204,7 @@ pub(crate) fn judge(
         if let Some(tls) = tls {
             arguments.extend(arguments!["--tls", tls.display()]);
         }
-        let process = Process::start(place, "get", &arguments);
+        let process = Process::start(test_dir, "get", &arguments);
         calls.extend(Load { process }.finish().calls);
     }
     Report::new(&calls, BUDGET)

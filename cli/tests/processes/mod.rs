@@ -4,9 +4,9 @@
 pub(crate) mod authority;
 pub(crate) mod fleet;
 pub(crate) mod load;
-pub(crate) mod place;
 pub(crate) mod process;
 pub(crate) mod records;
 pub(crate) mod settings;
 pub(crate) mod skip;
+pub(crate) mod test_dir;
 mod transcript;

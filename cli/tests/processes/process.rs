@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::place::Place;
+use super::test_dir::TestDir;
 use super::transcript::Transcript;
 
 /// How long a process may take for anything that is not its work: only against tests that hang.
@@ -24,41 +24,41 @@ pub(crate) struct Process {
 
 impl Process {
     /// Runs `funk` with these arguments. The user's data directory is the test's own.
-    pub(crate) fn start(place: &Place, name: &str, arguments: &[String]) -> Self {
-        Self::start_by(place.way(), place, name, arguments)
+    pub(crate) fn start(test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
+        Self::start_by(test_dir.way(), test_dir, name, arguments)
     }
 
     /// The same by way of another command than the others of this place.
     pub(crate) fn start_by(
         way: &[String],
-        place: &Place,
+        test_dir: &TestDir,
         name: &str,
         arguments: &[String],
     ) -> Self {
-        Self::start_program(FUNK, way, place, name, arguments)
+        Self::start_program(FUNK, way, test_dir, name, arguments)
     }
 
     /// The same with any build of `funk`.
     pub(crate) fn start_program(
         program: &str,
         way: &[String],
-        place: &Place,
+        test_dir: &TestDir,
         name: &str,
         arguments: &[String],
     ) -> Self {
         let words = [way, &[program.to_owned()], arguments].concat();
         let mut child = Command::new(&words[0])
             .args(&words[1..])
-            .env("XDG_DATA_HOME", place.folder().join("data"))
-            .env("HOME", place.folder())
+            .env("XDG_DATA_HOME", test_dir.folder().join("data"))
+            .env("HOME", test_dir.folder())
             .env_remove("FUNK_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{words:?} does not start: {error}"));
-        let number = place.number();
-        let file = |pipe| place.transcript(number, name, pipe);
+        let number = test_dir.number();
+        let file = |pipe| test_dir.transcript(number, name, pipe);
         let stdout = child.stdout.take().expect("piped above");
         let stderr = child.stderr.take().expect("piped above");
         Self {

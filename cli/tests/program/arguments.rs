@@ -306,7 +306,7 @@ fn an_expired_certificate_is_refused_where_it_is_read() {
             1,
             &[
                 "n1.pem",
-                "the certificate of node `n1` ended on 2002-01-01",
+                "the certificate of node `n1` expired on 2002-01-01",
                 "issue a new one with `funk ca issue DIR n1 --force`",
             ],
         );

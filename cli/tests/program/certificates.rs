@@ -138,7 +138,7 @@ fn a_certificate_that_ends_soon_is_in_the_log_and_the_status() {
     }
     let tls = scratch.join("");
     let mut node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0", "--tls", &tls]);
-    let warning = "the certificate of node `n1` ends on 2049-01-01 00:00 UTC; \
+    let warning = "the certificate of node `n1` expires on 2049-01-01 00:00 UTC; \
                    issue a new one with `funk ca issue DIR n1 --force`";
     node.logs(&["WARN", warning]);
     let status = ["status", "--connect", &node.addr.to_string(), "--tls", &tls];

@@ -138,10 +138,10 @@ fn a_directory_that_is_damaged_or_somebody_elses_is_refused_and_says_what_to_do(
     let mut bytes = fs::read(&segment).unwrap();
     bytes[100] ^= 0x20;
     fs::write(&segment, bytes).unwrap();
-    let place = segment.to_str().unwrap();
-    run(&node("n1", "funk")).fails(6, &[place, "damaged at offset", "To rejoin"]);
+    let test_dir = segment.to_str().unwrap();
+    run(&node("n1", "funk")).fails(6, &[test_dir, "damaged at offset", "To rejoin"]);
     let inspected = scratch.funk(&["inspect", "--data-dir", &dir]);
-    inspected.fails(6, &[place, "damaged at offset"]);
+    inspected.fails(6, &[test_dir, "damaged at offset"]);
     // Without a disk there is nothing to keep.
     let both = [
         "node",

@@ -21,9 +21,9 @@ fn get(addr: &str, host: &str, path: &str) -> (String, String) {
 #[test]
 fn a_node_answers_probes_and_shows_its_status() {
     let scratch = Scratch::new("health");
-    let place = ["--name", "n1", "--listen", "127.0.0.1:0"];
+    let test_dir = ["--name", "n1", "--listen", "127.0.0.1:0"];
     let http = ["--http", "0", "--http-host", "n1.example"];
-    let mut node = scratch.node(&[&place[..], &http].concat());
+    let mut node = scratch.node(&[&test_dir[..], &http].concat());
     let serves = node.event("serves_health");
     let addr = serves["addr"].as_str().unwrap().to_owned();
     assert!(addr.starts_with("127.0.0.1:"), "a port alone is private");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::Scratch;
 
-/// Three nodes of the first release (store format 1) after 10,600 increments, 212 to each of 50 counters.
+/// Three nodes of an earlier release (store format 1) after 10,600 increments, 212 to each of 50 counters.
 const STORE_OF_7B1E7F9: &str = "store-1-7b1e7f9.tar.xz";
 /// Three nodes of the second release (store format 1), and the file `values` with a line for each of their 50 counters.
 /// Their log has an operator's orders, too: n2 is cordoned, so it would serve nothing alone.

@@ -1,4 +1,4 @@
-//! What a node or client proves its name with: files of `--tls DIR`, or a certificate for this machine only.
+//! The credentials of a node or client: the files in `--tls DIR`, or a development certificate for this machine only.
 
 mod layout;
 mod renewal;
@@ -16,17 +16,17 @@ use crate::error::SetupError;
 pub use layout::Layout;
 use renewal::{Files, Followed};
 
-/// An address that somebody gave, and with which argument.
+/// An address, and the flag that gave it.
 pub type Named<'a> = (&'a str, SocketAddr);
 
-/// What a node or client proves its name with, and the files that it came from.
+/// The credentials of a node or client, and the files that they came from.
 pub struct Identity {
     credentials: Credentials,
     files: Option<Followed>,
 }
 
 impl Identity {
-    /// That of a node or client that uses these addresses.
+    /// Loads the identity of a node or client that uses these addresses.
     pub fn load(
         name: &PeerName,
         tls: Option<&PathBuf>,
@@ -48,7 +48,7 @@ impl Identity {
         })
     }
 
-    /// Listens. While the transport exists, it uses what is in the files.
+    /// Binds a transport, which reloads the files whenever they change.
     pub fn bind(
         self,
         listen: SocketAddr,
@@ -113,8 +113,8 @@ fn from_files(name: &PeerName, dir: &Path) -> Result<Credentials, SetupError> {
     Ok(credentials)
 }
 
-/// Without certificates of one's own all addresses have to be on this machine.
-pub fn check_places(name: &PeerName, addresses: &[Named<'_>]) -> Result<(), SetupError> {
+/// Checks that all addresses are loopback addresses, as development certificates require.
+pub fn check_loopback(name: &PeerName, addresses: &[Named<'_>]) -> Result<(), SetupError> {
     let elsewhere = |(_, addr): &&Named<'_>| !addr.ip().to_canonical().is_loopback();
     if let Some((argument, addr)) = addresses.iter().find(elsewhere) {
         let client = matches!(name, PeerName::Client(_));
@@ -130,11 +130,11 @@ pub fn check_places(name: &PeerName, addresses: &[Named<'_>]) -> Result<(), Setu
 }
 
 fn for_this_machine(name: &PeerName, addresses: &[Named<'_>]) -> Result<Credentials, SetupError> {
-    check_places(name, addresses)?;
+    check_loopback(name, addresses)?;
     let authority = Authority::for_development().map_err(SetupError::other)?;
     let credentials = match name {
         PeerName::Node(name) => authority.node_credentials(name),
-        // Whoever can open the authority can be an operator, too.
+        // A user who can read the CA's key could issue an operator's certificate anyway.
         PeerName::Client(name) => authority.operator_credentials(name),
     };
     credentials.map_err(SetupError::other)

@@ -1,4 +1,4 @@
-//! Credentials that follow their files while the program runs.
+//! Reloads credentials when their files change.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -11,8 +11,8 @@ use tracing::{info, warn};
 use super::Layout;
 use crate::error::SetupError;
 
-/// Between two looks at the files.
-const PERIOD: Duration = Duration::from_secs(2);
+/// How often the files are read.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The files of `--tls DIR` for one name: the authorities, the certificate and its key.
 pub(super) struct Files {
@@ -31,17 +31,17 @@ impl Files {
     }
 }
 
-/// What the looks at the files have found.
+/// The contents that polling has found.
 struct Seen {
     /// What is in use.
     used: Contents,
-    /// What the last look has found.
+    /// The contents at the last poll.
     last: Contents,
 }
 
 impl Seen {
-    /// Whether there is something new that is complete, as far as can be told. Files are replaced one after the other, and
-    /// each may be seen half-written: so a change counts when two looks in a row have found the same.
+    /// Whether the files have changed and appear complete. They are replaced one after the other, and each may be read
+    /// half-written, so a change counts only when two consecutive polls agree.
     fn is_new(&mut self, found: &Contents) -> bool {
         let is_settled = self.last == *found;
         self.last.clone_from(found);
@@ -68,13 +68,12 @@ impl Followed {
         Ok((credentials, Self { files, seen }))
     }
 
-    /// Gives the transport what the files contain, until the transport is gone. What cannot be used changes nothing, and is
-    /// said once.
+    /// Passes changed credentials to the transport until it is dropped. Unusable files change nothing, and are logged once.
     pub(super) async fn follow(mut self, transport: Weak<QuicTransport>) {
         let environment = Environment::current();
         let mut said = None;
         loop {
-            environment.sleep(PERIOD).await;
+            environment.sleep(POLL_INTERVAL).await;
             let files = self.files.clone();
             let Some(found) = environment.blocking(move || files.contents()).await else {
                 continue;
@@ -97,7 +96,7 @@ impl Followed {
                 }
                 Err(SetupError { message, .. }) => {
                     if said.as_ref() != Some(&message) {
-                        warn!(%name, reason = message, "the new certificate files are not used, and the old ones go on");
+                        warn!(%name, reason = message, "the new certificate files are not used; keeping the old ones");
                     }
                     said = Some(message);
                 }

@@ -1,8 +1,8 @@
-//! Finds nodes of the same cluster when nobody has named any. That is a way to find peers and never an identity: who answers has to
-//! show a certificate, as always.
+//! Finds nodes of the same cluster when no seeds are given. Discovery yields only addresses: a peer must still present a
+//! certificate.
 
-mod here;
-mod network;
+mod address_file;
+mod mdns;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,39 +10,39 @@ use std::time::Duration;
 use funk::runtime::Environment;
 use funk::{Cluster, MemberState, NodeState};
 
-/// How often it is looked for others until the node is operational.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The same from then on, while it misses somebody.
-const LOOK_LATER: Duration = Duration::from_secs(5);
+/// Search interval until the node is operational.
+const STARTUP_SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Search interval afterwards, while a peer is missing.
+const DEGRADED_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What looks for others, and lets them find this node. Ends with the node.
+/// Searches for peers and announces this node. Stops with the node.
 pub(crate) struct Discovery;
 
 impl Discovery {
-    /// `is_network`: the node has a certificate with which nodes on other machines let it in.
+    /// `is_network`: the node has a certificate that nodes on other machines accept.
     pub(crate) fn begin(cluster: &Cluster, is_network: bool) {
         let addr = cluster.local_addr();
-        let here = here::Note::leave(cluster, addr);
-        let network = is_network.then(|| network::Announcement::begin(cluster, addr));
+        let here = address_file::AddressFile::create(cluster, addr);
+        let network = is_network.then(|| mdns::Announcement::begin(cluster, addr));
         let network = network.and_then(|begun| {
-            let failed = |error| tracing::warn!(%error, "other machines are not looked for by mDNS: name some with --join");
+            let failed = |error| tracing::warn!(%error, "cannot discover other machines by mDNS: pass their addresses with --join");
             begun.map_err(failed).ok()
         });
         let (watched, ended) = (cluster.watch(), cluster.ended());
         Environment::current().spawn(async move {
-            let look = look(watched, here, network);
+            let search = search(watched, here, network);
             tokio::select! {
-                () = look => {}
+                () = search => {}
                 () = ended => {}
             }
         });
     }
 }
 
-async fn look(
+async fn search(
     cluster: funk::extension::Watched,
-    here: Option<here::Note>,
-    network: Option<network::Announcement>,
+    here: Option<address_file::AddressFile>,
+    network: Option<mdns::Announcement>,
 ) {
     let environment = Environment::current();
     let mut said = Vec::new();
@@ -50,28 +50,28 @@ async fn look(
         let Some(cluster) = cluster.upgrade() else {
             return;
         };
-        if misses_somebody(&cluster) {
+        if is_peer_missing(&cluster) {
             let mut found: Vec<SocketAddr> = Vec::new();
-            found.extend(here.iter().flat_map(here::Note::others));
-            found.extend(network.iter().flat_map(network::Announcement::others));
+            found.extend(here.iter().flat_map(address_file::AddressFile::others));
+            found.extend(network.iter().flat_map(mdns::Announcement::others));
             found.sort_unstable();
             found.dedup();
             if found != said {
-                tracing::info!(node = %cluster.node_id(), ?found, "found nodes of the cluster, or places where they were");
+                tracing::info!(node = %cluster.node_id(), ?found, "found nodes of the cluster; some addresses may be stale");
                 cluster.look_at(found.clone());
                 said = found;
             }
         }
         let pause = match cluster.state() {
-            NodeState::Operational => LOOK_LATER,
-            _ => LOOK_EVERY,
+            NodeState::Operational => DEGRADED_SEARCH_INTERVAL,
+            _ => STARTUP_SEARCH_INTERVAL,
         };
         drop(cluster);
         environment.sleep(pause).await;
     }
 }
 
-fn misses_somebody(cluster: &Cluster) -> bool {
+fn is_peer_missing(cluster: &Cluster) -> bool {
     let members = cluster.members();
     cluster.state() != NodeState::Operational
         || members.len() < 2

@@ -1,6 +1,6 @@
-//! A page that shows the cluster: nodes, shards on their way, and why they moved. It only reads.
+//! A read-only page that shows the cluster's nodes, its shards, and why they moved.
 //!
-//! The page hears of the cluster by server-sent events, from the node that serves it. That asks all others.
+//! The node that serves the page queries all other nodes, and sends updates as server-sent events.
 
 mod view;
 
@@ -23,19 +23,20 @@ use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use http::{HeaderName, StatusCode};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-/// How often pages are told the news.
-const NEWS_EVERY: Duration = Duration::from_millis(500);
+/// How often pages get an update.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Pages that may be open at once.
 const MAX_PAGES: usize = 64;
-/// Nothing comes from elsewhere, and nothing that the cluster says can run. Other nodes are looked for when this one is gone.
+/// The page loads nothing from other origins, and cannot execute text from the cluster. It may connect to other nodes, to find
+/// one when its own is gone.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                       connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-/// Sites other than the page itself cannot send it.
+/// Prevents cross-site requests: other origins cannot send this header.
 const ACT_HEADER: HeaderName = HeaderName::from_static("x-funk-console");
 
-/// What a page shows, and what can be done there.
+/// The cluster that the page shows, and the actions that it offers.
 pub trait Stage: Send + Sync + 'static {
-    /// A node that can tell of the cluster; `None`: there is none at the moment.
+    /// A node that can report on the cluster; `None` if there is none at the moment.
     fn cluster(&self) -> Option<Cluster>;
 
     /// The names of buttons, for each node.
@@ -43,7 +44,7 @@ pub trait Stage: Send + Sync + 'static {
         BTreeMap::new()
     }
 
-    /// Somebody has pressed one of them.
+    /// Called when a user presses one of the buttons.
     fn act(&self, _node: &str, _act: &str) {}
 }
 
@@ -56,7 +57,7 @@ impl Stage for Cluster {
 struct Console {
     stage: Arc<dyn Stage>,
     pages: Arc<Semaphore>,
-    /// What all pages were told last, and when.
+    /// The latest update, which all pages share, and its time.
     latest: Mutex<(Time, Bytes)>,
 }
 
@@ -97,29 +98,29 @@ async fn live(State(console): State<Arc<Console>>) -> Response {
         (CONTENT_TYPE, "text/event-stream"),
         (CACHE_CONTROL, "no-store"),
     ];
-    (headers, Body::from_stream(news(console, page))).into_response()
+    (headers, Body::from_stream(updates(console, page))).into_response()
 }
 
-/// The news for one page, for as long as it is open.
-fn news(
+/// The updates for one page, for as long as it is open.
+fn updates(
     console: Arc<Console>,
     page: OwnedSemaphorePermit,
 ) -> impl futures_util::Stream<Item = Result<Bytes, Infallible>> {
     unfold(
         (console, page, false),
-        |(console, page, is_told)| async move {
+        |(console, page, has_sent)| async move {
             loop {
                 let cluster = console.stage.cluster();
                 let environment = match &cluster {
                     Some(cluster) => cluster.environment().clone(),
                     None => funk::runtime::Environment::current(),
                 };
-                if is_told || cluster.is_none() {
-                    environment.sleep(NEWS_EVERY).await;
+                if has_sent || cluster.is_none() {
+                    environment.sleep(UPDATE_INTERVAL).await;
                 }
                 if let Some(cluster) = console.stage.cluster() {
-                    let news = console.latest(&cluster).await;
-                    return Some((Ok(news), (console, page, true)));
+                    let update = console.latest(&cluster).await;
+                    return Some((Ok(update), (console, page, true)));
                 }
             }
         },
@@ -127,12 +128,12 @@ fn news(
 }
 
 impl Console {
-    /// The same for all pages: the nodes are asked once.
+    /// The latest update. It is cached, so that the nodes are queried once for all pages.
     async fn latest(&self, cluster: &Cluster) -> Bytes {
         let now = || cluster.environment().now();
         let mut latest = self.latest.lock().await;
-        let (at, news) = &*latest;
-        if news.is_empty() || now() >= *at + NEWS_EVERY / 2 || now() < *at {
+        let (at, update) = &*latest;
+        if update.is_empty() || now() >= *at + UPDATE_INTERVAL / 2 || now() < *at {
             let view = view::of(cluster, self.stage.acts()).await;
             let json = serde_json::to_string(&view).expect("text and numbers always encode");
             *latest = (now(), format!("data: {json}\n\n").into());

@@ -5,11 +5,11 @@ const still = matchMedia('(prefers-reduced-motion: reduce)');
 const dark = matchMedia('(prefers-color-scheme: dark)');
 
 /** Squares shown at most: beyond that, one stands for several shards. */
-const MOST_SQUARES = 4096;
+const MAX_SQUARES = 4096;
 /** How long a shard is on its way, in milliseconds. */
 const FLIGHT = 900;
 /** Silence after which another node is looked for. */
-const PATIENCE = 2500;
+const SILENCE_TIMEOUT = 2500;
 
 let view = null;
 let last = null;
@@ -47,7 +47,7 @@ function colour(worker, lift) {
   return `oklch(${light} 0.15 ${hue})`;
 }
 
-// What the nodes say.
+// Cards, details and history.
 
 function rate(of, nodes = view.nodes) {
   if (!last || view.at_ms <= last.at_ms) return null;
@@ -172,12 +172,12 @@ function draw_details() {
     ['State', is_gone(node) ? condition(node) : node.said],
     ['Role', node.role],
     ['Address', node.addr],
-    ['Run', node.boot],
+    ['Incarnation', node.boot],
     ['Shards', node.shards],
     ['Capacity', node.capacity],
     ['Lease left', is_gone(node) ? '–' : `${node.lease_left_ms} ms`],
     ['Served', node.traffic ? `${node.traffic.served} requests` : '–'],
-    ['Passed on', node.traffic ? `${node.traffic.forwarded} calls` : '–'],
+    ['Forwarded', node.traffic ? `${node.traffic.forwarded} calls` : '–'],
     ['Failed', node.traffic ? `${node.traffic.failed} calls` : '–'],
     ...(node.waits_for ? [['Waits for', node.waits_for]] : []),
     ...(node.warnings ?? []).map((warning) => ['Warning', warning]),
@@ -199,8 +199,8 @@ function draw_history() {
       make('span', '', item);
       make('small', '', item);
     }
-    const became = change.superseded ? 'replaced by the next change' : 'under way';
-    const took = change.took_ms === null ? became : `in force after ${change.took_ms} ms`;
+    const became = change.superseded ? 'replaced by the next change' : 'in progress';
+    const took = change.took_ms === null ? became : `committed after ${change.took_ms} ms`;
     const moved = change.moved === 1 ? '1 shard' : `${change.moved} shards`;
     text(item.firstChild, change.reason);
     text(item.lastChild, `${ago(change.at_ms)}: ${moved}, ${took}`);
@@ -240,7 +240,7 @@ function owners() {
 /** Gives each square its place on the card of its owner. */
 function place_squares() {
   const all = owners();
-  const each = Math.max(1, Math.ceil(all.length / MOST_SQUARES));
+  const each = Math.max(1, Math.ceil(all.length / MAX_SQUARES));
   byId('scale').hidden = each === 1;
   text(byId('scale'), `One square stands for ${each} shards.`);
   const shown = all.filter((_, shard) => shard % each === 0);
@@ -322,16 +322,16 @@ function paint() {
     const grown = flies ? 1 : 0;
     pen.fillRect(x - grown, y - grown, square.size - gap + 2 * grown, square.size - gap + 2 * grown);
   };
-  // Those on their way are above the others.
+  // Moving squares are drawn above the others.
   squares.filter((square) => !square.from).forEach(draw);
   squares.filter((square) => square.from).forEach(draw);
-  // For those who look by program.
+  // For tests.
   Object.assign(canvas.dataset, { flying, flown });
   painting = false;
   if (again) requestAnimationFrame(paint);
 }
 
-// Where it comes from.
+// Updates from the node.
 
 const source = new EventSource('console/live');
 source.addEventListener('message', (message) => {
@@ -346,7 +346,7 @@ source.addEventListener('message', (message) => {
 /** When the node that serves this page is gone, the page goes on with another one. */
 let looking = false;
 setInterval(async () => {
-  if (!view || looking || Date.now() - heard < PATIENCE) return;
+  if (!view || looking || Date.now() - heard < SILENCE_TIMEOUT) return;
   looking = true;
   byId('summary').className = 'bad';
   text(byId('summary'), `${view.node} does not answer. Looking for another node…`);

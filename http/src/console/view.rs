@@ -1,4 +1,4 @@
-//! What the page is told.
+//! The JSON object of one update to the page.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ const ENDPOINT: &str = "console";
 pub(super) struct View {
     at_ms: u64,
     cluster: String,
-    /// Who tells this.
+    /// The node that built this view.
     node: NodeId,
     leader: Option<NodeId>,
     term: Term,
@@ -69,7 +69,7 @@ struct Node {
     role: Role,
     /// By gossip.
     state: MemberState,
-    /// By its own word; `None`: it does not answer.
+    /// As the node itself reports it; `None` if it does not respond.
     said: Option<NodeState>,
     worker: Option<u16>,
     shards: usize,
@@ -132,7 +132,7 @@ pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static st
 }
 
 fn describe(member: &MemberStatus, said: Option<NodeStatus>, console: Option<String>) -> Node {
-    // A later run than the one that gossip knows is there all the same.
+    // A newer incarnation than the one that gossip knows counts as present too.
     let said = said.as_ref();
     Node {
         name: member.node.clone(),

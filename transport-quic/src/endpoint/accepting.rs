@@ -87,10 +87,10 @@ impl Endpoint {
         incoming: quinn::Incoming,
         _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     ) {
-        let (environment, span) = (self.tasks.environment(), self.config.connect_timeout);
+        let (environment, limit) = (self.tasks.environment(), self.config.connect_timeout);
         let remote = canonical(incoming.remote_address());
         // Started any later, it would likely be work for a peer that has given up.
-        let Some((_in_progress, mut worked)) = environment.timeout(span / 2, self.turn()).await
+        let Some((_in_progress, mut worked)) = environment.timeout(limit / 2, self.turn()).await
         else {
             return self.shed(incoming);
         };
@@ -103,12 +103,12 @@ impl Endpoint {
             self.answer(connecting, tls).await
         };
         let late = || {
-            let reason = format!("it did not introduce itself within {span:?}");
+            let reason = format!("it did not complete the handshake within {limit:?}");
             Err(Failure::Unreachable(reason))
         };
-        let answered = environment.timeout(span, answered).await;
+        let answered = environment.timeout(limit, answered).await;
         if let Err(failure) = answered.unwrap_or_else(late) {
-            self.note(remote, &failure);
+            self.record_failure(remote, &failure);
         }
     }
 

@@ -1,4 +1,4 @@
-//! How connections come about: dialling, answering, and who is admitted.
+//! Connection setup: dialling, accepting, and the checks that admit a peer.
 
 use super::*;
 
@@ -40,10 +40,10 @@ impl Endpoint {
         let environment = self.tasks.environment().clone();
         let attempt = environment.timeout(self.config.connect_timeout, self.try_dial(&to));
         let outcome = attempt.await.unwrap_or_else(|| {
-            let span = self.config.connect_timeout;
+            let limit = self.config.connect_timeout;
             let reason = self.small_mtus.reason(canonical(to.addr));
             Err(Failure::Unreachable(
-                reason.unwrap_or_else(|| format!("no answer within {span:?}")),
+                reason.unwrap_or_else(|| format!("no answer within {limit:?}")),
             ))
         });
         match outcome {
@@ -56,7 +56,7 @@ impl Endpoint {
                 self.flush(&link, queued);
             }
             Err(failure) => {
-                self.note(to.addr, &failure);
+                self.record_failure(to.addr, &failure);
                 let chance = environment.next_seed();
                 let error = to_error(&to, &failure);
                 let now = self.monotonic();
@@ -70,7 +70,7 @@ impl Endpoint {
         }
     }
 
-    /// Introduces itself to a peer that sends on a connection of an earlier run.
+    /// Dials a peer that still sends on a connection of an earlier incarnation.
     pub(super) fn dial_stray(self: &Arc<Self>, addr: SocketAddr) {
         let to = PeerAddr {
             node: None,
@@ -79,7 +79,7 @@ impl Endpoint {
         let start = {
             let now = self.monotonic();
             let mut state = self.state();
-            // Connected since: then the peer has learnt of this run.
+            // If it has connected since, the peer knows of this incarnation.
             let known = state.connections.find(&to).is_some();
             !known && matches!(state.dials.join(&to, now), Ok((_, true)))
         };
@@ -123,7 +123,7 @@ impl Endpoint {
                 theirs: theirs.instance,
             }));
         }
-        self.check_turn(&quic, &theirs, kind)
+        self.check_duplicate_name(&quic, &theirs, kind)
             .await
             .map_err(refused)?;
         let origin = Origin {
@@ -164,7 +164,7 @@ impl Endpoint {
             quic.closed().await;
             return Err(refusal.into());
         }
-        self.check_turn(&quic, &theirs, kind)
+        self.check_duplicate_name(&quic, &theirs, kind)
             .await
             .map_err(refused)?;
         let origin = Origin {
@@ -194,15 +194,15 @@ impl Endpoint {
         }
     }
 
-    /// Refuses a node of another cluster, before its name can displace anybody (rule B4).
+    /// Rejects a node of another cluster, before it can displace a node of the same name (rule B4).
     fn check_cluster(&self, theirs: &Hello, kind: PeerKind) -> Result<(), Refusal> {
         let cluster = theirs.cluster_id.filter(|_| kind == PeerKind::Node);
         let checked = self.gate.check(&theirs.instance.node, cluster);
         checked.map_err(Refusal::Foreign)
     }
 
-    /// Compares what the peer says of itself with its certificate and with us. Whether it is a node or a client
-    /// stands in the certificate alone. Also answers which version the two speak.
+    /// Checks the peer's hello against its certificate and this node. The certificate alone determines whether the peer is a node
+    /// or a client. Also returns the negotiated protocol version.
     fn check(
         &self,
         quic: &Connection,
@@ -246,7 +246,7 @@ impl Endpoint {
         Ok((kind, version))
     }
 
-    /// Takes up a connection, serves it from now on, and hands it to whoever waits for one.
+    /// Registers a connection, starts serving it, and passes it to all waiters.
     fn admit(
         self: &Arc<Self>,
         quic: &Connection,
@@ -287,10 +287,13 @@ impl Endpoint {
             let queued = state.dials.connected(&node, &at, &kept);
             (incoming, admitted, kept, queued)
         };
-        self.turns.accepted();
+        self.duplicate_names.accepted();
         debug!(peer = %link.peer.instance, %addr, dialed = origin.dialed_here, "connected");
         for old in admitted.replaced {
-            old.close(refusal::REPLACED, "a newer run of this node has connected");
+            old.close(
+                refusal::REPLACED,
+                "a newer incarnation of this node has connected",
+            );
         }
         if let Some(spare) = admitted.displaced {
             spare.close(refusal::SPARE, "another connection of this pair is kept");
@@ -303,7 +306,7 @@ impl Endpoint {
         Ok(kept)
     }
 
-    /// Takes up a client: nothing is ever opened towards it, and others of its name are none of its business.
+    /// Registers a client. Nothing is ever opened towards a client, and clients with the same name are independent.
     fn admit_client(self: &Arc<Self>, link: Arc<Link>) -> Result<Arc<Link>, Refusal> {
         let incoming = {
             let mut state = self.state();
@@ -319,8 +322,8 @@ impl Endpoint {
     }
 }
 
-/// A connection whose introduction is under way. Dropped before its end, it tells the peer that it was given up; quinn's
-/// own closing frame would look as if the node had gone.
+/// A connection whose hellos are being exchanged. If dropped early, it tells the peer that the attempt was abandoned; quinn's own
+/// close frame would look as if the node had stopped.
 struct Unfinished<'a>(Option<&'a Connection>);
 
 impl Unfinished<'_> {
@@ -334,7 +337,7 @@ impl Drop for Unfinished<'_> {
         if let Some(quic) = self.0 {
             // Without effect if it was closed for another reason.
             let code = VarInt::from_u32(refusal::GIVEN_UP);
-            quic.close(code, b"the introduction took too long");
+            quic.close(code, b"the handshake timed out");
         }
     }
 }
@@ -345,7 +348,7 @@ fn refuse(quic: &Connection, refusal: Refusal) -> Failure {
     refusal.into()
 }
 
-/// What the peer has shown: its certificate, and those between it and an authority.
+/// The peer's certificate, followed by any intermediate ones.
 pub(super) fn certificates(quic: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = quic
         .peer_identity()

@@ -1,13 +1,12 @@
-//! Credentials that change while the endpoint runs, and what is said when they end.
+//! Replacing credentials while the endpoint runs, and warnings about their expiry.
 
 use super::*;
 use crate::endpoint::connecting::certificates;
-use crate::term::Term;
+use crate::validity::ValidityPeriod;
 use crate::verifier::End;
 
-/// What is open on a connection whose peer is no longer trusted has so long to finish. The node reuses streams for five
-/// seconds.
-const UNTRUSTED_FOR: Duration = Duration::from_secs(10);
+/// How long open streams may continue on a connection whose peer is no longer trusted. The node reuses streams for five seconds.
+const UNTRUSTED_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Endpoint {
     /// Uses other credentials for all connections from now on.
@@ -32,16 +31,16 @@ impl Endpoint {
         self.state().tls.clone()
     }
 
-    /// After a connection was admitted: it may have been checked by credentials that were changed meanwhile, too late to
-    /// be among those that were looked through.
+    /// Called after a connection is admitted: it may have been verified with credentials that were replaced meanwhile, and have
+    /// missed the recheck of all connections.
     pub(super) fn check_again_if_changed(&self, checked_by: &Arc<Tls>) {
         if !Arc::ptr_eq(checked_by, &self.tls()) {
             self.changed.notify_one();
         }
     }
 
-    /// Makes anew what was dialled here, so that peers see the new certificate, and ends what is no longer trusted. Of two
-    /// connections that one side has dialled, both sides keep the later one; the other finishes what is open on it.
+    /// Redials the connections that this side opened, so that peers see the new certificate, and closes those that are no longer
+    /// trusted. Of two connections that one side has dialled, both sides keep the later one; open streams finish on the other.
     pub(super) fn renew_connections(self: &Arc<Self>) {
         let dialed: Vec<_> = {
             let state = self.state();
@@ -64,7 +63,7 @@ impl Endpoint {
         let environment = self.tasks.environment().clone();
         let endpoint = Arc::downgrade(self);
         self.tasks.spawn(async move {
-            environment.sleep(UNTRUSTED_FOR).await;
+            environment.sleep(UNTRUSTED_GRACE_PERIOD).await;
             if let Some(endpoint) = endpoint.upgrade() {
                 endpoint.close_untrusted();
             }
@@ -86,11 +85,13 @@ impl Endpoint {
         }
     }
 
-    /// What is to be said about the ends of certificates, refused connections and the socket.
+    /// Warnings about expiring certificates, refused connections and the socket.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let (tls, now) = (self.tls(), self.time_of_day());
-        let terms = tls.credentials.terms.iter();
-        let mut warnings: Vec<_> = terms.filter_map(|term| term.warning_at(now)).collect();
+        let periods = tls.credentials.periods.iter();
+        let mut warnings: Vec<_> = periods
+            .filter_map(|period| period.warning_at(now))
+            .collect();
         warnings.extend(self.state().refusals.warnings(self.monotonic()));
         warnings.extend(self.small_mtus.warning());
         warnings.extend(
@@ -110,16 +111,16 @@ impl Endpoint {
                 return;
             }
             let tls = state.tls.clone();
-            let warned = |term: &&Term| term.warning_at(now).is_some();
-            let pauses = tls.credentials.terms.iter().filter(warned);
-            let Some(pause) = pauses.map(|term| term.pause_at(now)).min() else {
+            let warned = |period: &&ValidityPeriod| period.warning_at(now).is_some();
+            let pauses = tls.credentials.periods.iter().filter(warned);
+            let Some(pause) = pauses.map(|period| period.warning_interval_at(now)).min() else {
                 return;
             };
             state.warn_from = now.saturating_add_unsigned(pause.as_secs());
             tls
         };
-        for term in &tls.credentials.terms {
-            if let Some(warning) = term.warning_at(now) {
+        for period in &tls.credentials.periods {
+            if let Some(warning) = period.warning_at(now) {
                 warn!(local = %self.local.instance, "{warning}");
             }
         }
@@ -132,8 +133,7 @@ impl Endpoint {
     }
 }
 
-/// Whether the certificate that the peer showed is of an authority that is trusted now. That it has ended since is no reason
-/// to end the connection.
+/// Whether a currently trusted CA issued the peer's certificate. Expiry since the handshake does not close the connection.
 fn is_trusted(tls: &Tls, link: &Link) -> bool {
     let chain = certificates(&link.quic);
     let verifier = &tls.credentials.verifier;
@@ -143,6 +143,6 @@ fn is_trusted(tls: &Tls, link: &Link) -> bool {
     };
     let shown = chain
         .first()
-        .and_then(|one| Term::of(one, &*verifier.mapping));
-    shown.is_some_and(|term| verifier.verify(end, &chain, term.last_moment()).is_ok())
+        .and_then(|one| ValidityPeriod::of(one, &*verifier.mapping));
+    shown.is_some_and(|period| verifier.verify(end, &chain, period.last_moment()).is_ok())
 }

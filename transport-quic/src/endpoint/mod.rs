@@ -1,13 +1,13 @@
-//! A transport that runs: it accepts and dials, keeps the tables, and passes on what arrives.
+//! A running transport: it accepts and dials connections, keeps their tables, and delivers what arrives.
 
 mod accepting;
+mod address_change;
 mod connecting;
 mod credentials;
-mod moving;
+mod duplicate_names;
+mod maintenance;
 mod receiving;
 mod refusals;
-mod turns;
-mod upkeep;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -41,8 +41,8 @@ use crate::socket::Switch;
 use crate::tls::{self, Tls};
 use crate::unknown_senders::UnknownSenders;
 use accepting::Handshakes;
+use duplicate_names::DuplicateNames;
 use refusals::Refusals;
-use turns::Turns;
 
 /// What arrived and was not yet taken by the node: streams wait beyond it, datagrams are dropped.
 const INCOMING_QUEUE: usize = 4_096;
@@ -72,21 +72,21 @@ pub(crate) struct Endpoint {
     handshakes: Handshakes,
     small_mtus: Arc<SmallMtus>,
     capped_buffers: Option<Arc<CappedBuffers>>,
-    /// The credentials have changed, and the connections have not been looked through since.
+    /// The credentials have changed, and the connections have not been rechecked since.
     changed: Arc<Notify>,
-    turns: Turns,
+    duplicate_names: DuplicateNames,
 }
 
 #[derive(Debug)]
 struct State {
     /// For new connections, in both directions.
     tls: Arc<Tls>,
-    /// Time of day, in seconds since 1970, before which no certificate's end is logged again.
+    /// Seconds since 1970 before which no expiry warning is logged again.
     warn_from: i64,
     /// Given to the tasks of each connection; the node sees its end when all are gone.
     incoming: Option<mpsc::Sender<Incoming>>,
     connections: Connections<Link>,
-    /// Those of clients: each stands for itself, whatever its name.
+    /// Connections of clients, each independent of the others, whatever its name.
     clients: Vec<Arc<Link>>,
     dials: Dials<Link>,
     refusals: Refusals,
@@ -189,15 +189,15 @@ impl Endpoint {
             small_mtus,
             capped_buffers,
             changed: Arc::default(),
-            turns: Turns::default(),
+            duplicate_names: DuplicateNames::default(),
         });
         endpoint.log_warnings();
         if endpoint.switch.is_some() {
             endpoint.tasks.spawn(endpoint.clone().accept());
         }
-        endpoint.tasks.spawn(upkeep::keep_up(&endpoint));
+        endpoint.tasks.spawn(maintenance::maintain(&endpoint));
         if endpoint.own.is_followed() {
-            endpoint.tasks.spawn(moving::follow(&endpoint));
+            endpoint.tasks.spawn(address_change::follow(&endpoint));
         }
         let unknown_senders = dial_unknown(Arc::downgrade(&endpoint), stray_senders);
         endpoint.tasks.spawn(unknown_senders);
@@ -265,12 +265,12 @@ impl Endpoint {
         })
     }
 
-    /// Closes all connections, waits until peers were told, and ends.
+    /// Closes all connections, waits until peers were notified, and stops.
     pub(crate) async fn close(&self) {
         if self.closed.swap(true, Ordering::SeqCst) {
             return;
         }
-        self.say_goodbye();
+        self.send_close_frames();
         if self.switch.is_some() {
             let environment = self.tasks.environment().clone();
             let told = environment.timeout(CLOSE_TIMEOUT, self.quic.wait_idle());
@@ -285,24 +285,24 @@ impl Endpoint {
         self.end();
     }
 
-    /// Tells peers without waiting, when nobody is left who could wait.
+    /// Notifies peers without waiting, for callers that cannot wait.
     pub(crate) fn abandon(&self) {
         if !self.closed.swap(true, Ordering::SeqCst) {
-            self.say_goodbye();
+            self.send_close_frames();
         }
     }
 
-    fn say_goodbye(&self) {
+    fn send_close_frames(&self) {
         let reason = "the node is stopping";
         {
             let state = self.state();
             let links = state.connections.iter().chain(&state.clients);
-            links.for_each(|link| link.close(refusal::GOODBYE, reason));
+            links.for_each(|link| link.close(refusal::STOPPING, reason));
         }
         // A shared port tells the peers by itself, as long as there are other clients, or the runtime lives.
         if self.switch.is_some() {
-            // Those as well that have not introduced themselves.
-            let code = VarInt::from_u32(refusal::GOODBYE);
+            // Includes connections that have not exchanged hellos yet.
+            let code = VarInt::from_u32(refusal::STOPPING);
             self.quic.close(code, reason.as_bytes());
         }
     }
@@ -389,23 +389,23 @@ impl Endpoint {
     }
 
     /// Counts and logs why a connection did not come about.
-    fn note(self: &Arc<Self>, addr: SocketAddr, failure: &Failure) {
+    fn record_failure(self: &Arc<Self>, addr: SocketAddr, failure: &Failure) {
         let reason = match failure {
             Failure::Refused(reason) => reason,
             Failure::NameTaken(reason) => {
-                self.turns.refused();
+                self.duplicate_names.refused();
                 reason
             }
             Failure::GivesWay(reason) => {
-                self.turns.replaces(addr);
+                self.duplicate_names.replaces(addr);
                 reason
             }
-            Failure::NewerNamesake(reason) => {
+            Failure::NewerDuplicate(reason) => {
                 self.met_newer();
                 reason
             }
             Failure::Superseded { reason, by } => {
-                self.tell_superseded(*by);
+                self.notify_superseded(*by);
                 reason
             }
             Failure::Malformed(reason) => {
@@ -422,14 +422,14 @@ impl Endpoint {
         }
     }
 
-    fn tell_superseded(&self, by: Option<BootId>) {
+    fn notify_superseded(&self, by: Option<BootId>) {
         if let Some(incoming) = self.state().incoming.clone() {
             // With a full queue it is told again at the next attempt.
             let _ = incoming.try_send(Incoming::Superseded { by });
         }
     }
 
-    fn note_end(self: &Arc<Self>, link: &Link, end: &ConnectionError) {
+    fn record_close(self: &Arc<Self>, link: &Link, end: &ConnectionError) {
         let (peer, addr) = (&link.peer.instance, link.peer.addr);
         if link.peer.kind == PeerKind::Node && refusal::is_peers_close(end) {
             self.counters.add_closed_by_peer();
@@ -437,10 +437,10 @@ impl Endpoint {
         match Failure::from(end) {
             failure @ (Failure::Refused(_)
             | Failure::NameTaken(_)
-            | Failure::NewerNamesake(_)
+            | Failure::NewerDuplicate(_)
             | Failure::GivesWay(_)
             | Failure::Malformed(_)
-            | Failure::Superseded { .. }) => self.note(addr, &failure),
+            | Failure::Superseded { .. }) => self.record_failure(addr, &failure),
             Failure::Unreachable(reason) => debug!(%peer, %addr, reason, "connection ended"),
             Failure::Myself => {}
         }
@@ -462,7 +462,7 @@ fn to_error(to: &PeerAddr, failure: &Failure) -> TransportError {
     match failure.clone() {
         Failure::Refused(reason)
         | Failure::NameTaken(reason)
-        | Failure::NewerNamesake(reason)
+        | Failure::NewerDuplicate(reason)
         | Failure::GivesWay(reason)
         | Failure::Malformed(reason)
         | Failure::Superseded { reason, .. } => TransportError::Refused { addr, reason },

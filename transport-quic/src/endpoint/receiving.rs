@@ -1,4 +1,4 @@
-//! What arrives on connections, on its way to the node.
+//! Delivers incoming datagrams and streams to the node.
 
 use super::*;
 use crate::config::STREAMS_OF_A_BUSY_PEER;
@@ -45,7 +45,7 @@ impl Endpoint {
                 state.clients.retain(|other| !Arc::ptr_eq(other, &link));
             }
         }
-        self.note_end(&link, &end);
+        self.record_close(&link, &end);
     }
 
     /// A datagram that did not fit into a packet.

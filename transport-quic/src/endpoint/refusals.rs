@@ -1,4 +1,4 @@
-//! Who has lately refused this node, or was refused by it: what the status says when nobody seems to answer.
+//! Recently refused connections, in either direction. The status shows them to explain why peers seem unreachable.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::refusal::Failure;
 
-/// How long a refusal is shown. Whoever matters is dialled again sooner.
+/// How long a refusal is shown. Peers that matter are redialled sooner.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 /// Addresses that are remembered; more would only repeat the reason.
 const MAX_REMEMBERED: usize = 5;
@@ -19,7 +19,7 @@ impl Refusals {
     pub(super) fn failed(&mut self, addr: SocketAddr, failure: &Failure, now: Duration) {
         let (Failure::Refused(reason)
         | Failure::NameTaken(reason)
-        | Failure::NewerNamesake(reason)
+        | Failure::NewerDuplicate(reason)
         | Failure::Malformed(reason)) = failure
         else {
             return;

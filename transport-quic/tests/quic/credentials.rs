@@ -279,7 +279,7 @@ async fn a_certificate_that_ends_soon_is_in_the_log_and_among_the_warnings() {
         read(&authority, &issued).unwrap()
     };
     let ending = node("ending", credentials("ending", 2049));
-    let expected = "the certificate of node `ending` ends on 2049-01-01 00:00 UTC; \
+    let expected = "the certificate of node `ending` expires on 2049-01-01 00:00 UTC; \
                     issue a new one with `funk ca issue DIR ending --force`";
     assert_eq!(ending.transport.warnings(), [expected]);
     warned(&["local=ending/1", expected]).await;
@@ -297,7 +297,7 @@ async fn a_certificate_that_ends_soon_is_in_the_log_and_among_the_warnings() {
     let warnings = issued.transport.warnings();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
-        warnings[0].contains("the authority `funk certificate authority` ends on 2049-01-01"),
+        warnings[0].contains("the authority `funk certificate authority` expires on 2049-01-01"),
         "{warnings:?}"
     );
 }

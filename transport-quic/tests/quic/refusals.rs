@@ -50,7 +50,7 @@ async fn an_expired_certificate_is_refused_in_either_role() {
     let mut n1 = Node::start(&authority, "n1", 1);
     let raw = Raw::new(Some(&expired(&authority, "n2")), Behaviour::default());
     // Each side names the certificate, and says when it ended and what to do.
-    let ended = "the certificate of node `n2` ended on 2002-01-01 00:00 UTC; \
+    let ended = "the certificate of node `n2` expired on 2002-01-01 00:00 UTC; \
                  issue a new one with `funk ca issue DIR n2 --force`";
     let told = raw.rejected(n1.addr(), &hello("test", "n2", 1, 1)).await;
     assert!(told.contains(ended), "{told}");
@@ -255,7 +255,7 @@ async fn unreadable_introductions_are_refused_and_counted_as_malformed() {
     let reason = raw.rejected(n1.addr(), &just_over).await;
     assert!(reason.contains("has 513 bytes"), "{reason}");
     let reason = raw.rejected(n1.addr(), b"\0\x08garbage!").await;
-    assert!(reason.contains("introduction"), "{reason}");
+    assert!(reason.contains("handshake message"), "{reason}");
     eventually(|| n1.counters().malformed == 3 && n1.counters().refused == 3).await;
 
     let to = raw.to("n2");
@@ -420,7 +420,10 @@ async fn an_older_run_is_refused() {
     newer.exchange(&mut n1).await;
     let mut older = Node::start(&authority, "n2", 7);
     let reason = refusal(older.open(&n1.to()).await);
-    assert!(reason.contains("n2/7 is an old run: run 8"), "{reason}");
+    assert!(
+        reason.contains("n2/7 is an old incarnation: incarnation 8"),
+        "{reason}"
+    );
     eventually(|| n1.counters().refused == 1 && older.counters().refused == 1).await;
     superseded(&mut older).await;
     newer.exchange(&mut n1).await;
@@ -435,7 +438,7 @@ async fn a_run_whose_successor_connects_is_told() {
     let newer = Node::start(&authority, "n2", 8);
     newer.exchange(&mut n1).await;
     superseded(&mut older).await;
-    warned(&["local=n2/7", "a newer run of this node"]).await;
+    warned(&["local=n2/7", "a newer incarnation of this node"]).await;
 }
 
 #[tokio::test]

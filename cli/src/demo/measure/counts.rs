@@ -1,4 +1,4 @@
-//! What the callers know about each counter, and what the counters may therefore say.
+//! Checks the counters' values against the increments that callers sent and had acknowledged.
 //!
 //! At the end `acked <= value <= acked + ambiguous` must hold for each key. While the run goes on a get must answer at
 //! least what was acknowledged before it was sent, and at most what had been sent until it was answered.

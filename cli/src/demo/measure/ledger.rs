@@ -1,8 +1,8 @@
-//! Who held which shard, when, and who answered for it: the judge of safe ownership.
+//! Checks exclusive ownership: records which node held each shard when, and which responded for it.
 //!
-//! Every request enters here with its guard and leaves when the guard is released. Times are taken under the
-//! shard's lock, so that what the ledger says happened in an order did. An interval begins when the service gets
-//! the guard, which is a little after it was given: what is counted as an overlap certainly was one.
+//! Every request is entered with its guard, and removed when the guard is released. Times are taken under the shard's lock, so
+//! the recorded order is the real one. An interval begins when the service receives the guard, slightly after it was issued, so
+//! every overlap that is counted was a real one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -18,7 +18,7 @@ const MAX_FINDINGS: usize = 8;
 
 /// What the ledger asks of a guard.
 pub(crate) trait Lease: Send + Sync + 'static {
-    /// Until when it holds, following renewals; `None`: it has lapsed, for good.
+    /// When it expires, including renewals; `None` if it has expired, which is final.
     fn valid_until(&self) -> Option<Time>;
 }
 
@@ -93,7 +93,7 @@ impl Ledger {
         {
             let mut record = self.record(shard);
             let at = now();
-            // A guard that has lapsed by now proves nothing about anybody.
+            // A guard that has already expired proves nothing.
             if lease.valid_until().is_some() {
                 self.compare(&mut record, (id, owner), shard, at);
                 if record
@@ -155,7 +155,7 @@ impl Ledger {
             if a != id && b != id {
                 return true;
             }
-            // If a guard lapsed first this is a little too long, and an overlap of no length is still one.
+            // If a guard expired first this is slightly too long. An overlap of zero length still counts.
             ended += at.since(overlap.since).max(Duration::from_nanos(1));
             false
         });
@@ -214,8 +214,8 @@ impl<L: Lease> Held<L> {
         &self.lease
     }
 
-    /// To be called at the moment at which an answer has been computed from local state. `false`: the guard has lapsed
-    /// meanwhile, and the answer must not be given.
+    /// Call this when a response has been computed from local state. `false`: the guard has expired meanwhile, and the response
+    /// must not be sent.
     ///
     /// An answer is wrong if its guard still claims to hold although another owner was seen with a higher token (or
     /// with the same one).

@@ -1,4 +1,4 @@
-//! The machine's own stalls: a bare thread that wants to wake every millisecond, and how late it came.
+//! Measures stalls of the machine itself, with a thread that sleeps for a millisecond at a time and records how late it wakes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! What the demo measures, outside the library: by a clock and a ledger of its own.
+//! The demo's measurements, which use their own clock and ledger instead of trusting the library.
 
 pub(crate) mod counts;
 pub(crate) mod histogram;
@@ -19,7 +19,7 @@ pub(crate) fn now() -> Time {
     ENVIRONMENT.get_or_init(Environment::system).now()
 }
 
-/// A span in milliseconds with microseconds after the point; what is not zero is never rounded to zero.
+/// A duration in milliseconds, to the microsecond. A non-zero duration is never rounded to zero.
 pub(crate) fn milliseconds(span: Duration) -> f64 {
     span.as_nanos().div_ceil(1_000) as f64 / 1e3
 }

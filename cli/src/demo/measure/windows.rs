@@ -1,6 +1,6 @@
-//! What requests felt around each fault.
+//! Stalls of requests in a time window around each fault.
 //!
-//! The stall of a `get` is its latency: the time from when it was sent (or from the fault, if it was under way
+//! The stall of a `get` is its latency: the time from when it was sent (or from the fault, if it was in flight
 //! by then) until it was answered. The stall of a set of shards around a fault is the longest among all gets on them
 //! that were in flight at some moment of the fault's window. The log's stall is the longest time between two
 //! increments that were acknowledged one after the other.
@@ -43,7 +43,7 @@ impl Window {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowId(usize);
 
-/// What was felt in a window.
+/// The stalls in one window.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Stalls {
     /// Longest get on a shard that moved; `None`: there was none.

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Places and ports that this program has given out: its tests run side by side.
-static PLACES: AtomicU32 = AtomicU32::new(0);
+/// Directories and ports that this program has given out: its tests run side by side.
+static DIRS_TAKEN: AtomicU32 = AtomicU32::new(0);
 static PORTS_TAKEN: AtomicU32 = AtomicU32::new(0);
 
 /// Ports below those that systems give to clients: nobody takes a node's port while it is down.
@@ -15,15 +15,15 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 const PORTS_EACH: u32 = 256;
 
 /// A folder that is kept if the test fails.
-pub(crate) struct Place {
+pub(crate) struct TestDir {
     folder: PathBuf,
     processes: Cell<u32>,
     way: Vec<String>,
 }
 
-impl Place {
+impl TestDir {
     pub(crate) fn new(test: &str) -> Self {
-        let number = PLACES.fetch_add(1, Ordering::Relaxed);
+        let number = DIRS_TAKEN.fetch_add(1, Ordering::Relaxed);
         let id = std::process::id();
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{id}-{number}"));
         std::fs::create_dir_all(&folder)
@@ -75,7 +75,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TestDir {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("what the processes printed is in {}", self.folder.display());

@@ -1,4 +1,4 @@
-//! Who is there, and who owns what.
+//! `funk ctl nodes`, `endpoints`, `shards` and `shard`: membership and ownership.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use funk::key::shard_of;
 use funk::{MapChange, NodeId, ShardId};
 use serde_json::json;
 
-use super::{Asking, age, json};
+use super::{CommonArgs, age, json};
 use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "\
@@ -15,12 +15,11 @@ Examples:
   funk ctl shard cart-17
   funk ctl shard --id 493 --json
 
-A shard may have moved so long ago that the node that is asked has forgotten it: it remembers the last 1,000 changes since its own
-start.
+The time and reason of a move may be missing: a node remembers only the last 1,000 changes since its own start.
 
 With --json, `since_ms` is when the owner got the shard, in milliseconds since 1970.
 
-Exit status: 0 there is such a shard; 1 there is none, or no node answered; 2 invalid arguments.";
+Exit status: 0 there is such a shard; 1 there is none, or no node responded; 2 invalid arguments.";
 
 /// Arguments of `funk ctl shard`.
 #[derive(Args, Clone, Debug)]
@@ -32,13 +31,13 @@ pub(super) struct ShardArgs {
     #[arg(long, value_name = "SHARD", conflicts_with = "key")]
     id: Option<u32>,
     #[command(flatten)]
-    asking: Asking,
+    common: CommonArgs,
 }
 
-pub(super) async fn nodes(asking: &Asking) -> Result<String, Failure> {
-    let asked = asking.ask(async |client, addr| client.status(addr).await);
+pub(super) async fn nodes(common: &CommonArgs) -> Result<String, Failure> {
+    let asked = common.ask(async |client, addr| client.status(addr).await);
     let status = asked.await?;
-    if asking.json {
+    if common.json {
         let line = |member| {
             let mut line = json!(member);
             line["cluster_fault_tolerance"] = json!(status.fault_tolerance);
@@ -55,30 +54,30 @@ pub(super) async fn nodes(asking: &Asking) -> Result<String, Failure> {
     Ok(out)
 }
 
-pub(super) async fn endpoints(asking: &Asking, filter: &str) -> Result<String, Failure> {
-    let asked = asking.ask(async |client, addr| client.status(addr).await);
+pub(super) async fn endpoints(common: &CommonArgs, filter: &str) -> Result<String, Failure> {
+    let asked = common.ask(async |client, addr| client.status(addr).await);
     let endpoints = asked.await?.endpoints;
     let wanted = endpoints.iter().filter(|(name, _)| name.contains(filter));
     let lines = wanted.flat_map(|(name, nodes)| {
-        nodes.iter().map(move |(node, value)| match asking.json {
+        nodes.iter().map(move |(node, value)| match common.json {
             true => json(&json!({ "endpoint": name, "node": node, "value": value })),
             false => format!("{name:<24} {:<16} {value}\n", node.as_str()),
         })
     });
     let text: String = lines.collect();
-    Ok(match text.is_empty() && !asking.json {
+    Ok(match text.is_empty() && !common.json {
         true => "no node offers such an endpoint\n".to_owned(),
         false => text,
     })
 }
 
-pub(super) async fn shards(asking: &Asking, node: Option<&NodeId>) -> Result<String, Failure> {
-    let asked = asking.ask(async |client, addr| client.shard_map(addr).await);
+pub(super) async fn shards(common: &CommonArgs, node: Option<&NodeId>) -> Result<String, Failure> {
+    let asked = common.ask(async |client, addr| client.shard_map(addr).await);
     let map = asked.await?;
     if let Some(node) = node
         && map.member(node).is_none()
     {
-        let asked = asking.ask(async |client, addr| client.status(addr).await);
+        let asked = common.ask(async |client, addr| client.status(addr).await);
         if asked
             .await?
             .members
@@ -96,7 +95,7 @@ pub(super) async fn shards(asking: &Asking, node: Option<&NodeId>) -> Result<Str
             continue;
         }
         let epoch = map.epoch(shard);
-        out += &match asking.json {
+        out += &match common.json {
             true => json(&json!({ "shard": shard, "owner": owner, "epoch": epoch })),
             false => {
                 let owner = owner.map_or("nobody", |owner| owner.as_str());
@@ -108,7 +107,7 @@ pub(super) async fn shards(asking: &Asking, node: Option<&NodeId>) -> Result<Str
 }
 
 pub(super) async fn shard(arguments: &ShardArgs) -> Result<String, Failure> {
-    let asked = arguments.asking.ask(async |client, addr| {
+    let asked = arguments.common.ask(async |client, addr| {
         let map = client.shard_map(addr).await?;
         let status = client.status(addr).await?;
         Ok((map, status, client.history(addr).await?))
@@ -133,7 +132,7 @@ pub(super) async fn shard(arguments: &ShardArgs) -> Result<String, Failure> {
         .find(|member| Some(&member.node) == owner)
         .map(|member| member.addr);
     let came = last_move(&history, shard);
-    if arguments.asking.json {
+    if arguments.common.json {
         let (from, since_ms, reason) = match came {
             Some((change, from)) => (from, Some(change.at_ms), Some(&change.reason)),
             None => (None, None, None),

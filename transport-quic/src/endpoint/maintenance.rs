@@ -1,14 +1,14 @@
-//! What a running endpoint does from time to time.
+//! The periodic maintenance of an endpoint: keep-alive probes and rechecks of credentials.
 
 use super::*;
 
 /// Connections that are probed in one round only to keep them open for gossip. In larger clusters the others are made anew.
 const MAX_KEPT_WARM: usize = 64;
 
-/// Keeps connections alive on which streams are open but silent: an answer may take longer than the idle timeout. Looks
-/// through all of them when the credentials have changed. Holds no endpoint while it waits, so that one that was dropped
-/// can go.
-pub(super) fn keep_up(endpoint: &Arc<Endpoint>) -> impl Future<Output = ()> + use<> {
+/// Keeps connections with open but silent streams alive: a response may take longer than the idle timeout. Rechecks all
+/// connections when the credentials have changed. Holds no reference to the endpoint while it sleeps, so that the endpoint can be
+/// dropped.
+pub(super) fn maintain(endpoint: &Arc<Endpoint>) -> impl Future<Output = ()> + use<> {
     let (environment, period) = (
         endpoint.tasks.environment().clone(),
         endpoint.config.idle() / 3,

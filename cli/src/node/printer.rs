@@ -1,4 +1,4 @@
-//! What happens on a node, a line each: for people, or as JSON for programs.
+//! Prints a node's events, one per line, as text or as JSON.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,12 +23,12 @@ pub(super) enum End {
 }
 
 /// Writes to standard output, without ever waiting for it.
-pub(crate) struct Lines {
+pub(crate) struct Printer {
     json: bool,
     queue: Arc<Queue>,
 }
 
-impl Lines {
+impl Printer {
     pub(super) fn new(json: bool) -> io::Result<Self> {
         let queue = output::queue_stdout(move |count| notice_line(json, &Notice::Missed(count)))?;
         Ok(Self { json, queue })
@@ -39,17 +39,17 @@ impl Lines {
         self.write(
             "listening",
             json!({"addr": addr.to_string(), "node": node, "boot": boot, "cluster": cluster.to_string()}),
-            || format!("node {node} of cluster {cluster} listens on {addr} (run {boot})"),
+            || format!("node {node} of cluster {cluster} listens on {addr} (incarnation {boot})"),
         );
     }
 
-    pub(super) fn leaving(&self, within: Duration) {
+    pub(super) fn leaving(&self, timeout: Duration) {
         self.write(
             "leaving",
-            json!({"within_ms": within.as_millis() as u64}),
+            json!({"within_ms": timeout.as_millis() as u64}),
             || {
                 format!(
-                    "leaving the cluster, within {within:?}; a second signal stops the node at once"
+                    "leaving the cluster, within {timeout:?}; a second signal stops the node at once"
                 )
             },
         );
@@ -69,14 +69,14 @@ impl Lines {
         });
     }
 
-    /// What the service put down.
+    /// The service has released this many shards.
     pub(super) fn released(&self, shards: usize) {
         self.write("shards_released", json!({"count": shards}), || {
             format!("shards released: {shards}")
         });
     }
 
-    /// What the node holds is in this directory.
+    /// The node's log and state were saved to this directory.
     pub(super) fn saved(&self, dir: &Path) {
         let dir = dir.display().to_string();
         self.write("saved", json!({"dir": dir}), || {

@@ -1,32 +1,32 @@
-//! Where something is on the network, as people write it.
+//! Network addresses as users write them.
 
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 
 use crate::error::SetupError;
 
-/// Where a node is: an address, or the name of a host and a port.
+/// A socket address, or a host name with a port.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum HostPort {
     /// `ADDRESS:PORT`
     Address(SocketAddr),
     /// `HOST:PORT`
     Name(String),
 }
 
-/// Reads it.
-pub fn place(text: &str) -> Result<Place, String> {
+/// Parses `ADDRESS:PORT` or `HOST:PORT`.
+pub fn host_port(text: &str) -> Result<HostPort, String> {
     let text = text.trim();
     if let Ok(addr) = text.parse() {
-        return Ok(Place::Address(addr));
+        return Ok(HostPort::Address(addr));
     }
     let is_name = text.rsplit_once(':').is_some_and(|(host, port)| {
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-        // One of digits alone is an address that was mistyped.
+        // A host of only digits and dots is a mistyped address.
         let is_number = host.chars().all(|c| c.is_ascii_digit() || c == '.');
         host.chars().all(fits) && !is_number && port.parse::<u16>().is_ok()
     });
     if is_name {
-        return Ok(Place::Name(text.to_owned()));
+        return Ok(HostPort::Name(text.to_owned()));
     }
     Err(
         "expected an address or the name of a host, with a port: 127.0.0.1:7401, [::1]:7401 or n1.example.com:7401"
@@ -34,15 +34,15 @@ pub fn place(text: &str) -> Result<Place, String> {
     )
 }
 
-/// The same, or a port of this machine alone.
-pub fn place_or_port(text: &str) -> Result<Place, String> {
+/// Like [`host_port`], but also accepts a port alone, which means the loopback address.
+pub fn host_port_or_port(text: &str) -> Result<HostPort, String> {
     match text.trim().parse::<u16>() {
-        Ok(port) => Ok(Place::Address((Ipv4Addr::LOCALHOST, port).into())),
-        Err(_) => place(text),
+        Ok(port) => Ok(HostPort::Address((Ipv4Addr::LOCALHOST, port).into())),
+        Err(_) => host_port(text),
     }
 }
 
-impl Place {
+impl HostPort {
     /// The name of a host, if it is one.
     pub fn name(&self) -> Option<&str> {
         match self {
@@ -51,7 +51,7 @@ impl Place {
         }
     }
 
-    /// All addresses behind it, at least one.
+    /// Resolves it to at least one address. `argument` names the flag in errors.
     pub fn addresses(&self, argument: &str) -> Result<Vec<SocketAddr>, SetupError> {
         let name = match self {
             Self::Address(addr) => return Ok(vec![*addr]),
@@ -77,13 +77,13 @@ mod tests {
 
     #[test]
     fn a_node_is_named_by_its_address_or_its_host() {
-        let addr = |text: &str| Ok(Place::Address(text.parse().unwrap()));
-        assert_eq!(place(" 127.0.0.1:7401 "), addr("127.0.0.1:7401"));
-        assert_eq!(place("[::1]:7401"), addr("[::1]:7401"));
-        assert_eq!(place_or_port("8080"), addr("127.0.0.1:8080"));
-        assert_eq!(place_or_port("[::]:8080"), addr("[::]:8080"));
+        let addr = |text: &str| Ok(HostPort::Address(text.parse().unwrap()));
+        assert_eq!(host_port(" 127.0.0.1:7401 "), addr("127.0.0.1:7401"));
+        assert_eq!(host_port("[::1]:7401"), addr("[::1]:7401"));
+        assert_eq!(host_port_or_port("8080"), addr("127.0.0.1:8080"));
+        assert_eq!(host_port_or_port("[::]:8080"), addr("[::]:8080"));
         for name in ["localhost:7401", "n1.example.com:7401", "funk_1:0"] {
-            assert_eq!(place(name), Ok(Place::Name(name.to_owned())));
+            assert_eq!(host_port(name), Ok(HostPort::Name(name.to_owned())));
         }
         for wrong in [
             "",
@@ -96,7 +96,7 @@ mod tests {
             "a b:1",
             "http://n1:7401",
         ] {
-            assert!(place(wrong).is_err(), "{wrong}");
+            assert!(host_port(wrong).is_err(), "{wrong}");
         }
     }
 }

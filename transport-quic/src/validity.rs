@@ -1,4 +1,4 @@
-//! From when until when certificates are valid, and what is said when one ends.
+//! The validity periods of certificates, and warnings about their expiry.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 use crate::holder::Holder;
 use crate::names::{DnsSuffixes, NameMapping};
 
-/// A warning comes when so much of the lifetime is left: one part of three.
+/// Warnings begin when a third of the lifetime is left.
 const WARNED_PART: i64 = 3;
-/// Between two warnings of one certificate, at most and at least.
+/// The longest and the shortest interval between two warnings about one certificate.
 const DAY: Duration = Duration::from_secs(86_400);
 const MINUTE: Duration = Duration::from_secs(60);
-/// The same once it has ended.
+/// The interval once it has expired.
 const HOUR: Duration = Duration::from_secs(3_600);
-/// Characters of a name that somebody else has written.
+/// Most characters shown of an untrusted name.
 const MAX_SHOWN: usize = 100;
 
-/// The time for which one certificate is valid, whose it is, and how to get another one.
+/// A certificate's validity period, its subject, and how to renew it.
 #[derive(Clone, Debug)]
-pub(crate) struct Term {
+pub(crate) struct ValidityPeriod {
     whose: String,
     renewal: String,
     from: ASN1Time,
     until: ASN1Time,
 }
 
-impl Term {
+impl ValidityPeriod {
     /// That of a node's or client's certificate, or of an authority's. `None`: it cannot be read.
     pub(crate) fn of(certificate: &CertificateDer<'_>, mapping: &dyn NameMapping) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
@@ -53,7 +53,7 @@ impl Term {
         if now > self.until.timestamp() {
             let until = shown(self.until);
             return Some(format!(
-                "the certificate of {whose} ended on {until}; {renewal}"
+                "the certificate of {whose} expired on {until}; {renewal}"
             ));
         }
         (now < self.from.timestamp()).then(|| {
@@ -64,7 +64,7 @@ impl Term {
         })
     }
 
-    /// What to say if its end is near or past.
+    /// The warning, if the certificate expires soon or has expired.
     pub(crate) fn warning_at(&self, now: i64) -> Option<String> {
         let Self { whose, renewal, .. } = self;
         let (from, until) = (self.from.timestamp(), self.until.timestamp());
@@ -73,12 +73,12 @@ impl Term {
         }
         (until - now <= (until - from) / WARNED_PART).then(|| {
             let until = shown(self.until);
-            format!("the certificate of {whose} ends on {until}; {renewal}")
+            format!("the certificate of {whose} expires on {until}; {renewal}")
         })
     }
 
-    /// How long to wait after a warning until the next: a day, and less near the end.
-    pub(crate) fn pause_at(&self, now: i64) -> Duration {
+    /// The interval until the next warning: a day, and less near the expiry.
+    pub(crate) fn warning_interval_at(&self, now: i64) -> Duration {
         match u64::try_from(self.until.timestamp() - now) {
             Ok(left) => Duration::from_secs(left / 2).clamp(MINUTE, DAY),
             Err(_) => HOUR,
@@ -147,13 +147,13 @@ mod tests {
     const BEGIN: i64 = 1_767_225_600;
 
     /// That of a certificate for the first 90 days of 2026.
-    fn term(name: PeerName) -> Term {
+    fn period(name: PeerName) -> ValidityPeriod {
         let authority = Authority::new().unwrap();
         let validity = Validity::days((2026, 1, 1), (2026, 4, 1));
         let issued = authority.issue(&name, validity).unwrap();
         let source = crate::pem::Source::new("", &issued.certificate_pem);
         let certificate = source.certificates().unwrap().remove(0);
-        Term::of(&certificate, &DnsSuffixes::default()).unwrap()
+        ValidityPeriod::of(&certificate, &DnsSuffixes::default()).unwrap()
     }
 
     fn n1() -> NodeId {
@@ -162,35 +162,35 @@ mod tests {
 
     #[test]
     fn warnings_begin_a_third_of_the_lifetime_before_the_end() {
-        let term = term(PeerName::Node(n1()));
+        let period = period(PeerName::Node(n1()));
         let at = |day: i64| BEGIN + day * DAY_SECONDS;
-        assert_eq!(term.warning_at(at(60) - 1), None);
-        let ends = "the certificate of node `n1` ends on 2026-04-01 00:00 UTC; \
+        assert_eq!(period.warning_at(at(60) - 1), None);
+        let ends = "the certificate of node `n1` expires on 2026-04-01 00:00 UTC; \
                     issue a new one with `funk ca issue DIR n1 --force`";
-        assert_eq!(term.warning_at(at(60)).as_deref(), Some(ends));
-        assert_eq!(term.warning_at(at(90)).as_deref(), Some(ends));
+        assert_eq!(period.warning_at(at(60)).as_deref(), Some(ends));
+        assert_eq!(period.warning_at(at(90)).as_deref(), Some(ends));
         let ended = ends.replace("ends", "ended");
-        assert_eq!(term.warning_at(at(90) + 1), Some(ended.clone()));
-        assert_eq!(term.wrong_at(at(90) + 1), Some(ended));
-        assert_eq!(term.wrong_at(at(90)), None);
-        assert_eq!(term.wrong_at(at(0)), None);
-        let early = term.wrong_at(at(0) - 1).unwrap();
+        assert_eq!(period.warning_at(at(90) + 1), Some(ended.clone()));
+        assert_eq!(period.wrong_at(at(90) + 1), Some(ended));
+        assert_eq!(period.wrong_at(at(90)), None);
+        assert_eq!(period.wrong_at(at(0)), None);
+        let early = period.wrong_at(at(0) - 1).unwrap();
         assert!(
             early.contains("node `n1` is valid from 2026-01-01 00:00 UTC on"),
             "{early}"
         );
-        assert_eq!(term.warning_at(at(0) - 1), None);
+        assert_eq!(period.warning_at(at(0) - 1), None);
     }
 
     #[test]
     fn warnings_come_daily_and_more_often_near_the_end() {
-        let term = term(PeerName::Client(n1()));
+        let period = period(PeerName::Client(n1()));
         let end = BEGIN + 90 * DAY_SECONDS;
-        assert_eq!(term.pause_at(end - 30 * DAY_SECONDS), DAY);
-        assert_eq!(term.pause_at(end - DAY_SECONDS), DAY / 2);
-        assert_eq!(term.pause_at(end - 1), MINUTE);
-        assert_eq!(term.pause_at(end + 1), HOUR);
-        let warning = term.warning_at(end).unwrap();
+        assert_eq!(period.warning_interval_at(end - 30 * DAY_SECONDS), DAY);
+        assert_eq!(period.warning_interval_at(end - DAY_SECONDS), DAY / 2);
+        assert_eq!(period.warning_interval_at(end - 1), MINUTE);
+        assert_eq!(period.warning_interval_at(end + 1), HOUR);
+        let warning = period.warning_at(end).unwrap();
         assert!(
             warning.contains("client `n1`") && warning.contains("n1 --client --force`"),
             "{warning}"

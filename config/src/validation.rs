@@ -1,4 +1,4 @@
-//! The settings as the library takes them, or everything that is wrong with them.
+//! Validates the settings and converts them to the library's types, reporting all errors at once.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use funk::timing::{MAX_FAILOVER, MIN_FAILOVER};
 use funk::{Balance, NodeId, Timing};
 
 use crate::error::SetupError;
+use crate::host_port::{HostPort, host_port};
 use crate::layers::{Loaded, Origin};
-use crate::place::{Place, place};
 
 /// The cluster's name, if none is given.
 const CLUSTER: &str = "funk";
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SECONDS: f64 = 86_400.0;
 
-/// What was found to be possible.
+/// Validated settings.
 #[derive(Clone, Debug)]
-pub(crate) struct Checked {
+pub(crate) struct Validated {
     pub(crate) name: Option<NodeId>,
     pub(crate) cluster: ClusterName,
-    pub(crate) listen: Option<Place>,
-    pub(crate) advertise: Option<Place>,
-    pub(crate) join: Vec<Place>,
+    pub(crate) listen: Option<HostPort>,
+    pub(crate) advertise: Option<HostPort>,
+    pub(crate) join: Vec<HostPort>,
     pub(crate) discover: bool,
     pub(crate) bootstrap_expect: u16,
     pub(crate) shards: u32,
@@ -36,13 +36,13 @@ pub(crate) struct Checked {
     pub(crate) shutdown_timeout: Duration,
 }
 
-/// Collects what is wrong.
-struct Mistakes<'a> {
+/// Collects validation errors.
+struct Errors<'a> {
     loaded: &'a Loaded,
     found: Vec<String>,
 }
 
-impl Mistakes<'_> {
+impl Errors<'_> {
     fn add(&mut self, name: &str, value: &str, what: impl std::fmt::Display) {
         let from = match self.loaded.origin(name) {
             Origin::Given | Origin::Default => String::new(),
@@ -81,7 +81,7 @@ impl Loaded {
         crate::node::check(&self.config, &self.check()?)
     }
 
-    /// What holds for settings that were not given.
+    /// The values of settings that were not given.
     pub(crate) fn defaults(&self) -> Vec<(&'static str, String)> {
         let mut defaults = vec![
             ("cluster", CLUSTER.to_owned()),
@@ -100,19 +100,19 @@ impl Loaded {
         defaults
     }
 
-    pub(crate) fn check(&self) -> Result<Checked, SetupError> {
+    pub(crate) fn check(&self) -> Result<Validated, SetupError> {
         let config = &self.config;
-        let mut mistakes = Mistakes {
+        let mut errors = Errors {
             loaded: self,
             found: Vec::new(),
         };
         let joins = config.join.iter();
-        let join: Vec<Place> = joins
-            .filter_map(|text| mistakes.read("join", Some(text), place))
+        let join: Vec<HostPort> = joins
+            .filter_map(|text| errors.read("join", Some(text), host_port))
             .collect();
         if join.len() > MAX_SEEDS {
             let count = join.len().to_string();
-            mistakes.add(
+            errors.add(
                 "join",
                 &count,
                 format!("at most {MAX_SEEDS} addresses are allowed, and a few are enough"),
@@ -124,40 +124,40 @@ impl Loaded {
             .unwrap_or(is_alone && config.listen.is_none());
         let expect = config.bootstrap_expect.unwrap_or(u16::from(is_alone));
         if expect > 1 && is_alone && !discover {
-            mistakes.found.push(format!(
+            errors.found.push(format!(
                 "--bootstrap-expect {expect} needs --join with the addresses of the nodes that form the cluster together, or --discover"
             ));
         }
-        let preset = mistakes.read("timing", config.timing.as_ref(), timing);
+        let preset = errors.read("timing", config.timing.as_ref(), timing);
         let preset = preset.unwrap_or_else(Timing::auto);
         let seconds = config.failover.map(|seconds| seconds.to_string());
         let with_failover = |seconds: &str| failover(&preset, seconds);
-        let timing = mistakes.read("failover", seconds.as_ref(), with_failover);
-        let checked = Checked {
-            name: mistakes.read("name", config.name.as_ref(), NodeId::new),
-            cluster: mistakes
+        let timing = errors.read("failover", seconds.as_ref(), with_failover);
+        let checked = Validated {
+            name: errors.read("name", config.name.as_ref(), NodeId::new),
+            cluster: errors
                 .read("cluster", config.cluster.as_ref(), ClusterName::new)
                 .unwrap_or_else(|| ClusterName::new(CLUSTER).expect("a valid name")),
-            listen: mistakes.read("listen", config.listen.as_ref(), place),
-            advertise: mistakes.read("advertise", config.advertise.as_ref(), place),
+            listen: errors.read("listen", config.listen.as_ref(), host_port),
+            advertise: errors.read("advertise", config.advertise.as_ref(), host_port),
             join,
             discover,
             bootstrap_expect: expect,
-            shards: mistakes
+            shards: errors
                 .range("shards", config.shards, MAX_SHARDS)
                 .unwrap_or(DEFAULT_SHARDS),
-            capacity: mistakes
+            capacity: errors
                 .range("capacity", config.capacity, MAX_CAPACITY)
                 .unwrap_or(1),
-            max_moves: mistakes.range("max-moves", config.max_moves, u32::MAX),
-            balance: mistakes
+            max_moves: errors.range("max-moves", config.max_moves, u32::MAX),
+            balance: errors
                 .read("balance", config.balance.as_ref(), balance)
                 .unwrap_or_default(),
             timing: timing.unwrap_or(preset),
             tags: config
                 .tag
                 .iter()
-                .filter_map(|text| mistakes.read("tag", Some(text), tag))
+                .filter_map(|text| errors.read("tag", Some(text), tag))
                 .collect(),
             shutdown_timeout: match config.drain_timeout {
                 None => SHUTDOWN_TIMEOUT,
@@ -167,18 +167,18 @@ impl Loaded {
                 Some(seconds) => {
                     let allowed =
                         format!("expected seconds from 0 to {MAX_SECONDS}, for example 2.5");
-                    mistakes.add("shutdown-timeout", &seconds.to_string(), allowed);
+                    errors.add("shutdown-timeout", &seconds.to_string(), allowed);
                     SHUTDOWN_TIMEOUT
                 }
             },
         };
         if config.non_member && (config.non_voting || config.data_dir.is_some()) {
             let what = "a non-member has no log and no vote: leave out --non-voting and --data-dir";
-            mistakes.found.push(format!("--non-member: {what}"));
+            errors.found.push(format!("--non-member: {what}"));
         }
-        match mistakes.found.is_empty() {
+        match errors.found.is_empty() {
             true => Ok(checked),
-            false => Err(SetupError::setting(mistakes.found.join("\n"))),
+            false => Err(SetupError::setting(errors.found.join("\n"))),
         }
     }
 }
@@ -202,9 +202,9 @@ fn timing(text: &str) -> Result<Timing, &'static str> {
 }
 
 fn failover(preset: &Timing, seconds: &str) -> Result<Timing, String> {
-    let span = seconds.parse().ok();
-    let span = span.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let timing = span.and_then(|span| preset.clone().with_failover(span).ok());
+    let duration = seconds.parse().ok();
+    let duration = duration.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let timing = duration.and_then(|duration| preset.clone().with_failover(duration).ok());
     let (least, most) = (MIN_FAILOVER.as_secs_f64(), MAX_FAILOVER.as_secs_f64());
     timing.ok_or_else(|| format!("expected seconds from {least} to {most}, for example 3"))
 }
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    fn check(config: Config) -> Result<Checked, String> {
+    fn check(config: Config) -> Result<Validated, String> {
         let loaded = config.load().map_err(|error| error.message)?;
         loaded.check().map_err(|error| error.message)
     }

@@ -1,4 +1,4 @@
-//! A node whose machine is given another address.
+//! Follows changes of the machine's IP address.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use super::Endpoint;
 
-/// How soon it is noticed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the address is checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks from time to time whether the machine still has the address that peers know. Holds no endpoint while it waits, so that
-/// one that was dropped can go.
+/// Periodically checks that the machine still has the address that peers know. Holds no reference to the endpoint while it
+/// sleeps, so that the endpoint can be dropped.
 pub(super) fn follow(endpoint: &Arc<Endpoint>) -> impl Future<Output = ()> + use<> {
     let environment = endpoint.tasks.environment().clone();
     let endpoint = Arc::downgrade(endpoint);
     async move {
         loop {
-            environment.sleep(LOOK_EVERY).await;
+            environment.sleep(POLL_INTERVAL).await;
             let Some(endpoint) = endpoint.upgrade() else {
                 return;
             };
-            if endpoint.own.look_again() {
+            if endpoint.own.refresh() {
                 endpoint.move_on();
             }
         }
@@ -28,8 +28,8 @@ pub(super) fn follow(endpoint: &Arc<Endpoint>) -> impl Future<Output = ()> + use
 }
 
 impl Endpoint {
-    /// Connections that this node made go on from the new address: QUIC lets clients move. Those that peers made are lost, for
-    /// they know this node by its old one.
+    /// Connections that this node dialled migrate to the new address, as QUIC allows for clients. Those that peers dialled are
+    /// lost, because they use the old address.
     fn move_on(&self) {
         tracing::info!(local = %self.local.instance, addr = %self.own.get(), "this node has another address");
         let mut state = self.state();

@@ -1,5 +1,5 @@
-//! Two processes under one name. The newer one takes over, once: if supervisors start them again whenever they end, they must
-//! not take turns for ever. So whoever comes back from where the present one has taken over waits until that is gone.
+//! Two processes with the same node name. The newer one takes over, but only once: supervisors restart both, and they must not
+//! replace each other for ever. So a process that returns at a replaced address waits until the current one is gone.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,30 +16,30 @@ use crate::hello::Hello;
 use crate::link::any_answers;
 use crate::refusal::Refusal;
 
-/// Addresses of namesakes that are remembered.
+/// Most addresses of replaced duplicates that are remembered.
 const MAX_REPLACED: usize = 8;
 
-/// What a node knows of others with its own name.
+/// What a node knows of other processes with its name.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    /// Peers have said that another one has the name.
+pub(super) struct DuplicateNames {
+    /// Peers have reported that another process has the name.
     waits: AtomicBool,
-    /// Where older ones have given way to this one.
+    /// The addresses of older processes that this one has replaced.
     replaced: Mutex<VecDeque<SocketAddr>>,
 }
 
-impl Turns {
-    /// A peer has refused this node because another one has its name.
+impl DuplicateNames {
+    /// A peer has rejected this node because another process has its name.
     pub(super) fn refused(&self) {
         self.waits.store(true, Ordering::Relaxed);
     }
 
-    /// A peer takes this node for the one of its name.
+    /// A peer accepts this process under its name.
     pub(super) fn accepted(&self) {
         self.waits.store(false, Ordering::Relaxed);
     }
 
-    /// An older one that was alone has ended for this one.
+    /// An older process without peers has stopped in favour of this one.
     pub(super) fn replaces(&self, addr: SocketAddr) {
         let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
         if !replaced.contains(&addr) {
@@ -55,8 +55,8 @@ impl Turns {
 }
 
 impl Endpoint {
-    /// Refuses a node that would take its name back from a process that answers, and whoever has this node's own name.
-    pub(super) async fn check_turn(
+    /// Rejects a node that would take its name back from a responsive process, and any process with this node's own name.
+    pub(super) async fn check_duplicate_name(
         &self,
         quic: &Connection,
         theirs: &Hello,
@@ -68,7 +68,7 @@ impl Endpoint {
         let addr = canonical(quic.remote_address());
         let theirs = &theirs.instance;
         if self.local.kind == PeerKind::Node && theirs.node == self.local.instance.node {
-            return Err(self.meet_namesake(addr, theirs).await);
+            return Err(self.meet_duplicate(addr, theirs).await);
         }
         let rival = self.state().connections.rival(theirs, addr).cloned();
         let answers = any_answers(rival.as_slice(), self.tasks.environment()).await;
@@ -81,40 +81,40 @@ impl Endpoint {
         }
     }
 
-    /// Why a connection with another run of this node comes to nothing.
+    /// The reason for rejecting a connection with another incarnation of this node.
     ///
-    /// Which of the two stands is for the other nodes to say: they know who took the name over from whom. Two that met before
-    /// either was told would otherwise decide it by their ages, and the one that comes back would win.
-    async fn meet_namesake(&self, addr: SocketAddr, theirs: &Instance) -> Refusal {
+    /// The other nodes decide which of the two wins, because they know which took the name over. Otherwise two that met before
+    /// hearing from a peer would decide by age, and the returning one would win.
+    async fn meet_duplicate(&self, addr: SocketAddr, theirs: &Instance) -> Refusal {
         let ours = self.local.instance.clone();
         let theirs = theirs.clone();
         let is_older = ours.boot < theirs.boot;
-        if is_older && self.turns.has_replaced(addr) {
+        if is_older && self.duplicate_names.has_replaced(addr) {
             let rival = self.own.get();
             return Refusal::NameTaken { theirs, rival };
         }
-        if !is_older && self.turns.waits.load(Ordering::Relaxed) {
+        if !is_older && self.duplicate_names.waits.load(Ordering::Relaxed) {
             return Refusal::Waits { theirs };
         }
         Refusal::SameName {
-            gives_way: is_older && !self.has_judges().await,
+            gives_way: is_older && !self.has_responsive_peers().await,
             ours,
             theirs,
         }
     }
 
-    /// A newer run of this node has refused it. If no other node answers, nobody else will say that this one has to end.
+    /// A newer incarnation of this node has rejected it. If no other node responds, this one must decide by itself to stop.
     pub(super) fn met_newer(self: &Arc<Self>) {
         let endpoint = self.clone();
         self.tasks.spawn(async move {
-            if !endpoint.has_judges().await {
-                endpoint.tell_superseded(None);
+            if !endpoint.has_responsive_peers().await {
+                endpoint.notify_superseded(None);
             }
         });
     }
 
-    /// Whether other nodes are connected, and answer.
-    async fn has_judges(&self) -> bool {
+    /// Whether other nodes are connected and responsive.
+    async fn has_responsive_peers(&self) -> bool {
         let links: Vec<_> = {
             let state = self.state();
             let links = state.connections.iter();

@@ -16,7 +16,7 @@ const MAX_FOUND: usize = 256;
 
 type Found = Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>;
 
-/// Says where this node is, and hears where others are.
+/// Announces this node's address, and collects those of others.
 pub(super) struct Announcement {
     daemon: ServiceDaemon,
     full_name: String,
