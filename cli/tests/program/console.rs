@@ -209,9 +209,28 @@ fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
     });
 }
 
+/// Chromium at a low priority, where that can be enforced. As root it raises its own priority, and while it renders it then starves
+/// the nodes until they lose their leases and calls fail.
+fn chromium() -> Command {
+    let lowered = |program: &str| {
+        let mut command = Command::new("setpriv");
+        command.args([
+            "--bounding-set=-sys_nice",
+            "--inh-caps=-sys_nice",
+            "nice",
+            program,
+        ]);
+        command
+    };
+    match lowered("true").output() {
+        Ok(output) if output.status.success() => lowered("chromium"),
+        _ => Command::new("chromium"),
+    }
+}
+
 /// A browser, and where it takes commands. `None`: there is none, which has been said.
 fn browser() -> Option<(Running, String)> {
-    let Ok(browser) = Command::new("chromium")
+    let Ok(browser) = chromium()
         .args([
             "--headless=new",
             "--no-sandbox",
