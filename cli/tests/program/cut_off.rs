@@ -52,7 +52,7 @@ fn a_load_that_was_cut_off_has_not_succeeded() {
     let nodes = scratch.three(16);
     let connect = nodes[0].addr.to_string();
     let ended = |child: Child| Ran::from(child.wait_with_output().unwrap());
-    let why = ["cut off before all calls were made"];
+    let why = ["interrupted before all calls were made"];
 
     let (load, out) = start(&scratch, &connect);
     drop(out);
