@@ -27,7 +27,7 @@ use tracing::subscriber::NoSubscriber;
 
 use super::system_monotonic;
 
-/// How often the home runtime is checked. A lag is noticed within two checks, well before a leader's authority expires.
+/// How often the home runtime is checked. A lag is noticed within three checks, well before a leader's authority expires.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a probe waits for the reactor and its turn in the run queue. A heartbeat does so several times, too.
 const PROBE_YIELDS: usize = 2;
@@ -142,11 +142,11 @@ impl Standby {
     }
 
     /// Whether the home runtime has kept a probe or an essential task waiting since the last check.
-    fn lags(self: &Arc<Self>) -> bool {
-        let metrics = self.home.metrics();
-        let is_parked = |worker| metrics.worker_park_unpark_count(worker) % 2 == 1;
+    fn lags(self: &Arc<Self>, parks: &mut Vec<u64>) -> bool {
+        let has_been_idle = self.has_been_idle(parks);
         let is_probe_late = self.is_probing.load(SeqCst);
-        if !is_probe_late && !(0..metrics.num_workers()).all(is_parked) {
+        // A probe wakes a parked worker, which then competes for the sockets and slows single calls by a twentieth.
+        if !is_probe_late && !has_been_idle {
             self.probe();
         }
         let mut is_task_late = false;
@@ -160,6 +160,21 @@ impl Standby {
             }
         }
         is_probe_late || is_task_late
+    }
+
+    /// Whether every worker has been without work since the last check, whose counts of parks and unparks are in `parks`.
+    fn has_been_idle(&self, parks: &mut Vec<u64>) -> bool {
+        let metrics = self.home.metrics();
+        parks.resize(metrics.num_workers(), 0);
+        let mut all_have = true;
+        for (worker, before) in parks.iter_mut().enumerate() {
+            let count = metrics.worker_park_unpark_count(worker);
+            let is_parked = count % 2 == 1;
+            // One step only ends a park that the last check has seen.
+            all_have &= is_parked || count >= *before + 2;
+            *before = count;
+        }
+        all_have
     }
 
     fn probe(self: &Arc<Self>) {
@@ -213,13 +228,14 @@ pub(super) fn warn_of_no_standby(error: &io::Error) {
 #[allow(clippy::disallowed_methods, reason = "the seam itself")]
 async fn watch(standby: &Weak<Standby>) {
     let (mut passed, mut without_progress) = (RECOVERY_CHECKS, 0_u32);
+    let mut parks = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(standby) = standby.upgrade() else {
             return;
         };
         let has_tasks = !lock(&standby.tasks).is_empty();
-        let lags = has_tasks && standby.lags();
+        let lags = has_tasks && standby.lags(&mut parks);
         passed = if lags { 0 } else { passed.saturating_add(1) };
         without_progress = match standby.has_progressed.swap(false, Relaxed) || !lags {
             true => 0,
