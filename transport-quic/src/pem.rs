@@ -167,7 +167,7 @@ AR6giMUTMR45nHsIP6Hqg03r1DGhRANCAARJ2gaPcXXwNyG2Aap/afv2sYD+MUif
 
     /// OpenSSL reads only version 1 of PKCS #8, but existing key files may be in version 2, which ring writes.
     #[test]
-    fn keys_are_written_for_every_tool_and_those_of_the_first_release_are_read() {
+    fn keys_are_written_for_every_tool_and_those_of_earlier_versions_are_read() {
         let authority = Authority::new().unwrap();
         let issued = authority.issue_node(&NodeId::new("n1").unwrap()).unwrap();
         for text in [authority.key_pem(), issued.key_pem] {

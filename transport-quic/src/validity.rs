@@ -169,7 +169,7 @@ mod tests {
                     issue a new one with `funk ca issue DIR n1 --force`";
         assert_eq!(period.warning_at(at(60)).as_deref(), Some(ends));
         assert_eq!(period.warning_at(at(90)).as_deref(), Some(ends));
-        let ended = ends.replace("ends", "ended");
+        let ended = ends.replace("expires", "expired");
         assert_eq!(period.warning_at(at(90) + 1), Some(ended.clone()));
         assert_eq!(period.wrong_at(at(90) + 1), Some(ended));
         assert_eq!(period.wrong_at(at(90)), None);

@@ -109,7 +109,7 @@ impl fmt::Debug for Environment {
     }
 }
 
-// As in the first release. Its locks are taken even if somebody has panicked while they held them.
+// Part of the released API. Its locks ignore poisoning.
 impl std::panic::UnwindSafe for Environment {}
 impl std::panic::RefUnwindSafe for Environment {}
 

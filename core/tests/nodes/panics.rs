@@ -42,7 +42,7 @@ async fn start(storage: Storage) -> Cluster {
 
 async fn assert_fails(node: &Cluster, reason: &str) {
     let ended = tokio::time::timeout(PATIENCE, node.ended()).await;
-    ended.expect("the node goes on");
+    ended.expect("the node stops");
     let failure = node.failure().expect("a failure");
     assert!(failure.contains(reason), "{failure}");
     let health = node.health();
@@ -51,8 +51,9 @@ async fn assert_fails(node: &Cluster, reason: &str) {
 
 #[tokio::test]
 async fn a_subscriber_that_panics_stops_the_node_and_frees_its_directory() {
+    let _alone = crate::threads::LOG_THREADS.lock().await;
     // The driver, a task of raft, and everything at once, which includes the cleanup.
-    for victim in ["funk::driver", "openraft::core", ""] {
+    for victim in ["funk::node::driver", "openraft::core", ""] {
         let directory = Temporary::new("panics");
         let armed = Arc::new(Mutex::new(None));
         let target_to_fail = armed.clone();

@@ -8,6 +8,9 @@ use crate::durable::Temporary;
 use funk::transport::memory::MemoryNetwork;
 use funk::{Cluster, Storage};
 
+/// Held by tests whose nodes have a real log thread: one of them counts those of the whole process.
+pub(crate) static LOG_THREADS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Threads of this process that have such a name.
 #[cfg(target_os = "linux")]
 fn threads(name: &str) -> usize {
@@ -22,6 +25,11 @@ fn threads(name: &str) -> usize {
 #[test]
 fn the_log_is_written_while_all_blocking_threads_are_taken() {
     const BLOCKING: usize = 2;
+    let _alone = LOG_THREADS.blocking_lock();
+    #[cfg(target_os = "linux")]
+    while threads("funk-log") > 0 {
+        std::thread::yield_now();
+    }
     let directory = Temporary::new("blocked");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).max_blocking_threads(BLOCKING);

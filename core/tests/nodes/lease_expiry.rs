@@ -16,7 +16,7 @@ fn warnings(fault: impl AsyncFnOnce(&mut World)) -> Vec<String> {
     let log = Arc::new(Mutex::new(Vec::new()));
     let lines = log.clone();
     let _subscriber = on_event(move |target, text| {
-        if target == "funk::driver::lapses" {
+        if target == "funk::node::driver::lease_expiry" {
             lines.lock().unwrap().push(text);
         }
     });
