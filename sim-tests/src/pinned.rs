@@ -73,6 +73,18 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         TCP,
+        634,
+        "slow disks",
+        "an fsync that began on a slow disk outlasted the faults, and calls were required to succeed meanwhile",
+    ),
+    pin(
+        TCP,
+        891,
+        "maps committed",
+        "a client had dropped the only nodes that outlived those it was given, and never found the cluster again",
+    ),
+    pin(
+        TCP,
         119,
         "maps committed",
         "a cut swallowed the end of a stream, and the simulated connection carried the next one all the same",

@@ -433,6 +433,10 @@ impl Hand<'_> {
         };
         let base = self.fsync[at];
         disk.slow_down(base.max(delay));
+        self.shared
+            .lock()
+            .slow_disks
+            .push((self.sim.elapsed() + span, delay));
         self.sim.at(self.sim.elapsed() + span, move |_| {
             disk.slow_down(base);
         });

@@ -332,6 +332,16 @@ impl World {
     pub fn recover(&mut self) -> Result<Duration, Failure> {
         let since = self.sim.elapsed();
         let bound = self.recovery_bound();
+        // An fsync that began on a slow disk stays slow after the faults have ended.
+        let sync_end = |(until, delay): (Duration, Duration)| until.min(since) + delay;
+        let syncs_end = self
+            .shared
+            .lock()
+            .slow_disks
+            .drain(..)
+            .map(sync_end)
+            .max()
+            .unwrap_or_default();
         let (mut well, mut next) = (None, since);
         loop {
             self.step()?;
@@ -345,7 +355,7 @@ impl World {
             match self.check_recovered() {
                 Ok(()) => {
                     let (first, leases) = well.get_or_insert_with(|| (now, self.lease_ends()));
-                    if now >= *first + STEADY && self.have_passed(leases) {
+                    if now >= (*first).max(syncs_end) + STEADY && self.have_passed(leases) {
                         return Ok(*first - since);
                     }
                 }

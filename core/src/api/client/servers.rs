@@ -25,6 +25,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of learnt addresses, besides the configured ones.
 const MAX_LEARNT: usize = 256;
+/// How many addresses are remembered after they were dropped.
+const MAX_DROPPED: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Servers {
@@ -41,6 +43,8 @@ pub(super) struct Servers {
     nodes: BTreeMap<NodeId, SocketAddr>,
     /// Addresses that the client's hostnames resolve to.
     resolved: BTreeSet<SocketAddr>,
+    /// Learnt addresses that a later status left out, oldest first. The node may only have been suspected at that moment.
+    dropped: Vec<SocketAddr>,
     /// Whether a search for a responsive node is in progress.
     is_searching: bool,
 }
@@ -103,6 +107,7 @@ impl Servers {
             refreshed_at: Time::default(),
             nodes: BTreeMap::new(),
             resolved: BTreeSet::new(),
+            dropped: Vec::new(),
             is_searching: false,
         }
     }
@@ -205,6 +210,14 @@ impl Servers {
             server.backoff_until = now + backoff.min(MAX_BACKOFF);
             server.failures = server.failures.saturating_add(1);
         }
+        // No node is left that could name the others, so those that were once known are the only way back.
+        if self.list.iter().all(|server| server.failures > 0) {
+            for addr in std::mem::take(&mut self.dropped) {
+                if self.find(addr).is_none() {
+                    self.list.push(Server::new(addr, false));
+                }
+            }
+        }
         self.demote(addr);
     }
 
@@ -244,11 +257,19 @@ impl Servers {
         let addresses: BTreeSet<SocketAddr> = nodes.values().copied().collect();
         self.nodes = nodes;
         let resolved = &self.resolved;
-        self.list.retain(|server| {
-            server.is_configured
-                || resolved.contains(&server.addr)
-                || addresses.contains(&server.addr)
-        });
+        let is_obsolete = |server: &mut Server| {
+            !server.is_configured
+                && !resolved.contains(&server.addr)
+                && !addresses.contains(&server.addr)
+        };
+        self.dropped.retain(|addr| !addresses.contains(addr));
+        self.dropped.extend(
+            self.list
+                .extract_if(.., is_obsolete)
+                .map(|server| server.addr),
+        );
+        self.dropped
+            .drain(..self.dropped.len().saturating_sub(MAX_DROPPED));
         for &addr in addresses.iter().take(MAX_LEARNT) {
             if self.find(addr).is_none() {
                 let index = self.rng.random_range(0..=self.list.len());
@@ -401,5 +422,15 @@ mod tests {
         servers.learn(nodes(&[learnt.port(), 5]));
         assert_eq!(servers.count(), 4);
         assert_eq!(servers.first(at(5)), learnt);
+    }
+
+    #[test]
+    fn dropped_nodes_are_tried_again_once_all_others_have_failed() {
+        let (mut servers, given, learnt) = (servers(1, 1), addr(1), addr(2));
+        servers.learn([(NodeId::new("n2").unwrap(), learnt)].into());
+        servers.learn(BTreeMap::new());
+        assert_eq!(servers.count(), 1);
+        servers.failed(given, Time::default());
+        assert_eq!(servers.first(Time::default()), learnt);
     }
 }

@@ -191,6 +191,8 @@ pub struct Record {
     calm: bool,
     /// When the last fault that has struck is over, if no other strikes.
     pub(super) troubled_until: Duration,
+    /// For each slow disk, when it was to recover and how long its fsyncs took until then.
+    pub(super) slow_disks: Vec<(Duration, Duration)>,
     /// The latest time at which something happens that nodes need a while to notice.
     last_unnoticed: Duration,
     /// No fault strikes: a disk is about to be set back, or the node has not caught up since.
