@@ -266,6 +266,28 @@ fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
 }
 
 #[test]
+fn a_node_that_lost_its_store_is_another_raft_member() {
+    simulate(async {
+        let mut world = World::new(72);
+        for n in 1..=3 {
+            world
+                .start_with(n, Storage::simulated(SimDisk::new()), |b| b)
+                .await;
+        }
+        world.settled().await;
+        let lost = world.nodes.remove("n3").unwrap();
+        let before = lost.storage.store_id().unwrap();
+        lost.cluster.stop().await;
+        world
+            .start_with(3, Storage::simulated(SimDisk::new()), |b| b)
+            .await;
+        world.settled().await;
+        // Under its earlier id it could vote twice in one term.
+        assert_ne!(world.node(3).storage.store_id().unwrap(), before);
+    });
+}
+
+#[test]
 fn a_node_that_left_comes_back_with_its_directory() {
     let directory = Temporary::new("left");
     simulate(async {
