@@ -29,7 +29,7 @@
 //!   nodes own shards without voting. The cluster serves requests while a majority of the voters can reach each other.
 //!
 //! The crate moves ownership, not data. Load and save a shard's data in `acquire` and `release`, or replicate it to all
-//! nodes with a [`ReplicatedState`].
+//! nodes with a [`ReplicatedState`]. For durable state per key, with locking and exactly-once calls, use the crate `funk-state`.
 //!
 //! # Example
 //!

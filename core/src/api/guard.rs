@@ -240,10 +240,13 @@ impl ShardGuard {
     /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied. After any other error it is
     /// never applied. [`ProposeError::Lapsed`] and [`ProposeError::Stale`] mean that the guard is no longer valid: drop it.
     ///
+    /// A service that returns this error as its own should tell its caller whether the entry may be applied:
+    /// [`CallError::Service`](crate::CallError::Service) does not.
+    ///
     /// # Cancel safety
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied. The node serves the next request for the shard
-    /// only once that is decided (rule C5).
+    /// only once that is decided.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
         if !self.is_valid() {
             return Err(ProposeError::Lapsed);

@@ -114,6 +114,7 @@ impl<T: Into<String>> From<T> for AcquireError {
 /// - Protect state as in any multi-threaded server. Two requests that each read a value, change it and write it back lose an
 ///   update unless they hold a lock from the read to the write. Across an `.await`, that takes an async mutex.
 /// - A local lock is enough, because no other node serves the shard.
+/// - Or keep the state in entities (the crate `funk-state`), which lock and store each key for you.
 /// - The fencing token does not help here: all requests on one owner have the same token.
 /// - A request can be [cancelled](Self::call) at any `.await`, so keep the state consistent at each of them.
 ///
@@ -161,7 +162,8 @@ pub trait Service: Send + Sync + 'static {
     /// [concurrently](Service#concurrency) with other requests.
     ///
     /// A process that is suspended in the middle of a write can still finish that write late. Storage that other owners
-    /// write to as well must therefore check the fencing token ([`ShardGuard::epoch`]) and reject lower ones.
+    /// write to as well must therefore check the fencing token ([`ShardGuard::epoch`]) and reject lower ones. A read can be
+    /// outdated for the same reason: read first, then respond only if [`ShardGuard::is_valid`], and otherwise return an error.
     ///
     /// # Errors
     ///

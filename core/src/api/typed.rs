@@ -90,6 +90,7 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
 /// [`Handle::handle`] gets a shared reference to the state, which all keys of the shard share. So use atomics or put a lock in
 /// the state, and hold the lock from a read to the write that depends on it. To handle one message at a time in each shard, make
 /// the state a `tokio::sync::Mutex` and lock it for the whole handler. See also [`Service`](Service#concurrency).
+/// Entities (the crate `funk-state`) handle one message at a time for each key, and are durable.
 ///
 /// Up to 32 shards that move together are opened or closed concurrently.
 #[doc(alias("actor", "entity"))]

@@ -130,7 +130,8 @@ impl Client {
     /// Starts a client on the caller's tokio runtime. It connects when it makes its first call.
     ///
     /// `addresses` are those of some nodes, 1 to [`MAX_ADDRESSES`]. The transport's credentials must be a client's, and
-    /// for `name`. Any number of clients may share a name.
+    /// for `name`. Any number of clients may share a name. On a [`MemoryNetwork`](crate::transport::memory::MemoryNetwork), any new
+    /// transport will do.
     ///
     /// # Errors
     ///
@@ -375,7 +376,8 @@ impl Client {
         environment.scope(ask).await
     }
 
-    /// Closes the connections of this client and its clones. Calls in flight fail as if no node were reachable.
+    /// Closes the connections of this client and its clones. A call in flight that may have run fails with
+    /// [`CallError::Ambiguous`], and later calls with [`CallError::Unreachable`].
     ///
     /// # Cancel safety
     ///
