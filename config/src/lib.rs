@@ -31,5 +31,5 @@ pub use error::{SetupError, SetupProblem};
 #[doc(hidden)]
 pub use host_port::{HostPort, host_port, host_port_or_port};
 pub use layers::{Loaded, Origin, Setting};
-pub use node::PreparedNode;
+pub use node::{PreparedNode, local_node};
 pub use settings::Config;

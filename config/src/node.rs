@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,38 @@ pub struct PreparedNode {
     checked: Validated,
     name: NodeId,
     transport: Arc<QuicTransport>,
+}
+
+/// Prepares node `n` of a cluster on this machine, counting from 1. Node 1 forms the cluster, alone at first, and the others join it.
+///
+/// The node is called `nN`, listens on 127.0.0.1 at port 7400 + `n`, and keeps its data in `data/nN`. These are only defaults: `FUNK_*`
+/// variables and the file in `FUNK_CONFIG` override them, so the same program also runs in production.
+///
+/// # Errors
+///
+/// If `n` is 0 or above 64, and as for [`Config::load`] and [`Loaded::prepare`].
+pub fn local_node(n: u16) -> Result<PreparedNode, SetupError> {
+    if !(1..=PORTS).contains(&n) {
+        return Err(SetupError::setting(format!(
+            "local nodes are numbered from 1 to {PORTS}, not {n}"
+        )));
+    }
+    let mut loaded = Config::default().load()?;
+    let (config, addr) = (&mut loaded.config, |n| {
+        format!("127.0.0.1:{}", FIRST_PORT - 1 + n)
+    });
+    let name = config.name.get_or_insert_with(|| format!("n{n}"));
+    if !config.non_member {
+        config
+            .data_dir
+            .get_or_insert_with(|| Path::new("data").join(name));
+    }
+    config.listen.get_or_insert_with(|| addr(n));
+    if config.join.is_empty() {
+        config.join = (1..=3).map(addr).collect();
+        config.bootstrap_expect.get_or_insert(u16::from(n == 1));
+    }
+    loaded.prepare()
 }
 
 impl Loaded {

@@ -27,7 +27,8 @@ pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 #[doc(alias = "MAX_BUFFERED_BYTES")]
 pub const WHOLE_BYTES: usize = 64 << 10;
 
-pub(crate) fn boxed<B>(body: B) -> Body
+/// Boxes any body.
+pub fn boxed<B>(body: B) -> Body
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
@@ -41,9 +42,11 @@ pub(crate) fn empty() -> Body {
 
 /// A completely buffered body.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Buffered {
-    pub(crate) bytes: Bytes,
-    pub(crate) trailers: Option<HeaderMap>,
+pub struct Buffered {
+    /// The data.
+    pub bytes: Bytes,
+    /// The trailers, if any.
+    pub trailers: Option<HeaderMap>,
 }
 
 impl From<Buffered> for Body {
@@ -169,14 +172,14 @@ impl http_body::Body for Buffering {
 }
 
 /// Buffers the body if it is small and has already arrived; otherwise returns it unchanged.
-pub(crate) fn at_once(body: Body) -> Result<Buffered, Body> {
+pub fn at_once(body: Body) -> Result<Buffered, Body> {
     let mut gathering = Buffering::new(body);
     gathering.fill().now_or_never();
     gathering.end()
 }
 
 /// The body, whether it was buffered or not.
-pub(crate) fn either(body: Result<Buffered, Body>) -> Body {
+pub fn either(body: Result<Buffered, Body>) -> Body {
     body.map_or_else(|rest| rest, Body::from)
 }
 

@@ -18,6 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::body::{Body, Buffered, Buffering, WHOLE_BYTES, boxed, empty};
 use crate::exchange::Exchange;
 use crate::head::{RequestContent, ResponseContent, read_response, write_request};
+use crate::identity::CALL;
 use crate::layer::Shared;
 use crate::outcome::{Failure, sign};
 use crate::trace::trace_of;
@@ -58,7 +59,8 @@ pub(crate) fn is_upgrade(request: &Request<Body>) -> bool {
 
 /// Whether a request that may have been executed can be sent again.
 pub(crate) fn is_idempotent(request: &Request<Body>) -> bool {
-    request.method().is_idempotent() || request.headers().contains_key(IDEMPOTENCY_KEY)
+    let has = |name| request.headers().contains_key(name);
+    request.method().is_idempotent() || has(IDEMPOTENCY_KEY) || has(CALL)
 }
 
 struct Forward<'a> {
@@ -69,13 +71,15 @@ struct Forward<'a> {
     upgraded: Option<Task<hyper::Result<Response<Incoming>>>>,
 }
 
-/// Brings the request to the owner of the key, and the response back.
+/// Brings the request to the owner of the key, and the response back. Sets `was_begun` if it repeats a request with an identity.
 pub(crate) async fn forward(
     shared: &Shared,
     key: Bytes,
     mut request: Request<Body>,
     within: Duration,
+    was_begun: &mut bool,
 ) -> Result<Response<Body>, Failure> {
+    let has_identity = request.headers().contains_key(CALL);
     let environment = shared.cluster.environment();
     let until = environment.now() + within;
     let is_idempotent = is_idempotent(&request);
@@ -116,7 +120,9 @@ pub(crate) async fn forward(
         let mut call = funk::Request::key(key.clone(), message.clone())
             .service(&shared.name)
             .deadline(left);
-        if is_idempotent && content == RequestContent::Buffered {
+        let is_repeatable = is_idempotent && content == RequestContent::Buffered;
+        // One with an identity is repeated here: the call's own retries would hide that an attempt may have been executed.
+        if is_repeatable && !has_identity {
             call = call.idempotent();
         }
         for (name, value) in trace.iter() {
@@ -127,6 +133,16 @@ pub(crate) async fn forward(
             Err(error) => error,
         };
         let left = until.since(environment.now());
+        if is_repeatable
+            && has_identity
+            && matches!(error, CallError::Ambiguous(_))
+            && left > within / ENDS_EARLY
+        {
+            if std::mem::replace(was_begun, true) {
+                environment.sleep(RETRY_INTERVAL).await;
+            }
+            continue;
+        }
         if !matches!(error, CallError::NoSuchService { .. }) || left.is_zero() {
             return Err(Failure::of(error, left <= within / ENDS_EARLY));
         }

@@ -21,6 +21,7 @@ use crate::body::{Body, BoxError, Buffered, boxed, either};
 use crate::exchange::Exchanges;
 use crate::forward::{forward, is_idempotent, is_upgrade};
 use crate::head::remove_hops;
+use crate::identity::{CALL, Identify, MAX_TIMEOUT, mark_repeated};
 use crate::key::Key;
 use crate::outcome::{Failure, is_grpc, remove_own_headers, sign};
 use crate::owner::{Owner, handle};
@@ -37,7 +38,8 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 /// Routes each request to the owner of its shard, where the wrapped application handles it.
 ///
 /// **Requests for one key run concurrently on the owner.** The layer guarantees that one node at a time serves a shard. It does
-/// not queue or order the requests, so a handler that reads and then writes a key's state needs a lock or a transaction.
+/// not queue or order the requests, so a handler that reads and then writes a key's state needs a lock or a transaction,
+/// unless that state is an entity of the crate `funk-state`.
 ///
 /// All nodes that own shards run the application behind such a layer. Put the layer around the *whole* application, with
 /// [`layer`](Layer::layer): the owner must find the right handler by itself. With axum, [serve](Sharded::into_make_service) the
@@ -48,6 +50,7 @@ pub struct ShardLayer {
     key: Arc<dyn Key>,
     name: Arc<str>,
     deadline: Duration,
+    identify: Option<Arc<Identify>>,
 }
 
 impl fmt::Debug for ShardLayer {
@@ -64,6 +67,7 @@ impl ShardLayer {
             key: Arc::new(key),
             name: DEFAULT_NAME.into(),
             deadline: DEFAULT_DEADLINE,
+            identify: None,
         }
     }
 
@@ -77,6 +81,13 @@ impl ShardLayer {
     /// Names the application, if a node runs several behind layers of their own. The same on all nodes.
     pub fn name(mut self, name: &str) -> Self {
         self.name = name.into();
+        self
+    }
+
+    /// Gives each request an identity, and repeats it on a new owner whatever its method.
+    #[doc(hidden)]
+    pub fn identify(mut self, identify: Arc<Identify>) -> Self {
+        self.identify = Some(identify);
         self
     }
 }
@@ -122,6 +133,7 @@ impl ShardLayer {
             key: self.key.clone(),
             name: self.name.clone(),
             deadline: self.deadline,
+            identify: self.identify.clone(),
             exchanges,
             room: Arc::new(Semaphore::new(MAX_WAITING_BYTES)),
         }))
@@ -153,6 +165,7 @@ pub(crate) struct Shared {
     key: Arc<dyn Key>,
     pub(crate) name: Arc<str>,
     deadline: Duration,
+    identify: Option<Arc<Identify>>,
     pub(crate) exchanges: Arc<Exchanges>,
     pub(crate) room: Arc<Semaphore>,
 }
@@ -195,12 +208,18 @@ impl Shared {
         remove_own_headers(request.headers_mut());
         let (parts, body) = request.into_parts();
         let key = self.key.of(&parts);
-        let request = Request::from_parts(parts, body);
+        let mut request = Request::from_parts(parts, body);
         let Some(key) = key else {
             return self.application.answer(request).await;
         };
         let is_grpc = is_grpc(request.headers());
-        let within = grpc_timeout(request.headers()).unwrap_or(self.deadline);
+        let mut within = grpc_timeout(request.headers()).unwrap_or(self.deadline);
+        let _call = self.identify.as_ref().map(|identify| {
+            within = within.min(MAX_TIMEOUT);
+            let (identity, call) = identify(&key, within);
+            request.headers_mut().insert(CALL, identity);
+            call
+        });
         let answer = self.answer(key, request, within).await;
         answer.unwrap_or_else(|failure| failure.response(is_grpc))
     }
@@ -229,9 +248,12 @@ impl Shared {
             within = within.saturating_sub(environment.now().since(begun));
         }
         // Boxed, because this future is far larger than that of a request that is handled locally.
-        let answer = Box::pin(forward(self, key, request, within)).await;
+        let mut answer = Box::pin(forward(self, key, request, within, &mut was_begun)).await;
+        if was_begun && self.identify.is_some() {
+            answer = answer.and_then(mark_repeated);
+        }
         answer.map_err(|failure| match failure {
-            // Not by the next owner, but perhaps here.
+            // Not by the next owner, but perhaps by an earlier one.
             Failure::NotExecuted(reason) if was_begun => Failure::Lost(reason),
             failure => failure,
         })
@@ -240,7 +262,7 @@ impl Shared {
     /// Handles the request, if this node owns its shard.
     async fn here(
         &self,
-        key: &[u8],
+        key: &Bytes,
         request: Request<Body>,
         begun: Time,
         mut within: Duration,
@@ -267,7 +289,7 @@ impl Shared {
             let request = request.take();
             async move {
                 let request = request.expect("it is begun once");
-                let (application, shard) = (&*self.application, Shard::new(guard));
+                let (application, shard) = (&*self.application, Shard::new(guard, key.clone()));
                 handle(application, self.cluster.environment(), request, shard).await
             }
         });

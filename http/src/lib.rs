@@ -45,6 +45,8 @@ mod guarded_work;
 mod head;
 #[cfg(feature = "health")]
 pub mod health;
+#[doc(hidden)]
+pub mod identity;
 pub mod key;
 mod layer;
 mod outcome;

@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::body::{Body, boxed, empty};
+use crate::identity::CALL;
 
 /// Header of responses: the name of the node that owns the shard and answered.
 pub const OWNER: HeaderName = HeaderName::from_static("funk-owner");
@@ -37,7 +38,7 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
         .keys()
         .any(|name| name.as_str().starts_with("funk-"))
     {
-        for name in [OWNER, SHARD, EPOCH, EXECUTED] {
+        for name in [OWNER, SHARD, EPOCH, EXECUTED, CALL] {
             headers.remove(name);
         }
     }
@@ -87,47 +88,57 @@ impl Failure {
 
     /// The error response: a gRPC status for a gRPC client, otherwise an HTTP status.
     pub fn response(self, is_grpc: bool) -> Response<Body> {
-        let (status, grpc, executed, text) = match self {
-            Self::NotExecuted(reason) => (StatusCode::SERVICE_UNAVAILABLE, 14, "no", reason),
+        let (status, grpc, may_be_executed, text) = match self {
+            Self::NotExecuted(reason) => (StatusCode::SERVICE_UNAVAILABLE, 14, false, reason),
             Self::SlowRequest(within) => (
                 StatusCode::REQUEST_TIMEOUT,
                 4,
-                "no",
+                false,
                 format!("the body of the request did not arrive within {within:?}"),
             ),
-            Self::Lost(reason) => (StatusCode::BAD_GATEWAY, 2, "maybe", reason),
+            Self::Lost(reason) => (StatusCode::BAD_GATEWAY, 2, true, reason),
             Self::Late => {
                 let text = "the deadline passed while the owner worked on the request";
-                (StatusCode::GATEWAY_TIMEOUT, 4, "maybe", text.to_owned())
+                (StatusCode::GATEWAY_TIMEOUT, 4, true, text.to_owned())
             }
-            Self::Broken(reason) => (StatusCode::INTERNAL_SERVER_ERROR, 13, "maybe", reason),
-            Self::Forbidden(reason) => (StatusCode::FORBIDDEN, 7, "no", reason),
+            Self::Broken(reason) => (StatusCode::INTERNAL_SERVER_ERROR, 13, true, reason),
+            Self::Forbidden(reason) => (StatusCode::FORBIDDEN, 7, false, reason),
         };
-        let mut response = if is_grpc {
-            let message = utf8_percent_encode(&text, IN_GRPC_MESSAGE).to_string();
-            let mut response = Response::new(empty());
-            let headers = response.headers_mut();
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-            headers.insert("grpc-status", grpc.into());
-            if let Ok(message) = HeaderValue::from_str(&message) {
-                headers.insert("grpc-message", message);
-            }
-            response
-        } else {
-            let mut response = Response::new(boxed(http_body_util::Full::from(text + "\n")));
-            *response.status_mut() = status;
-            let headers = response.headers_mut();
-            let text = HeaderValue::from_static("text/plain; charset=utf-8");
-            headers.insert(CONTENT_TYPE, text);
-            if status == StatusCode::SERVICE_UNAVAILABLE {
-                headers.insert(RETRY_AFTER, RETRY_AFTER_SECONDS.into());
-            }
-            response
-        };
-        let executed = HeaderValue::from_static(executed);
-        response.headers_mut().insert(EXECUTED, executed);
-        response
+        error_response(status, is_grpc.then_some(grpc), may_be_executed, text)
     }
+}
+
+/// A response that is not the application's: a gRPC status if one is given, otherwise `status` with the text.
+pub fn error_response(
+    status: StatusCode,
+    grpc: Option<u16>,
+    may_be_executed: bool,
+    text: String,
+) -> Response<Body> {
+    let mut response = if let Some(grpc) = grpc {
+        let message = utf8_percent_encode(&text, IN_GRPC_MESSAGE).to_string();
+        let mut response = Response::new(empty());
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert("grpc-status", grpc.into());
+        if let Ok(message) = HeaderValue::from_str(&message) {
+            headers.insert("grpc-message", message);
+        }
+        response
+    } else {
+        let mut response = Response::new(boxed(http_body_util::Full::from(text + "\n")));
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        let text = HeaderValue::from_static("text/plain; charset=utf-8");
+        headers.insert(CONTENT_TYPE, text);
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            headers.insert(RETRY_AFTER, RETRY_AFTER_SECONDS.into());
+        }
+        response
+    };
+    let executed = HeaderValue::from_static(if may_be_executed { "maybe" } else { "no" });
+    response.headers_mut().insert(EXECUTED, executed);
+    response
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ impl Owner {
             name: self.name.clone(),
             exchange,
         };
-        let shard = Shard::new(call.guard);
+        let shard = Shard::new(call.guard, call.key);
         let (request, bodies) = match content {
             RequestContent::Buffered => (request.map(Body::from), None),
             RequestContent::Streamed => {

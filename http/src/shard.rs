@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use funk::ShardGuard;
 
 /// Proof that this node owns the request's shard, with the fencing token for the stores behind the handler.
@@ -13,11 +14,16 @@ use funk::ShardGuard;
 ///
 /// While a clone exists, a hand-over of the shard waits for it. Keep one in tasks that you spawn for a request.
 #[derive(Clone, Debug)]
-pub struct Shard(Arc<ShardGuard>);
+pub struct Shard(Arc<(ShardGuard, Bytes)>);
 
 impl Shard {
-    pub(crate) fn new(guard: ShardGuard) -> Self {
-        Self(Arc::new(guard))
+    pub(crate) fn new(guard: ShardGuard, key: Bytes) -> Self {
+        Self(Arc::new((guard, key)))
+    }
+
+    /// The key by which the request was routed.
+    pub fn key(&self) -> &Bytes {
+        &self.0.1
     }
 }
 
@@ -25,7 +31,7 @@ impl Deref for Shard {
     type Target = ShardGuard;
 
     fn deref(&self) -> &ShardGuard {
-        &self.0
+        &self.0.0
     }
 }
 

@@ -209,7 +209,7 @@ impl Builder {
 
     /// Sets a tag that the node starts with. [`Cluster::set_tag`] changes it later.
     ///
-    /// The tag `zone` ([`ZONE_TAG`](crate::engine::membership::ZONE_TAG)) names the node's failure domain, such as a
+    /// The tag `zone` names the node's failure domain, such as a
     /// rack or a building. Voters are spread over zones.
     pub fn tag(mut self, name: &str, value: &str) -> Self {
         self.tags.push((name.to_owned(), value.to_owned()));
@@ -232,6 +232,13 @@ impl Builder {
     /// Sets the application's replicated state machine: a full copy of the state on every node that has a log.
     pub fn state(mut self, state: impl ReplicatedState) -> Self {
         self.parts.state = Some(Box::new(state));
+        self
+    }
+
+    /// Sets the state that applies the entries of [`Cluster::propose_extension`], beside the application's. For `funk-state`.
+    #[doc(hidden)]
+    pub fn extension_state(mut self, state: impl ReplicatedState) -> Self {
+        self.parts.extension_state = Some(Box::new(state));
         self
     }
 

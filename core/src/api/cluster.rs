@@ -18,6 +18,7 @@ use crate::node::rpc::{orders, proposals};
 use crate::node::{Command, Ending, routing};
 use crate::storage::StorageError;
 use crate::types::call::{Answer, CallError, ProposeError, Proposed, Request};
+use crate::types::combined_state::application_entry;
 use crate::types::cordons::Cordon;
 use crate::types::events::{Event, MemberState, NodeState, Role};
 use crate::types::ids::{
@@ -303,7 +304,7 @@ impl Cluster {
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        let propose = proposals::propose(&self.node, None, bytes.into());
+        let propose = proposals::propose(&self.node, None, application_entry(bytes.into()));
         self.node.environment.scope(propose).await
     }
 

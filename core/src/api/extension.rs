@@ -10,9 +10,13 @@ use super::cluster::Cluster;
 use super::guard::ShardGuard;
 use crate::node::extension::{Extension, Watched, Worked};
 use crate::node::routing::open_extension_stream;
+use crate::node::rpc::proposals;
 use crate::node::{Command, Node};
 use crate::runtime::Environment;
+use crate::telemetry::status::EntityCounts;
 use crate::transport::Stream;
+use crate::types::call::{ProposeError, Proposed};
+use crate::types::combined_state::extension_entry;
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::wire::encode;
 
@@ -37,6 +41,25 @@ impl Cluster {
             .node()
             .commands
             .send(Command::SetSeedAddresses(addresses));
+    }
+
+    /// Proposes an entry for the [extension's state](crate::Builder::extension_state).
+    #[doc(hidden)]
+    pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
+        let propose = proposals::propose(self.node(), None, extension_entry(bytes));
+        self.environment().scope(propose).await
+    }
+
+    /// Whether the node has a data directory.
+    #[doc(hidden)]
+    pub fn is_durable(&self) -> bool {
+        self.node().is_durable
+    }
+
+    /// Sets what the node's status shows about entities.
+    #[doc(hidden)]
+    pub fn report_entities(&self, counts: EntityCounts) {
+        self.node().entities.store(Some(Arc::new(counts)));
     }
 
     /// Returns a weak reference to the node.

@@ -59,6 +59,7 @@ fn list(errors: &[ConfigError]) -> String {
 pub(crate) struct Parts {
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) state: Option<Box<dyn ReplicatedState>>,
+    pub(crate) extension_state: Option<Box<dyn ReplicatedState>>,
     pub(crate) storage: Storage,
     pub(crate) boot: Option<BootId>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
@@ -69,6 +70,7 @@ impl Default for Parts {
         Self {
             services: BTreeMap::new(),
             state: None,
+            extension_state: None,
             storage: Storage::memory(),
             boot: None,
             observer: None,

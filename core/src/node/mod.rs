@@ -29,6 +29,7 @@ use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::{History, Phase};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::CallStats;
+use crate::telemetry::status::EntityCounts;
 use crate::telemetry::traffic::{Responder, Traffic};
 use crate::transport::{ClusterGate, Transport};
 use crate::types::call::{Answer, CallError};
@@ -99,6 +100,10 @@ pub(crate) struct Node {
     pub(crate) event_log: EventLog,
     /// Counts of calls and requests.
     pub(crate) traffic: Traffic,
+    /// What `funk-state` has last reported.
+    pub(crate) entities: ArcSwapOption<EntityCounts>,
+    /// Whether the node has a data directory.
+    pub(crate) is_durable: bool,
     /// The shards that this node owns but failed to acquire.
     pub(crate) unacquired: Unacquired,
     pub(crate) stopped: AtomicBool,

@@ -18,9 +18,10 @@ use super::types::{Response, TypeConfig};
 use super::{Failure, Stopped};
 use crate::engine::Input;
 use crate::runtime::{Environment, Worker};
+use crate::types::combined_state::CombinedState;
 use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::limits::MAX_STATE_BYTES;
-use crate::types::state::{Applied, NoState, ReplicatedState, SnapshotWriter};
+use crate::types::state::{Applied, ReplicatedState, SnapshotWriter};
 
 /// How often waiters are woken while a batch is applied. Waking them for each entry would cost more than applying it.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
@@ -32,7 +33,7 @@ const CLOSED: u64 = u64::MAX;
 pub(crate) struct SharedState(Arc<Inner>);
 
 struct Inner {
-    state: Mutex<Box<dyn ReplicatedState>>,
+    state: Mutex<CombinedState>,
     /// A snapshot of the initial state.
     initial: Bytes,
     /// The application has no replicated state, so it needs no thread.
@@ -40,10 +41,13 @@ struct Inner {
 }
 
 impl SharedState {
-    /// `state` is `None` if the application has no replicated state.
-    pub(crate) fn new(state: Option<Box<dyn ReplicatedState>>) -> io::Result<Self> {
-        let is_empty = state.is_none();
-        let state = state.unwrap_or_else(|| Box::new(NoState));
+    /// Either state is `None` if the program has none.
+    pub(crate) fn new(
+        application: Option<Box<dyn ReplicatedState>>,
+        extension: Option<Box<dyn ReplicatedState>>,
+    ) -> io::Result<Self> {
+        let is_empty = application.is_none() && extension.is_none();
+        let state = CombinedState::new(application, extension);
         let initial = state
             .begin_snapshot()
             .write(MAX_STATE_BYTES, MAX_STATE_BYTES)?;
@@ -54,7 +58,7 @@ impl SharedState {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Box<dyn ReplicatedState>> {
+    fn lock(&self) -> MutexGuard<'_, CombinedState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -197,7 +201,7 @@ impl Application {
     /// Queues a job. If it fails, the node stops. The receiver gets no value if the job fails or applying has stopped.
     fn submit<T: Send + 'static>(
         &mut self,
-        job: impl FnOnce(&Shared, &mut dyn ReplicatedState) -> io::Result<T> + Send + 'static,
+        job: impl FnOnce(&Shared, &mut CombinedState) -> io::Result<T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
         self.shared.submitted.fetch_add(1, Ordering::Relaxed);
         let (sender, done) = oneshot::channel();
@@ -205,7 +209,7 @@ impl Application {
         let job = move || {
             let mut state = shared.state.lock();
             if !shared.progress.is_closed() {
-                match job(&shared, &mut **state) {
+                match job(&shared, &mut state) {
                     Ok(result) => drop(sender.send(result)),
                     Err(error) => shared.fail(&error),
                 }
@@ -295,12 +299,7 @@ impl Shared {
         self.failure.record(error.to_string());
     }
 
-    fn apply(
-        &self,
-        state: &mut dyn ReplicatedState,
-        entries: Vec<AppEntry>,
-        end: u64,
-    ) -> io::Result<()> {
+    fn apply(&self, state: &mut CombinedState, entries: Vec<AppEntry>, end: u64) -> io::Result<()> {
         let mut published_at = self.environment.now();
         for pending in entries {
             if self.progress.is_closed() {
@@ -312,7 +311,7 @@ impl Shared {
                 epoch: pending.epoch,
                 bytes: &pending.bytes,
             };
-            let answer = guarded("apply", || state.apply(entry))?;
+            let answer = guarded("apply", || state.apply(entry))??;
             let (applied, now) = (pending.index.0 + 1, self.environment.now());
             if now >= published_at + NOTIFY_INTERVAL {
                 published_at = now;

@@ -19,6 +19,7 @@ use super::state_machine::fold;
 use super::types::{MemberAddr, SnapshotMeta, StoredMembership, Vote};
 use crate::engine::log::state::EPOCH_LEAP;
 use crate::runtime::Environment;
+use crate::types::combined_state::is_marked;
 use crate::types::ids::{ClusterId, LogIndex, NodeId, RaftId, StoreId};
 use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, ReplicatedState};
@@ -170,7 +171,16 @@ pub(crate) fn rewrite(
         replicated: replicated.encode(),
     };
     let version = replicated.version;
-    let body = match state {
+    // The application's state alone would lose the entities.
+    let unguarded = application
+        .entries
+        .iter()
+        .filter(|entry| entry.shard.is_none());
+    let has_entities = unguarded
+        .map(|entry| &entry.bytes)
+        .chain(&application.written)
+        .any(|bytes| is_marked(bytes));
+    let body = match state.filter(|_| !has_entities) {
         Some(state) => apply(application, state)
             .and_then(|written| SnapshotData::new(&snapshot_head, version, written)),
         None => SnapshotData::without_application(&snapshot_head, version, application),

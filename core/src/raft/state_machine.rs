@@ -468,7 +468,7 @@ mod tests {
         let snapshot = SnapshotData::new(&head, FIRST, Vec::new()).unwrap();
         for (last, fits) in [(2, false), (3, true)] {
             let (inputs, mut told) = mpsc::unbounded_channel();
-            let state = SharedState::new(None).unwrap();
+            let state = SharedState::new(None, None).unwrap();
             let mut machine = StateMachine::alone(state, Stores::in_memory(), inputs);
             let meta = SnapshotMeta {
                 last_log_id: Some(openraft::LogId {

@@ -441,7 +441,7 @@ impl Cluster {
             bounds: self.bounds,
             discovery_timeout: DISCOVERY_TIMEOUT,
         };
-        let state = SharedState::new(Some(state)).unwrap();
+        let state = SharedState::new(Some(state), None).unwrap();
         let start = RaftHandle::start(config, stores.clone(), state, Arc::new(link), sender);
         let handle = environment.scope(start).await.unwrap();
         handle.accept(CLUSTER);

@@ -140,6 +140,10 @@ impl Storage {
         slot.as_ref()?.stores.origin().map(|origin| origin.cluster)
     }
 
+    pub(crate) fn has_files(&self) -> bool {
+        matches!(self.medium, Medium::Files(_))
+    }
+
     /// Whether nothing of the log would survive a loss of power now. The node would then come back as another raft
     /// member.
     pub fn is_volatile(&self) -> bool {

@@ -82,6 +82,29 @@ pub struct NodeStatus {
     /// Why no voter should be stopped now, and the remedy. See [`settled`](Self::settled).
     #[serde(default)]
     pub quorum_risk: Option<String>,
+    /// Figures about the node's entities, if its program uses `funk-state`.
+    #[serde(default)]
+    pub entities: Option<EntityCounts>,
+}
+
+/// Figures about the entities of one node, updated every second.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct EntityCounts {
+    /// Entities and idempotency keys in memory.
+    pub loaded: u64,
+    /// The memory that they take, in bytes.
+    pub loaded_bytes: u64,
+    /// Mean latency of the commits of the last second, in microseconds.
+    pub commit_micros: u64,
+    /// Mean number of records in those commits.
+    pub commit_records: u64,
+    /// Timers that were more than a second late at the last scan.
+    pub overdue_timers: u64,
+    /// Size of all entities in bytes, if the log is their store.
+    pub log_bytes: u64,
+    /// Why the store is unavailable, if it is.
+    pub store_error: Option<String>,
 }
 
 /// A member of the cluster, as the reporting node sees it.
@@ -181,6 +204,7 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     }
     status.fault_tolerance = None;
     status.quorum_risk = None;
+    status.entities = None;
     if version >= 2 {
         return BYTES_SINCE_VERSION_4;
     }
@@ -202,7 +226,7 @@ pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
 
 /// Size of the empty fields from [`NodeStatus::waits_for`] on, and from [`NodeStatus::fault_tolerance`] on.
 const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
-const BYTES_SINCE_VERSION_4: usize = 2;
+const BYTES_SINCE_VERSION_4: usize = 3;
 
 #[cfg(test)]
 mod tests {
@@ -235,13 +259,14 @@ mod tests {
             traffic: TrafficCounts::default(),
             fault_tolerance: Some(0),
             quorum_risk: Some("n2 is missing".to_owned()),
+            entities: Some(EntityCounts::default()),
         };
         status.orders.frozen = true;
         status.traffic.local = 7;
         let newest = encode_for(status.clone(), 4);
         assert_eq!(read(&newest).as_ref(), Some(&status));
         let newer = encode_for(status.clone(), 3);
-        (status.fault_tolerance, status.quorum_risk) = (None, None);
+        (status.fault_tolerance, status.quorum_risk, status.entities) = (None, None, None);
         assert_eq!(read(&newer).as_ref(), Some(&status));
         let older = encode_for(status.clone(), 1);
         clear_fields_after(1, &mut status);

@@ -217,11 +217,34 @@ mutants! {
     NeverRelays = "never-relays",
     /// A request that was sent and got no response is treated as never sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
+    /// Each request has a lock of its own for an entity (rule E1).
+    EntityUnlocked = "entity-unlocked",
+    /// An entity is evicted before its last change is durable (rule E1).
+    EvictsUnsaved = "evicts-unsaved",
+    /// A change of an entity is acknowledged before its commit (rule E2).
+    RespondsBeforeCommit = "responds-before-commit",
+    /// A read of an entity reveals a change that is not durable yet (rule E2).
+    ReadsUncommitted = "reads-uncommitted",
+    /// The changes of a handler that reported failure are committed (rule E3).
+    FailureCommits = "failure-commits",
+    /// The store of entities applies a batch whatever its fence (rule E4).
+    StoreIgnoresFence = "store-ignores-fence",
+    /// A claim after a failed commit does not fence that commit (rule E5).
+    ReclaimsWithSameFence = "reclaims-with-same-fence",
+    /// A repeated call to an entity runs again (rule E6).
+    ReceiptsIgnored = "receipts-ignored",
+    /// A new owner does not look for the timers of its shards (rule E7).
+    TimersLostInTakeover = "timers-lost-in-takeover",
+    /// A timer is not removed in the commit of its effect (rule E7).
+    FiredTimerStays = "fired-timer-stays",
+    /// Entities that call each other wait until their deadline (rule E8).
+    CyclesUndetected = "cycles-undetected",
 }
 
+/// Whether this fault is switched on: never, in this build.
 #[cfg(not(funk_mutants))]
 #[inline(always)]
-pub(crate) const fn mutated(_mutant: Mutant) -> bool {
+pub const fn mutated(_mutant: Mutant) -> bool {
     false
 }
 
@@ -246,12 +269,11 @@ mod switch {
         ACTIVE.with(|active| active.set(mutant));
     }
 
-    pub(crate) fn mutated(mutant: Mutant) -> bool {
+    /// Whether this fault is switched on.
+    pub fn mutated(mutant: Mutant) -> bool {
         ACTIVE.with(|active| active.get() == Some(mutant))
     }
 }
 
 #[cfg(funk_mutants)]
-pub(crate) use switch::mutated;
-#[cfg(funk_mutants)]
-pub use switch::set_mutant;
+pub use switch::{mutated, set_mutant};

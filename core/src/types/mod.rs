@@ -1,6 +1,7 @@
 //! Plain values that all layers share. Nothing here does IO, reads a clock or knows a running node.
 
 pub mod call;
+pub(crate) mod combined_state;
 pub(crate) mod context;
 pub mod cordons;
 pub mod events;

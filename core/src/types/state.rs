@@ -31,6 +31,12 @@ pub struct RestoreError(pub String);
 /// It must depend on the entries alone: not on a clock, on randomness, or on the node it runs on. Non-members have no
 /// copy.
 ///
+/// # Reading the state
+///
+/// The node takes the value that you pass to [`Builder::state`](crate::Builder::state). So keep the data in an `Arc<Mutex<_>>`, one
+/// for each node, and give your service a clone. Read a shard's data under its guard: the owner's copy has everything that earlier
+/// owners proposed, while other copies may lag.
+///
 /// # What a slow state delays
 ///
 /// The methods are called one at a time, by a thread that does nothing else, and may block. Elections, leases,
@@ -132,6 +138,21 @@ impl SnapshotWriter {
     /// If it fails, the error is logged, and another snapshot is begun some thousand entries later.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
         Self(Source::Later(Box::new(write)))
+    }
+
+    /// The snapshot, if it has been written already.
+    pub(crate) fn written(&self) -> Option<&[u8]> {
+        match &self.0 {
+            Source::Written(bytes) => Some(bytes),
+            Source::Later(_) => None,
+        }
+    }
+
+    pub(crate) fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        match self.0 {
+            Source::Written(bytes) => out.write_all(&bytes),
+            Source::Later(write) => write(out),
+        }
     }
 
     /// Returns the bytes in pieces of at most `piece`, unless they already are in one buffer. Fails beyond `most` bytes.

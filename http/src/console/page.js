@@ -179,6 +179,7 @@ function draw_details() {
     ['Served', node.traffic ? `${node.traffic.served} requests` : '–'],
     ['Forwarded', node.traffic ? `${node.traffic.forwarded} calls` : '–'],
     ['Failed', node.traffic ? `${node.traffic.failed} calls` : '–'],
+    ...(node.entities ? entity_facts(node.entities) : []),
     ...(node.waits_for ? [['Waits for', node.waits_for]] : []),
     ...(node.warnings ?? []).map((warning) => ['Warning', warning]),
   ];
@@ -187,6 +188,16 @@ function draw_details() {
     text(make('dt', '', byId('facts')), name);
     text(make('dd', '', byId('facts')), value);
   }
+}
+
+function entity_facts(entities) {
+  const commits = `${(entities.commit_micros / 1000).toFixed(1)} ms, ${entities.commit_records} records each`;
+  return [
+    ['Entities', `${entities.loaded} loaded, ${Math.ceil(entities.loaded_bytes / 1024)} KiB`],
+    ['Commits', entities.commit_records ? commits : '–'],
+    ['Overdue timers', entities.overdue_timers],
+    ...(entities.store_error ? [['Store', entities.store_error]] : []),
+  ];
 }
 
 function draw_history() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use funk::ids::{LogIndex, MemberKind, Term};
-use funk::status::MemberStatus;
+use funk::status::{EntityCounts, MemberStatus};
 use funk::{
     Cluster, Cordon, MapChange, MemberState, NodeId, NodeState, NodeStatus, Role, ShardId,
     ShardMap, ShardMove, TrafficCounts,
@@ -80,6 +80,7 @@ struct Node {
     waits_for: Option<String>,
     warnings: Vec<String>,
     traffic: Option<TrafficCounts>,
+    entities: Option<EntityCounts>,
     console: Option<String>,
 }
 
@@ -151,6 +152,7 @@ fn describe(member: &MemberStatus, said: Option<NodeStatus>, console: Option<Str
         waits_for: said.and_then(|said| said.waits_for.clone()),
         warnings: said.map(|said| said.warnings.clone()).unwrap_or_default(),
         traffic: said.map(|said| said.traffic),
+        entities: said.and_then(|said| said.entities.clone()),
         console,
     }
 }

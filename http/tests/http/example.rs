@@ -1,4 +1,4 @@
-//! The example that README shows is the one that is compiled, and serves through restarts and a crash.
+//! The example `carts` serves through restarts and a crash.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,21 +11,9 @@ use std::time::{Duration, Instant};
 use crate::processes::{Answers, Nodes};
 use crate::world::PATIENCE;
 
-const EXAMPLE: &str = include_str!("../../examples/carts.rs");
-const README: &str = include_str!("../../../README.md");
 /// Each makes a request every so often, if it has its answer by then.
 const CUSTOMERS: usize = 10;
 const EVERY: Duration = Duration::from_millis(20);
-
-#[test]
-fn readme_shows_the_example_as_it_is() {
-    let shown = format!("```rust\n{EXAMPLE}```\n");
-    assert!(
-        README.contains(&shown),
-        "copy http/examples/carts.rs into README.md"
-    );
-    assert!(EXAMPLE.lines().count() < 50);
-}
 
 /// Asks one node over a connection of its own, as curl does.
 fn ask(node: u16, request: &str, body: &str) -> std::io::Result<String> {

@@ -71,7 +71,7 @@ async fn start_node(
         settings,
         parts,
     } = checked;
-    let state = SharedState::new(parts.state).map_err(|error| {
+    let state = SharedState::new(parts.state, parts.extension_state).map_err(|error| {
         StartError::Raft(format!(
             "the application cannot take a snapshot of its empty state: {error}"
         ))
@@ -81,6 +81,7 @@ async fn start_node(
         true => parts.storage,
         false => parts.storage.or_memory(),
     };
+    let is_durable = storage.has_files();
     let boot = match parts.boot {
         Some(boot) => boot,
         None => storage.next_incarnation(&environment).await,
@@ -146,6 +147,8 @@ async fn start_node(
         rpc,
         services: parts.services,
         extensions: Extensions::default(),
+        entities: ArcSwapOption::empty(),
+        is_durable,
         routes,
         table: ArcSwap::from_pointee(ServingTable::new(0, drained_sender.clone())),
         lease: LeaseCell::default(),

@@ -93,6 +93,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         endpoints: endpoints(&status),
         orders: Orders::clone(&routes.orders),
         traffic: node.traffic.counts(),
+        entities: node.entities.load().as_deref().cloned(),
         fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
         quorum_risk: status
             .quorum

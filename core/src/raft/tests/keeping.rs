@@ -178,7 +178,11 @@ impl StoreBuilder<TypeConfig, Stores, StateMachine> for Fresh {
             false => Stores::in_memory(),
         };
         let (inputs, _) = mpsc::unbounded_channel();
-        let machine = StateMachine::alone(SharedState::new(None).unwrap(), stores.clone(), inputs);
+        let machine = StateMachine::alone(
+            SharedState::new(None, None).unwrap(),
+            stores.clone(),
+            inputs,
+        );
         Ok(((), stores, machine))
     }
 }

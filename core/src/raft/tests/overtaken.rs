@@ -113,7 +113,7 @@ impl Follower {
     /// application loses its state.
     pub(super) async fn snapshot(last: u64, vote: Vote) -> Call {
         let (inputs, _) = mpsc::unbounded_channel();
-        let state = SharedState::new(Some(Box::new(Journal::default()))).unwrap();
+        let state = SharedState::new(Some(Box::new(Journal::default())), None).unwrap();
         let mut machine = StateMachine::alone(state, Stores::in_memory(), inputs);
         let mut builder = machine.get_snapshot_builder().await;
         let built = builder.build_snapshot().await.unwrap();

@@ -1,0 +1,39 @@
+//! The hook by which `funk-state` gives each request an identity, so that it can be repeated on a new owner. Not covered by semantic
+//! versioning.
+
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+
+use crate::body::Body;
+pub use crate::body::{Buffered, at_once, boxed, either};
+use crate::outcome::{EXECUTED, Failure};
+pub use crate::outcome::{error_response, is_grpc};
+
+/// Request header between nodes: the identity. It is removed from the requests of clients.
+pub const CALL: HeaderName = HeaderName::from_static("funk-call");
+
+/// Takes a request's key and timeout. Returns the value of [`CALL`], and what to keep until the response begins.
+pub type Identify = dyn Fn(&[u8], Duration) -> (HeaderValue, Box<dyn Send>) + Send + Sync;
+
+/// The longest timeout of a request with an identity. Its owner must remember it for so long.
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Corrects the failure of a repeated request: an owner that did not execute it cannot speak for the earlier attempt.
+pub(crate) fn mark_repeated(response: Response<Body>) -> Result<Response<Body>, Failure> {
+    let (mut head, body) = response.into_parts();
+    let grpc = head.headers.get("grpc-status").map(HeaderValue::as_bytes);
+    // Clients and proxies retry after these without looking at the header.
+    if head.headers.contains_key(EXECUTED)
+        && (head.status == StatusCode::SERVICE_UNAVAILABLE || grpc == Some(b"14"))
+    {
+        return Err(Failure::Lost(
+            "the owner was lost, and the next one is unavailable".to_owned(),
+        ));
+    }
+    if head.status.as_u16() >= 400 || grpc.is_some_and(|status| status != b"0") {
+        head.headers
+            .insert(EXECUTED, HeaderValue::from_static("maybe"));
+    }
+    Ok(Response::from_parts(head, body))
+}
