@@ -15,7 +15,7 @@ const ABOUT: &str = "\
 # Benchmarks
 
 This page compares funk with its rivals, and with the least that the same work can cost. [Scale](scale.md) explains what limits these
-figures, and what they mean for larger clusters.
+figures, and what they mean for larger clusters. [Entities](entities.md#speed) have a benchmark of their own.
 
 ## Method
 

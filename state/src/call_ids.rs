@@ -1,0 +1,94 @@
+//! Gives calls their identities (rule E6).
+//!
+//! Slots are counted for each key, and reused. So an entity keeps only as many receipts of a caller as that had calls for it in flight.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use funk::runtime::Environment;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::lock;
+use crate::record::CallId;
+
+pub(crate) struct CallIds {
+    caller: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last_number: u64,
+    /// For the hash of each key with calls in flight: how many slots it has, and the free ones. Keys that collide share them.
+    slots: BTreeMap<u64, (u32, Vec<u32>)>,
+}
+
+/// Occupies a slot until it is dropped.
+pub(crate) struct OpenCall {
+    pub(crate) id: CallId,
+    key: u64,
+    ids: Arc<CallIds>,
+}
+
+impl CallIds {
+    pub(crate) fn new(environment: &Environment) -> Arc<Self> {
+        Arc::new(Self {
+            caller: environment.next_seed(),
+            state: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn begin(self: &Arc<Self>, key: &[u8]) -> OpenCall {
+        let (key, mut state) = (xxh3_64(key), lock(&self.state));
+        state.last_number += 1;
+        let number = state.last_number;
+        let (count, free) = state.slots.entry(key).or_default();
+        let slot = free
+            .pop()
+            .unwrap_or_else(|| std::mem::replace(count, *count + 1));
+        OpenCall {
+            id: CallId {
+                caller: self.caller,
+                slot,
+                number,
+            },
+            key,
+            ids: self.clone(),
+        }
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let slots = &mut lock(&self.ids.state).slots;
+        let (count, free) = slots.entry(self.key).or_default();
+        if free.len() + 1 >= *count as usize {
+            slots.remove(&self.key);
+        } else {
+            free.push(self.id.slot);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_in_flight_for_one_key_never_share_a_slot() {
+        let ids = CallIds::new(&Environment::system());
+        let [first, second, other] = [b"a", b"a", b"b"].map(|key| ids.begin(key));
+        assert_eq!([first.id.slot, second.id.slot, other.id.slot], [0, 1, 0]);
+        drop(first);
+        let [third, fourth] = [b"a", b"a"].map(|key| ids.begin(key));
+        assert_eq!(
+            [
+                (third.id.slot, third.id.number),
+                (fourth.id.slot, fourth.id.number)
+            ],
+            [(0, 4), (2, 5)]
+        );
+        drop((second, other, third, fourth));
+        assert!(lock(&ids.state).slots.is_empty());
+    }
+}

@@ -1,0 +1,239 @@
+//! [`EntityClient`], which sends typed messages to entities exactly once.
+
+use std::fmt;
+use std::future::IntoFuture;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::call::DEFAULT_DEADLINE;
+use funk::runtime::Environment;
+use funk::transport::BoxFuture;
+use funk::typed::Message;
+use funk::{CallError, Client, Cluster, Request};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::call_ids::CallIds;
+use crate::engine::Engine;
+use crate::engine::service::{Call, SERVICE, decode_response, try_encode};
+use crate::engine::transaction::{Identity, Transaction};
+use crate::error::{Error, ErrorKind};
+use crate::limits::MAX_DEADLINE;
+use crate::record::{Fingerprint, RecordKey};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
+///
+/// Create one and clone it: an entity keeps a receipt for each `EntityClient` that has changed it recently.
+#[derive(Clone)]
+pub struct EntityClient {
+    route: Route,
+    call_ids: Arc<CallIds>,
+}
+
+#[derive(Clone)]
+enum Route {
+    Cluster(Cluster),
+    Client(Client),
+    Engine(Arc<Engine>),
+}
+
+impl fmt::Debug for EntityClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("EntityClient")
+    }
+}
+
+impl From<Cluster> for EntityClient {
+    fn from(cluster: Cluster) -> Self {
+        Self {
+            call_ids: CallIds::new(cluster.environment()),
+            route: Route::Cluster(cluster),
+        }
+    }
+}
+
+impl From<Client> for EntityClient {
+    fn from(client: Client) -> Self {
+        Self {
+            call_ids: CallIds::new(&Environment::current()),
+            route: Route::Client(client),
+        }
+    }
+}
+
+impl EntityClient {
+    pub(crate) fn of_engine(engine: &Arc<Engine>) -> Self {
+        Self {
+            route: Route::Engine(engine.clone()),
+            call_ids: engine.node().call_ids.clone(),
+        }
+    }
+
+    /// Sends a message to the entity with this key, of the kind that [handles](crate::Kind::on) the message.
+    ///
+    /// The message takes effect once, even if the owner dies meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// See [`ErrorKind`]. The outcome is unknown only if the deadline passes after an owner has received the message.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the message may still take effect, at most once.
+    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
+        let unencodable =
+            |error| Error::invalid(format!("{} cannot be encoded: {error}", M::name()));
+        let envelope = Envelope {
+            client: self.clone(),
+            key: key.into(),
+            name: M::name(),
+            message: try_encode(&message).map_err(unencodable),
+            deadline: DEFAULT_DEADLINE,
+            idempotency_key: None,
+        };
+        Ask(envelope, PhantomData)
+    }
+
+    /// Sends a request, and repeats it while its outcome is unknown. The library's own retries would hide that an attempt may have been
+    /// committed, and a later error would then wrongly claim that nothing was.
+    pub(crate) async fn send(&self, request: Request, timeout: Duration) -> Result<Bytes, Error> {
+        let environment = Environment::current();
+        let (begun, request) = (environment.now(), request.service(SERVICE));
+        let (mut is_in_doubt, mut backoff) = (false, Duration::ZERO);
+        let time_left = || timeout.saturating_sub(environment.now().since(begun));
+        loop {
+            let error = match self.attempt(request.clone().deadline(time_left())).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let is_ambiguous = error.kind() == ErrorKind::Ambiguous;
+            is_in_doubt |= is_ambiguous;
+            if !is_in_doubt {
+                return Err(error);
+            }
+            if !(is_ambiguous || error.is_retryable()) || time_left() <= backoff {
+                return Err(error.after_doubt());
+            }
+            environment.sleep(backoff).await;
+            backoff = (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        }
+    }
+
+    async fn attempt(&self, request: Request) -> Result<Bytes, Error> {
+        let result = match &self.route {
+            Route::Cluster(cluster) => cluster.call(request).await,
+            // Boxed, because it is by far the largest of the three.
+            Route::Client(client) => Box::pin(client.call(request)).await,
+            Route::Engine(engine) => engine.cluster()?.call(request).await,
+        };
+        let error = match result {
+            Ok(answer) => return decode_response(&answer.body),
+            Err(error) => error,
+        };
+        let kind = match &error {
+            CallError::NoSuchService { node, .. } => {
+                return Err(Error::invalid(format!(
+                    "{node} has no entities; its program must call `Entities::install`"
+                )));
+            }
+            CallError::Ambiguous(_) | CallError::Service(_) => ErrorKind::Ambiguous,
+            CallError::Overloaded(_) => ErrorKind::Overloaded,
+            CallError::TooLarge { .. } => ErrorKind::TooLarge,
+            CallError::NoSuchShard { .. } => ErrorKind::Invalid,
+            CallError::Deadline { .. } | CallError::Unreachable(_) | CallError::Stopped => {
+                ErrorKind::Unavailable
+            }
+        };
+        Err(Error::new(kind, error.to_string()))
+    }
+}
+
+/// A message that is sent when it is awaited. Made by [`EntityClient::ask`] and [`Entity::ask`](crate::Entity::ask).
+#[must_use = "nothing is sent until this is awaited"]
+pub struct Ask<M>(Envelope, PhantomData<fn(M)>);
+
+struct Envelope {
+    client: EntityClient,
+    key: Bytes,
+    name: &'static str,
+    message: Result<Bytes, Error>,
+    deadline: Duration,
+    idempotency_key: Option<Bytes>,
+}
+
+impl<M> fmt::Debug for Ask<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Ask({} to {:?})", self.0.name, self.0.key)
+    }
+}
+
+impl<M> Ask<M> {
+    /// Sets how long to wait for the reply: 5 s by default, an hour at most.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.0.deadline = deadline.min(MAX_DEADLINE);
+        self
+    }
+
+    /// Names the message, so that your own retries take effect once too, from any client. The entity remembers the key for
+    /// [ten minutes](crate::EntitiesBuilder::keep_idempotency_keys).
+    pub fn idempotency_key(mut self, key: impl Into<Bytes>) -> Self {
+        self.0.idempotency_key = Some(key.into());
+        self
+    }
+}
+
+impl Envelope {
+    async fn send(self) -> Result<Bytes, Error> {
+        let (message, call) = (self.message?, self.client.call_ids.begin(&self.key));
+        let identity = match self.idempotency_key {
+            None => Identity::Call(call.id),
+            Some(key) => {
+                let fingerprint = Fingerprint {
+                    head: xxh3_64(self.name.as_bytes()),
+                    body: Some(xxh3_64(&message)),
+                };
+                Identity::IdempotencyKey(key, fingerprint)
+            }
+        };
+        let (chain, _waiting) = match Transaction::current() {
+            None => (Vec::new(), None),
+            Some(caller) => {
+                let handler = caller.engine.kinds.handler(self.name);
+                let target =
+                    handler.and_then(|handler| RecordKey::entity(&handler.kind, &self.key));
+                let (chain, waiting) = Box::pin(caller.begin_call(target.ok())).await?;
+                (chain, Some(waiting))
+            }
+        };
+        let body = Call::Ask {
+            name: self.name,
+            message: &message,
+            identity,
+            chain,
+        };
+        self.client
+            .send(Request::key(self.key, body.encode()), self.deadline)
+            .await
+    }
+}
+
+impl<M: Message> IntoFuture for Ask<M> {
+    type Output = Result<M::Reply, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            match postcard::take_from_bytes(&self.0.send().await?) {
+                Ok((reply, [])) => Ok(reply),
+                _ => Err(Error::new(
+                    ErrorKind::ReplyLost,
+                    format!("the owner writes the reply to {} differently", M::name()),
+                )),
+            }
+        })
+    }
+}

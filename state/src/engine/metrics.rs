@@ -1,0 +1,144 @@
+//! What a node reports about its entities: in its status, and through the `metrics` facade with the feature of that name.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use funk::NodeId;
+use funk::status::EntityCounts;
+
+use super::Engine;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The counts are those since the last report.
+#[derive(Default)]
+pub(super) struct Metrics {
+    commits: AtomicU64,
+    commit_micros: AtomicU64,
+    records: AtomicU64,
+    overdue: AtomicU64,
+    #[cfg(feature = "metrics")]
+    recorder: Option<Recorder>,
+}
+
+#[cfg(feature = "metrics")]
+struct Recorder {
+    commit_seconds: metrics::Histogram,
+    commit_records: metrics::Histogram,
+    store_errors: metrics::Counter,
+    loaded: metrics::Gauge,
+    loaded_bytes: metrics::Gauge,
+    overdue: metrics::Gauge,
+    log_bytes: metrics::Gauge,
+}
+
+#[cfg(feature = "metrics")]
+impl Recorder {
+    fn new(node: &NodeId) -> Self {
+        let labels = [("node", node.to_string())];
+        let gauge = |name: &'static str, text: &'static str| {
+            metrics::describe_gauge!(name, text);
+            metrics::gauge!(name, &labels)
+        };
+        let histogram = |name: &'static str, text: &'static str| {
+            metrics::describe_histogram!(name, text);
+            metrics::histogram!(name, &labels)
+        };
+        metrics::describe_counter!(
+            "funk_entities_store_errors_total",
+            "Failed requests to the store of the entities."
+        );
+        Self {
+            commit_seconds: histogram(
+                "funk_entities_commit_seconds",
+                "Latency of commits of entities.",
+            ),
+            commit_records: histogram(
+                "funk_entities_commit_records",
+                "Records in each commit of entities.",
+            ),
+            store_errors: metrics::counter!("funk_entities_store_errors_total", &labels),
+            loaded: gauge(
+                "funk_entities_loaded",
+                "Entities and idempotency keys in memory.",
+            ),
+            loaded_bytes: gauge(
+                "funk_entities_loaded_bytes",
+                "Memory of the loaded entities.",
+            ),
+            overdue: gauge(
+                "funk_entities_overdue_timers",
+                "Timers that the last scan found more than a second late.",
+            ),
+            log_bytes: gauge(
+                "funk_entities_log_bytes",
+                "Size of the entities in the cluster's log.",
+            ),
+        }
+    }
+}
+
+impl Metrics {
+    pub(super) fn new(_node: &NodeId) -> Self {
+        Self {
+            #[cfg(feature = "metrics")]
+            recorder: Some(Recorder::new(_node)),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn committed(&self, latency: Duration, records: usize) {
+        self.commits.fetch_add(1, Relaxed);
+        self.commit_micros
+            .fetch_add(latency.as_micros() as u64, Relaxed);
+        self.records.fetch_add(records as u64, Relaxed);
+        #[cfg(feature = "metrics")]
+        if let Some(recorder) = &self.recorder {
+            recorder.commit_seconds.record(latency);
+            recorder.commit_records.record(records as f64);
+        }
+    }
+
+    pub(super) fn store_failed(&self) {
+        #[cfg(feature = "metrics")]
+        if let Some(recorder) = &self.recorder {
+            recorder.store_errors.increment(1);
+        }
+    }
+
+    pub(super) fn overdue(&self, timers: usize) {
+        self.overdue.store(timers as u64, Relaxed);
+    }
+}
+
+impl Engine {
+    pub(super) async fn report(self: Arc<Self>) {
+        let metrics = &self.node().metrics;
+        while let Ok(cluster) = self.cluster() {
+            let (loaded, bytes) = self.loaded();
+            let commits = metrics.commits.swap(0, Relaxed).max(1);
+            let mut counts = EntityCounts::default();
+            (counts.loaded, counts.loaded_bytes) = (loaded as u64, bytes as u64);
+            counts.commit_micros = metrics.commit_micros.swap(0, Relaxed) / commits;
+            counts.commit_records = metrics.records.swap(0, Relaxed).div_ceil(commits);
+            counts.overdue_timers = metrics.overdue.load(Relaxed);
+            counts.log_bytes = self.log.as_ref().map_or(0, |log| log.bytes() as u64);
+            counts.store_error = self
+                .store_failure()
+                .filter(|(_, is_long)| *is_long)
+                .map(|(reason, _)| reason);
+            #[cfg(feature = "metrics")]
+            if let Some(recorder) = &metrics.recorder {
+                recorder.loaded.set(counts.loaded as f64);
+                recorder.loaded_bytes.set(counts.loaded_bytes as f64);
+                recorder.overdue.set(counts.overdue_timers as f64);
+                recorder.log_bytes.set(counts.log_bytes as f64);
+            }
+            cluster.report_entities(counts);
+            self.node().environment.sleep(REPORT_INTERVAL).await;
+        }
+        // The node has stopped, which ends this task.
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,224 @@
+//! The calls that an owner gets for its entities, and their encoding.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
+use postcard::ser_flavors::Size;
+use serde::{Deserialize, Serialize};
+
+use super::Engine;
+use super::transaction::{Identity, Outcome, Request};
+use crate::error::{Error, ErrorKind};
+use crate::lock;
+use crate::record::{Content, Record, RecordKey};
+
+/// The name of the service.
+pub(crate) const SERVICE: &str = "funk.entities";
+/// So many of the largest records fit in memory easily.
+const KEYS_PER_PAGE: usize = 64;
+/// Half of what a response may have.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Call<'a> {
+    /// A typed message. The response is its encoded reply.
+    Ask {
+        name: &'a str,
+        message: &'a [u8],
+        identity: Identity,
+        chain: Vec<RecordKey>,
+    },
+    /// Which entities the holder of this one's lock is calling.
+    Probe(RecordKey),
+    /// The [`Content`] of the entity of this kind.
+    Get(String),
+    /// Replaces the content of the entity of this kind.
+    Put(String, Content),
+    /// The [`Page`] of a shard that follows this record key.
+    Page(Bytes),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Page {
+    /// Each entity's content, or why it cannot be read.
+    pub(crate) entities: Vec<(RecordKey, Result<Content, String>)>,
+    /// Where the next page starts.
+    pub(crate) next: Option<Bytes>,
+}
+
+/// Allocates once: `Bytes` needs a second allocation for a vector with spare capacity.
+pub(crate) fn try_encode(value: &impl Serialize) -> postcard::Result<Bytes> {
+    let mut buffer = vec![0; postcard::serialize_with_flavor(value, Size::default())?];
+    postcard::to_slice(value, &mut buffer)?;
+    Ok(buffer.into())
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    try_encode(value).expect("plain data always encodes")
+}
+
+impl Call<'_> {
+    pub(crate) fn encode(&self) -> Bytes {
+        encode(self)
+    }
+}
+
+pub(crate) fn decode_response(bytes: &Bytes) -> Result<Bytes, Error> {
+    let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
+    let response: Result<&[u8], Error> =
+        postcard::from_bytes(bytes).map_err(|_| Error::new(ErrorKind::ReplyLost, unreadable))?;
+    Ok(bytes.slice_ref(response?))
+}
+
+pub(crate) struct EntityService(pub(crate) Arc<Engine>);
+
+impl Service for EntityService {
+    async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
+        Ok(encode(&self.0.serve(&request).await))
+    }
+
+    async fn acquire(&self, cluster: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
+        self.0.attach(&cluster);
+        self.0.acquire(&shards);
+        Ok(())
+    }
+
+    async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
+        self.0.release(&shards);
+    }
+}
+
+impl Engine {
+    async fn serve(self: &Arc<Self>, call: &ServiceRequest) -> Result<Bytes, Error> {
+        let owned = OwnedShard {
+            shard: call.guard.shard(),
+            epoch: call.guard.epoch(),
+        };
+        let unreadable = |_| {
+            Error::invalid("the owner cannot read the call; do all nodes run the same release?")
+        };
+        let message = postcard::from_bytes(&call.body).map_err(unreadable)?;
+        // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
+        if call.key.is_empty()
+            && !matches!(message, Call::Page(_))
+            && call.cluster.shard_of(b"") != Some(owned.shard)
+        {
+            return Err(Error::invalid("the call has no key"));
+        }
+        match message {
+            Call::Ask {
+                name,
+                message,
+                identity,
+                chain,
+            } => {
+                let handler = self.kinds.handler(name)?;
+                let request = Request {
+                    owned,
+                    key: call.key.clone(),
+                    identity,
+                    chain,
+                    time_left: call.time_left,
+                };
+                let outcome = self
+                    .execute(request, || Some((handler.handle)(message)))
+                    .await?;
+                let (Outcome::Handled(Ok(reply) | Err(reply)) | Outcome::Replayed(reply)) = outcome;
+                Ok(reply)
+            }
+            Call::Probe(entity) => {
+                let slot = self.shard(owned)?.existing_slot(&entity);
+                Ok(encode(
+                    &slot
+                        .map(|slot| lock(&slot.waits_for).clone())
+                        .unwrap_or_default(),
+                ))
+            }
+            // Boxed, to keep the future of every call small.
+            Call::Get(kind) => Box::pin(self.replace(owned, &kind, &call.key, None)).await,
+            Call::Put(kind, content) => {
+                Box::pin(self.replace(owned, &kind, &call.key, Some(content))).await
+            }
+            Call::Page(after) => Ok(encode(&Box::pin(self.page(owned, after)).await?)),
+        }
+    }
+
+    /// Returns an entity's content, after replacing it by `new` if that is given. Replacing repairs an unreadable record.
+    async fn replace(
+        &self,
+        owned: OwnedShard,
+        kind: &str,
+        key: &[u8],
+        new: Option<Content>,
+    ) -> Result<Bytes, Error> {
+        let kind = self.kinds.by_name(kind)?;
+        let (key, deadline) = (RecordKey::entity(&kind.name, key)?, self.store_deadline());
+        let shard = self.claimed_shard(owned, deadline).await?;
+        let mut locked = self.lock(&shard, &key, deadline).await?;
+        let (batch, content) = match new {
+            None => (Ok(locked.batch()), encode(&locked.record()?.content)),
+            Some(content) => {
+                content.check_limits()?;
+                (kind.check)(&key, &content)?;
+                if content.bytes() > locked.cached.record.content.bytes() && self.store.is_full() {
+                    return Err(Error::full());
+                }
+                let cached = &mut *locked.cached;
+                (cached.record.content, cached.corrupt, cached.is_own) = (content, None, false);
+                (
+                    self.write(&shard, &[&locked], vec![locked.change()]),
+                    Bytes::new(),
+                )
+            }
+        };
+        drop(locked);
+        match async { shard.wait_for(batch?).await }.await {
+            Ok(()) => Ok(content),
+            Err(closed) if closed.is_in_doubt => Err(self.unavailable().after_doubt()),
+            Err(_) => Err(self.unavailable()),
+        }
+    }
+
+    /// Reads from the store, which has everything that was acknowledged, and leaves the loaded entities alone.
+    async fn page(&self, owned: OwnedShard, after: Bytes) -> Result<Page, Error> {
+        self.claimed_shard(owned, self.store_deadline()).await?;
+        let listed = self
+            .request(self.store.list(owned.shard, &after, KEYS_PER_PAGE))
+            .await;
+        // Idempotency keys follow all entities.
+        let keys = listed
+            .map_err(|_| self.unavailable())?
+            .into_iter()
+            .map(RecordKey);
+        let keys: Vec<_> = keys
+            .take_while(|key| key.as_entity().is_some())
+            .map(|key| (owned.shard, key.0))
+            .collect();
+        let (mut page, mut bytes) = (Page::default(), 0);
+        if keys.is_empty() {
+            return Ok(page);
+        }
+        let values = self
+            .request(self.store.load(&keys))
+            .await
+            .map_err(|_| self.unavailable())?;
+        let is_last = keys.len() < KEYS_PER_PAGE;
+        for ((_, key), value) in keys.into_iter().zip(values) {
+            if bytes > PAGE_BYTES {
+                return Ok(page);
+            }
+            page.next = Some(key.clone());
+            bytes += value.as_ref().map_or(0, Bytes::len);
+            let content = value.map(|value| Record::decode(&value).map(|record| record.content));
+            if let Some(content) =
+                content.filter(|content| !content.as_ref().is_ok_and(Content::is_empty))
+            {
+                page.entities.push((RecordKey(key), content));
+            }
+        }
+        page.next.take_if(|_| is_last);
+        Ok(page)
+    }
+}

@@ -1,0 +1,225 @@
+//! [`Entity`], a handler's copy of the state of its key.
+
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use funk::typed::Message;
+
+use crate::client::{Ask, EntityClient};
+use crate::engine::transaction::{Draft, Transaction};
+use crate::error::{Error, ErrorKind};
+use crate::json;
+use crate::kind::{EntityState, Schema};
+use crate::record::{Content, State, Timer};
+
+/// The state of the request's key, locked for this request. It dereferences to `T`.
+///
+/// Changes are committed when the handler returns successfully, and the response waits for that. If the handler fails, panics or is
+/// cancelled, nothing changes. The entity must be dropped by the time the handler returns: give a spawned task or a stream a clone of
+/// the state instead.
+///
+/// Only changes through `&mut` count: one through a `Cell` or `Mutex` inside `T` is not stored.
+pub struct Entity<T: EntityState> {
+    value: T,
+    /// The state as it is stored, and the timers as the handler has left them.
+    content: Content,
+    schema: Arc<Schema>,
+    is_own: bool,
+    is_state_changed: bool,
+    is_changed: bool,
+    transaction: Arc<Transaction>,
+}
+
+impl<T: EntityState + fmt::Debug> fmt::Debug for Entity<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Entity")
+            .field(self.key())
+            .field(&self.value)
+            .finish()
+    }
+}
+
+impl<T: EntityState> Entity<T> {
+    /// Locks and loads the entity of the request that the calling task handles. With axum, take an `Entity` as an argument instead.
+    ///
+    /// # Errors
+    ///
+    /// If the entity is unavailable, or an earlier attempt of the request has already succeeded. Return any error from the handler
+    /// then: the client gets the right response in its place. Also if the task handles no request behind
+    /// [`Entities`](crate::Entities), or has called this before.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing, but the request cannot call this again.
+    pub async fn current() -> Result<Self, Error> {
+        let outside = "this request has no key, or its handler is not behind `Entities::behind`";
+        let transaction = Transaction::current().ok_or_else(|| Error::invalid(outside))?;
+        let schema = transaction
+            .engine
+            .kinds
+            .schema::<T>()
+            .map_err(|error| transaction.fail(error))?;
+        let opened = transaction.open(&schema.name, |key, content, is_own| {
+            let value = content
+                .state
+                .as_ref()
+                .map(|state| schema.decode(key, state))
+                .transpose()?;
+            Ok((value.unwrap_or_default(), content.clone(), is_own))
+        });
+        let (value, content, is_own) = opened.await?;
+        Ok(Self {
+            value,
+            content,
+            schema,
+            is_own,
+            is_state_changed: false,
+            is_changed: false,
+            transaction,
+        })
+    }
+
+    /// The entity's key.
+    pub fn key(&self) -> &Bytes {
+        &self.transaction.request.key
+    }
+
+    /// Whether the entity has a state: it was changed before or by this handler, and not deleted since.
+    pub fn exists(&self) -> bool {
+        self.is_state_changed || self.content.state.is_some()
+    }
+
+    /// Deletes the state and all timers. The entity then holds the default, and a further change creates it again.
+    pub fn delete(&mut self) {
+        (self.value, self.content) = Default::default();
+        (self.is_state_changed, self.is_changed) = (false, true);
+    }
+
+    /// The time on the owner's wall clock, which timers follow. In a simulation it is simulated.
+    pub fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.transaction.engine.now_ms())
+    }
+
+    /// Sets a timer that calls the kind's [`on_timer`](crate::Kind::on_timer) handler after `delay`. It replaces one of the same name.
+    pub fn set_timer(&mut self, name: &str, delay: Duration) {
+        self.insert_timer(name, crate::later(self.transaction.engine.now_ms(), delay));
+    }
+
+    /// Sets a timer for a point in time, as [`set_timer`](Self::set_timer) does. One in the past fires at once.
+    pub fn set_timer_at(&mut self, name: &str, time: SystemTime) {
+        self.insert_timer(
+            name,
+            crate::later(0, time.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        );
+    }
+
+    fn insert_timer(&mut self, name: &str, due_ms: u64) {
+        self.content.timers.insert(
+            name.to_owned(),
+            Timer {
+                due_ms,
+                failures: 0,
+            },
+        );
+        self.is_changed = true;
+    }
+
+    /// Cancels a timer. Returns whether it was set.
+    pub fn cancel_timer(&mut self, name: &str) -> bool {
+        self.is_changed = true;
+        self.content.timers.remove(name).is_some()
+    }
+
+    /// When a timer is due, if it is set.
+    pub fn timer(&self, name: &str) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.timers.get(name)?.due_ms))
+    }
+
+    pub(crate) fn has_timer(&self, name: &str, timer: Timer) -> bool {
+        self.content.timers.get(name) == Some(&timer)
+    }
+
+    /// Sends a message to another entity. This one stays locked meanwhile.
+    ///
+    /// The other entity commits by itself. Its change stays if this handler fails afterwards, and is made again if this handler runs
+    /// again on a new owner. To change two entities exactly once, record the intent here and send it from a timer, with a number by
+    /// which the receiver recognises a repeat.
+    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
+        EntityClient::of_engine(&self.transaction.engine).ask(key, message)
+    }
+}
+
+impl<T: EntityState> Deref for Entity<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: EntityState> DerefMut for Entity<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        (self.is_state_changed, self.is_changed) = (true, true);
+        &mut self.value
+    }
+}
+
+impl<T: EntityState> Drop for Entity<T> {
+    fn drop(&mut self) {
+        let panicked = || Err(Error::new(ErrorKind::Panicked, "the handler panicked"));
+        // Something between here and the transaction may catch the panic and report success.
+        if std::thread::panicking() {
+            return self.transaction.give_back(Some(Box::new(panicked)));
+        }
+        let draft = self.is_changed.then(|| -> Draft {
+            let value = self
+                .is_state_changed
+                .then(|| std::mem::take(&mut self.value));
+            let (content, version, is_own) = (
+                std::mem::take(&mut self.content),
+                self.schema.version,
+                self.is_own,
+            );
+            Box::new(move || match value {
+                None => Ok((content, is_own)),
+                Some(value) => {
+                    let encoded = catch_unwind(AssertUnwindSafe(|| {
+                        encode(&value, content, version, is_own)
+                    }));
+                    encoded.unwrap_or_else(|_| panicked())
+                }
+            })
+        });
+        self.transaction.give_back(draft);
+    }
+}
+
+fn encode<T: EntityState>(
+    value: &T,
+    mut content: Content,
+    version: u32,
+    is_own: bool,
+) -> Result<(Content, bool), Error> {
+    let unstorable = |error| {
+        Error::invalid(format!(
+            "the state cannot be stored as JSON and read back: {error}"
+        ))
+    };
+    let plain = serde_json::to_vec(value).map_err(unstorable)?;
+    // A NaN, for example, is written as `null`, and would make the entity unreadable.
+    serde_json::from_slice::<T>(&plain).map_err(unstorable)?;
+    let foreign = content
+        .state
+        .as_ref()
+        .filter(|stored| !is_own && stored.version == version);
+    let merged = foreign.and_then(|stored| json::with_unknown_fields(&stored.json, value));
+    let is_own = merged.is_none();
+    // Without the spare capacity, which the memory budget would not see.
+    let json = merged.unwrap_or(plain).into_boxed_slice().into();
+    content.state = Some(State { version, json });
+    Ok((content, is_own))
+}

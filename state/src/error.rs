@@ -1,0 +1,95 @@
+//! Why a request to an entity failed.
+
+use serde::{Deserialize, Serialize};
+
+/// Why a request to an entity failed. A handler's own errors are part of its reply instead.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+}
+
+/// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have taken effect.
+// Sent between nodes by position: append only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The store is down, or no owner was reached in time. Retry later.
+    Unavailable,
+    /// Too many requests are waiting. Retry later.
+    Overloaded,
+    /// The outcome was still unknown at the deadline. A retry is safe only with an idempotency key.
+    Ambiguous,
+    /// The log store has reached its limit, and the request would enlarge it.
+    Full,
+    /// A key, a state or a timer exceeds a [limit](crate::limits).
+    TooLarge,
+    /// The idempotency key was used for a different request.
+    KeyReused,
+    /// An earlier attempt succeeded, and its reply was not recorded.
+    ReplyLost,
+    /// The call would wait for an entity that waits for its caller.
+    Cycle,
+    /// The stored state cannot be decoded, or has a newer version.
+    Unreadable,
+    /// The handler panicked.
+    Panicked,
+    /// The program uses entities wrongly, or nodes disagree about a message.
+    Invalid,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { kind, message }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn full() -> Self {
+        Self::new(
+            ErrorKind::Full,
+            "the store is full; delete entities, raise `log_limit`, or move to PostgreSQL",
+        )
+    }
+
+    /// Fails with `TooLarge` if `found` exceeds `max`.
+    pub(crate) fn check_size(what: &str, found: usize, max: usize) -> Result<(), Self> {
+        if found <= max {
+            return Ok(());
+        }
+        let message = format!("{what} is {found}; at most {max} are allowed");
+        Err(Self::new(ErrorKind::TooLarge, message))
+    }
+
+    /// This error of a repeated attempt, given that an earlier attempt may have been committed.
+    pub(crate) fn after_doubt(self) -> Self {
+        use ErrorKind::*;
+        match self.kind {
+            // These come after the receipts were read.
+            Ambiguous | Full | TooLarge | KeyReused | ReplyLost => self,
+            Unavailable | Overloaded | Cycle | Unreadable | Panicked | Invalid => Self::new(
+                Ambiguous,
+                format!("an attempt may have been committed; then: {self}"),
+            ),
+        }
+    }
+
+    /// What went wrong.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Whether the request took effect, or may have.
+    pub fn may_be_executed(&self) -> bool {
+        matches!(self.kind, ErrorKind::Ambiguous | ErrorKind::ReplyLost)
+    }
+
+    /// Whether the request had no effect, and may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded)
+    }
+}

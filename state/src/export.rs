@@ -1,0 +1,176 @@
+//! Entities as lines of JSON, for inspection, backups and moving between stores.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::{Request, ShardId};
+use futures_util::stream::{self, Stream, TryStreamExt};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::client::EntityClient;
+use crate::engine::service::{Call, Page};
+use crate::error::{Error, ErrorKind};
+use crate::record::{Content, State, Timer};
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One entity, whatever its type. As JSON it is a line of `funk state export`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The name of its kind.
+    pub kind: String,
+    /// Its key, if that is UTF-8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Any other key, in hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_hex: Option<String>,
+    /// The version of its state. An entity that has only timers has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u32>,
+    /// Its state. With a version, `None` stands for `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<Box<RawValue>>,
+    /// When each timer is due, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub timers: BTreeMap<String, u64>,
+    /// Why its record cannot be read. Such a line cannot be imported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl Exported {
+    fn new(kind: &str, key: &[u8], content: Result<Content, String>) -> Self {
+        let mut exported = Self {
+            kind: kind.to_owned(),
+            key: str::from_utf8(key).ok().map(str::to_owned),
+            ..Self::default()
+        };
+        if exported.key.is_none() {
+            let hex = exported.key_hex.insert(String::new());
+            key.iter()
+                .for_each(|byte| write!(hex, "{byte:02x}").expect("a string takes anything"));
+        }
+        let filled = content.and_then(|content| {
+            exported.timers = content
+                .timers
+                .into_iter()
+                .map(|(name, timer)| (name, timer.due_ms))
+                .collect();
+            if let Some(state) = content.state {
+                exported.version = Some(state.version);
+                exported.state =
+                    Some(serde_json::from_slice(&state.json).map_err(|error| error.to_string())?);
+            }
+            Ok(())
+        });
+        Self {
+            error: filled.err(),
+            ..exported
+        }
+    }
+
+    fn key_bytes(&self) -> Option<Bytes> {
+        match (&self.key, &self.key_hex) {
+            (Some(key), None) => Some(key.clone().into()),
+            (None, Some(hex)) if hex.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
+                let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+                (0..hex.len()).step_by(2).map(byte).collect()
+            }
+            _ => None,
+        }
+    }
+
+    fn content(&self) -> Result<Content, Error> {
+        if self.error.is_some() || (self.state.is_some() && self.version.is_none()) {
+            return Err(Error::invalid(
+                "an entity with an `error`, or with a `state` but no `version`, cannot be imported",
+            ));
+        }
+        // Line breaks can only be white space, and would split the line of the next export.
+        let json = self
+            .state
+            .as_ref()
+            .map_or("null", |state| state.get())
+            .replace(['\n', '\r'], " ");
+        let timer = |due_ms: u64| Timer {
+            due_ms: crate::later(due_ms, Duration::ZERO),
+            failures: 0,
+        };
+        Ok(Content {
+            state: self.version.map(|version| State {
+                version,
+                json: json.into(),
+            }),
+            timers: self
+                .timers
+                .iter()
+                .map(|(name, due_ms)| (name.clone(), timer(*due_ms)))
+                .collect(),
+        })
+    }
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    postcard::from_bytes(bytes)
+        .map_err(|_| Error::new(ErrorKind::Unreadable, "the owner's response cannot be read"))
+}
+
+/// These work on entities of any type, without their handlers. Each may be cancelled and repeated.
+impl EntityClient {
+    /// Reads one entity. Returns `None` if it has neither state nor timers.
+    ///
+    /// # Errors
+    ///
+    /// If the owner has no such kind, the record is corrupt, or the store is unavailable.
+    pub async fn get(&self, kind: &str, key: impl Into<Bytes>) -> Result<Option<Exported>, Error> {
+        let key = key.into();
+        let request = Request::key(key.clone(), Call::Get(kind.to_owned()).encode());
+        let content: Content = decode(&self.send(request, TIMEOUT).await?)?;
+        Ok((!content.is_empty()).then(|| Exported::new(kind, &key, Ok(content))))
+    }
+
+    /// Replaces the state and timers of an entity. One that has neither is deleted.
+    ///
+    /// # Errors
+    ///
+    /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable.
+    pub async fn import(&self, entity: &Exported) -> Result<(), Error> {
+        let key = entity
+            .key_bytes()
+            .ok_or_else(|| Error::invalid("an entity needs either `key` or a valid `key_hex`"))?;
+        let call = Call::Put(entity.kind.clone(), entity.content()?);
+        self.send(Request::key(key, call.encode()), TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Reads all entities of a shard, ordered by kind and key. It is no snapshot of a shard that is being changed.
+    pub fn export(
+        &self,
+        shard: ShardId,
+    ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        let pages = stream::try_unfold(Some(Bytes::new()), move |after| async move {
+            let Some(after) = after else {
+                return Ok::<_, Error>(None);
+            };
+            let page: Page = decode(
+                &self
+                    .send(Request::shard(shard, Call::Page(after).encode()), TIMEOUT)
+                    .await?,
+            )?;
+            let entities = page.entities.into_iter().filter_map(|(key, content)| {
+                let (kind, key) = key.as_entity()?;
+                Some(Ok(Exported::new(kind, &key, content)))
+            });
+            Ok(Some((stream::iter(entities), page.next)))
+        });
+        pages.try_flatten()
+    }
+}

@@ -1,0 +1,307 @@
+//! [`Kind`]: a type of state with its name, version and handlers.
+
+use std::any::{Any, TypeId, type_name};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::transport::BoxFuture;
+use funk::typed::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::engine::service::try_encode;
+use crate::entity::Entity;
+use crate::error::{Error, ErrorKind};
+use crate::json;
+use crate::limits::MAX_KIND_BYTES;
+use crate::record::{Content, RecordKey, State, Timer};
+
+/// An error of any type.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The state of an entity: any type that serde can write as JSON and read back. A new entity starts from the default.
+pub trait EntityState: Default + Serialize + DeserializeOwned + Send + 'static {}
+
+impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for T {}
+
+/// The encoded reply, which is `Err` if the handler reported failure.
+type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
+type Handle = dyn Fn(&[u8]) -> Handled + Send + Sync;
+type Migrate = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync;
+/// Takes the timer's name, the timer as the caller saw it, and whether to leave it in place.
+type Fire = dyn Fn(String, Timer, bool) -> Handled + Send + Sync;
+type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
+
+/// How the state of a kind is read and written.
+pub(crate) struct Schema {
+    pub(crate) name: String,
+    pub(crate) version: u32,
+    migrate: Option<Box<Migrate>>,
+}
+
+impl Schema {
+    pub(crate) fn decode<T: EntityState>(
+        &self,
+        key: &RecordKey,
+        state: &State,
+    ) -> Result<T, Error> {
+        let (found, current) = (state.version, self.version);
+        let decoded = match &self.migrate {
+            _ if found == current => json::decode(&state.json).map_err(BoxError::from),
+            Some(migrate) if found < current => (|| {
+                let migrated = migrate(found, serde_json::from_slice(&state.json)?)?;
+                Ok(json::decode(&serde_json::to_vec(&migrated)?)?)
+            })(),
+            _ => Err(format!("this program knows version {current}; upgrade it").into()),
+        };
+        decoded.map_err(|error| {
+            Error::new(
+                ErrorKind::Unreadable,
+                format!("{key}, version {found}, cannot be read: {error}"),
+            )
+        })
+    }
+}
+
+/// A kind of entity: the type of its state, the name under which that is stored, and its handlers for messages and timers.
+///
+/// HTTP handlers need no registration: they take an [`Entity`] of a registered type.
+#[must_use]
+pub struct Kind<T> {
+    schema: Schema,
+    handlers: Vec<(&'static str, Handler)>,
+    fire: Option<Box<Fire>>,
+    state: PhantomData<fn() -> T>,
+}
+
+impl<T> fmt::Debug for Kind<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "Kind({:?}, version {})",
+            self.schema.name, self.schema.version
+        )
+    }
+}
+
+impl<T: EntityState> Kind<T> {
+    /// Creates a kind of version 1. The name is stored with each entity, so it must never change.
+    ///
+    /// # Panics
+    ///
+    /// If the name is empty or longer than [`MAX_KIND_BYTES`].
+    pub fn new(name: &str) -> Self {
+        assert!(
+            (1..=MAX_KIND_BYTES).contains(&name.len()),
+            "the name of a kind has 1 to {MAX_KIND_BYTES} bytes: {name:?}"
+        );
+        let schema = Schema {
+            name: name.to_owned(),
+            version: 1,
+            migrate: None,
+        };
+        Self {
+            schema,
+            handlers: Vec::new(),
+            fire: None,
+            state: PhantomData,
+        }
+    }
+
+    /// Sets the version of the state's type. `migrate` gets the version and JSON of an older state, and returns the current JSON.
+    ///
+    /// Added fields need no new version.
+    pub fn version(
+        mut self,
+        version: u32,
+        migrate: impl Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.schema.version = version;
+        self.schema.migrate = Some(Box::new(migrate));
+        self
+    }
+
+    /// Handles a type of message, which an [`EntityClient`](crate::EntityClient) or [`Entity::ask`] sends.
+    ///
+    /// If the reply is a `Result`, an `Err` discards the handler's changes.
+    pub fn on<M: Message, F>(
+        mut self,
+        handler: impl Fn(Entity<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        let (handler, can_fail) = (Arc::new(handler), is_result::<M::Reply>());
+        let handle = move |message: &[u8]| -> Handled {
+            let decoded = postcard::take_from_bytes::<M>(message)
+                .ok()
+                .filter(|(_, rest)| rest.is_empty());
+            let (handler, message) = (handler.clone(), decoded.map(|(message, _)| message));
+            Box::pin(async move {
+                let Some(message) = message else {
+                    return Err(Error::invalid(format!(
+                        "the owner reads {} differently; rename a message whose fields change",
+                        M::name()
+                    )));
+                };
+                let reply = try_encode(&handler(Entity::current().await?, message).await);
+                let reply = reply.map_err(|error| {
+                    Error::invalid(format!(
+                        "the reply to {} cannot be encoded: {error}",
+                        M::name()
+                    ))
+                })?;
+                Error::check_size(
+                    "the reply's size in bytes",
+                    reply.len(),
+                    funk::limits::MAX_REQUEST_BYTES - 16,
+                )?;
+                // Postcard starts an enum with the index of its variant.
+                let has_failed = can_fail && reply.first() == Some(&1);
+                Ok(if has_failed { Err(reply) } else { Ok(reply) })
+            })
+        };
+        let kind = self.schema.name.clone();
+        self.handlers.push((
+            M::name(),
+            Handler {
+                kind,
+                handle: Box::new(handle),
+            },
+        ));
+        self
+    }
+
+    /// Handles the [timers](Entity::set_timer) of this kind. The handler gets the timer's name, and may take 30 seconds.
+    ///
+    /// After an error its changes are discarded, and the timer fires again with backoff.
+    pub fn on_timer<F>(
+        mut self,
+        handler: impl Fn(Entity<T>, String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        self.fire = Some(Box::new(move |name, timer, keeps_timer| {
+            let handler = handler.clone();
+            Box::pin(async move {
+                let mut entity = Entity::<T>::current().await?;
+                if !entity.has_timer(&name, timer) {
+                    return Ok(Ok(Bytes::new()));
+                }
+                if !keeps_timer {
+                    entity.cancel_timer(&name);
+                }
+                Ok(handler(entity, name)
+                    .await
+                    .map(|()| Bytes::new())
+                    .map_err(|error| error.to_string().into()))
+            })
+        }));
+        self
+    }
+}
+
+/// Rust cannot dispatch on whether a type is a `Result`. Its name tells, since both names come from the same compiler.
+fn is_result<R>() -> bool {
+    let path = |name: &'static str| name.split('<').next();
+    path(type_name::<R>()) == path(type_name::<Result<(), ()>>())
+}
+
+pub(crate) struct Handler {
+    pub(crate) kind: String,
+    pub(crate) handle: Box<Handle>,
+}
+
+/// A kind without its type.
+pub(crate) struct Registered {
+    pub(crate) name: String,
+    pub(crate) fire: Box<Fire>,
+    /// Whether this program can read a content.
+    pub(crate) check: Box<Check>,
+}
+
+/// The kinds of a program.
+#[derive(Default)]
+pub(crate) struct Registry {
+    kinds: BTreeMap<String, Registered>,
+    schemas: BTreeMap<TypeId, Arc<Schema>>,
+    handlers: BTreeMap<&'static str, Handler>,
+}
+
+impl Registry {
+    pub(crate) fn add<T: EntityState + Any>(&mut self, kind: Kind<T>) {
+        let (name, schema) = (kind.schema.name.clone(), Arc::new(kind.schema));
+        let is_new = self
+            .schemas
+            .insert(TypeId::of::<T>(), schema.clone())
+            .is_none();
+        assert!(
+            is_new,
+            "{} is the state of two kinds; wrap it in a new type for each",
+            type_name::<T>()
+        );
+        for (message, handler) in kind.handlers {
+            let is_new = self.handlers.insert(message, handler).is_none();
+            assert!(
+                is_new,
+                "two handlers take a message called {message:?}; give one type another `Message::name`"
+            );
+        }
+        let unhandled = |_, _, _| -> Handled {
+            Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
+        };
+        let check = move |key: &RecordKey, content: &Content| {
+            content
+                .state
+                .iter()
+                .try_for_each(|state| schema.decode::<T>(key, state).map(drop))
+        };
+        let registered = Registered {
+            name: name.clone(),
+            fire: kind.fire.unwrap_or(Box::new(unhandled)),
+            check: Box::new(check),
+        };
+        assert!(
+            self.kinds.insert(name.clone(), registered).is_none(),
+            "two kinds are called {name:?}"
+        );
+    }
+
+    pub(crate) fn by_name(&self, name: &str) -> Result<&Registered, Error> {
+        let known = || self.kinds.keys().collect::<Vec<_>>();
+        self.kinds.get(name).ok_or_else(|| {
+            Error::invalid(format!(
+                "the owner has no kind {name:?}; it has {:?}",
+                known()
+            ))
+        })
+    }
+
+    pub(crate) fn schema<T: 'static>(&self) -> Result<Arc<Schema>, Error> {
+        let missing = || {
+            Error::invalid(format!(
+                "{} is not registered; add it with `EntitiesBuilder::kind`",
+                type_name::<T>()
+            ))
+        };
+        self.schemas
+            .get(&TypeId::of::<T>())
+            .cloned()
+            .ok_or_else(missing)
+    }
+
+    pub(crate) fn handler(&self, message: &str) -> Result<&Handler, Error> {
+        let missing = || {
+            Error::invalid(format!(
+                "the owner has no handler for {message:?}; add one with `Kind::on`"
+            ))
+        };
+        self.handlers.get(message).ok_or_else(missing)
+    }
+}

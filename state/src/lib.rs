@@ -1,0 +1,86 @@
+//! Durable state per key for [`funk`] clusters: one request at a time, stored before it is acknowledged, exactly once.
+//!
+//! An *entity* is the state of one key. A handler gets it as an [`Entity`] and changes it like a local variable. The crate locks and
+//! loads it, commits the change before the reply leaves, and repeats a call whose owner died without applying it twice.
+//!
+//! ```
+//! use funk::typed::Message;
+//! use funk_state::{Entities, Entity, EntityClient, Kind};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Default, Serialize, Deserialize)]
+//! struct Counter { value: i64 }
+//!
+//! #[derive(Serialize, Deserialize)]
+//! struct Add(i64);
+//!
+//! impl Message for Add {
+//!     type Reply = i64;
+//! }
+//!
+//! async fn add(mut counter: Entity<Counter>, Add(n): Add) -> i64 {
+//!     counter.value += n;
+//!     counter.value
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let transport = funk::transport::memory::MemoryNetwork::new().transport();
+//! let entities = Entities::builder().kind(Kind::new("counter").on(add)).build();
+//! let node = funk::Cluster::builder("shop", "n1").transport(transport).bootstrap_expect(1);
+//! let cluster = entities.install(node).start().await?;
+//! # assert!(cluster.operational(std::time::Duration::from_secs(60)).await);
+//!
+//! let counters = EntityClient::from(cluster);
+//! assert_eq!(counters.ask("apples", Add(2)).await?, 2);
+//! assert_eq!(counters.ask("apples", Add(3)).await?, 5);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | to | use |
+//! | --- | --- |
+//! | reach entities from axum or tonic | `Entities::behind` |
+//! | act later | [`Entity::set_timer`], [`Kind::on_timer`] |
+//! | call another entity | [`Entity::ask`] |
+//! | change the state's type | [`Kind::version`] |
+//! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
+//! | simulate a failing database | [`store::SimulatedStore`] |
+//!
+//! Only the entity changes exactly once. A handler that is cut off runs again, so **its other effects may happen twice**.
+//! `docs/entities.md` in the repository has the rules, the stores and the limits.
+
+mod call_ids;
+mod client;
+mod engine;
+mod entities;
+mod entity;
+mod error;
+mod export;
+#[cfg(feature = "http")]
+mod http;
+mod json;
+mod kind;
+pub mod limits;
+mod record;
+pub mod store;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+pub use client::{Ask, EntityClient};
+pub use entities::{Entities, EntitiesBuilder};
+pub use entity::Entity;
+pub use error::{Error, ErrorKind};
+pub use export::Exported;
+pub use kind::{BoxError, EntityState, Kind};
+
+/// No code of the application runs under these locks, so a panic cannot leave their data half changed.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The time `duration` after `ms`, rounded up, and capped to what a store can hold.
+fn later(ms: u64, duration: Duration) -> u64 {
+    (u128::from(ms) + duration.as_nanos().div_ceil(1_000_000)).min(i64::MAX as u128) as u64
+}

@@ -1,0 +1,32 @@
+//! The limits of entities. A record with the largest state, timers and receipts fits one entry of the log.
+
+use std::time::Duration;
+
+/// Longest deadline of a call, and so of the life of its receipt. A longer one is shortened.
+pub const MAX_DEADLINE: Duration = Duration::from_secs(3_600);
+/// Maximum length of the name of a kind, in bytes.
+pub const MAX_KIND_BYTES: usize = 64;
+/// Maximum length of an entity's key, in bytes. PostgreSQL cannot index much more.
+pub const MAX_KEY_BYTES: usize = 1 << 10;
+/// Maximum size of an entity's state as JSON, in bytes.
+pub const MAX_STATE_BYTES: usize = 512 << 10;
+/// Maximum number of timers of one entity.
+pub const MAX_TIMERS: usize = 256;
+/// Maximum length of a timer's name, in bytes.
+pub const MAX_TIMER_NAME_BYTES: usize = 128;
+/// Maximum length of an idempotency key, in bytes.
+pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
+/// Maximum number of requests that wait for one entity's lock.
+pub const MAX_WAITING: usize = 1_024;
+/// Maximum number of unexpired receipts of one entity: one for each call in flight at once, for each caller.
+pub const MAX_RECEIPTS: usize = 2_048;
+/// Maximum size of a reply that is recorded, in bytes. A longer one is sent, but cannot be sent again.
+pub const MAX_REPLY_BYTES: usize = 64 << 10;
+/// Maximum size of all recorded replies of one entity, in bytes. Beyond it the oldest are dropped.
+pub const MAX_REPLIES_BYTES: usize = 192 << 10;
+/// Maximum number of entities that are locked by one chain of nested calls.
+pub const MAX_CALL_DEPTH: usize = 16;
+/// Maximum size of the keys and values in one [`commit`](crate::store::Store::commit), in bytes.
+pub const MAX_COMMIT_BYTES: usize = 1_000 << 10;
+/// Highest limit that the log store can be given, in bytes. It leaves room in a snapshot for the program's own state.
+pub const MAX_LOG_LIMIT_BYTES: usize = 768 << 20;

@@ -1,0 +1,148 @@
+//! A store's content in memory, for the log and for simulations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::ShardId;
+use funk::mutants::{Mutant, mutated};
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, Fence, StoreError};
+
+/// What a row takes in memory beside its key and value.
+const ROW_OVERHEAD_BYTES: usize = 128;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct ShardRows {
+    fence: Fence,
+    /// The value of each key, and when it is due.
+    rows: BTreeMap<Bytes, (Bytes, Option<u64>)>,
+}
+
+/// The part that a snapshot holds. Cheap to clone: a shard is copied when it is next written.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Shards(BTreeMap<ShardId, Arc<ShardRows>>);
+
+#[derive(Default)]
+pub(super) struct Table {
+    pub(super) shards: Shards,
+    due: BTreeSet<(u64, ShardId, Bytes)>,
+    pub(super) bytes: usize,
+    cluster: Option<(String, u32)>,
+}
+
+fn row_bytes(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + ROW_OVERHEAD_BYTES
+}
+
+/// The error for a store that another cluster has opened.
+pub(super) fn other_cluster(name: &str, shards: u32) -> StoreError {
+    StoreError::NotApplied(format!(
+        "the store belongs to the cluster {name:?} with {shards} shards; use these settings, or an empty store"
+    ))
+}
+
+impl Table {
+    pub(super) fn of(shards: Shards) -> Self {
+        let mut table = Self::default();
+        for (shard, rows) in &shards.0 {
+            for (key, (value, due_ms)) in &rows.rows {
+                table.bytes += row_bytes(key, value);
+                table
+                    .due
+                    .extend(due_ms.map(|due_ms| (due_ms, *shard, key.clone())));
+            }
+        }
+        Self { shards, ..table }
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.shards.0.is_empty()
+    }
+
+    pub(super) fn open(&mut self, cluster: &str, shards: u32) -> Result<(), StoreError> {
+        match self
+            .cluster
+            .get_or_insert_with(|| (cluster.to_owned(), shards))
+        {
+            (name, count) if name == cluster && *count == shards => Ok(()),
+            (name, count) => Err(other_cluster(name, *count)),
+        }
+    }
+
+    pub(super) fn claim(&mut self, claims: &[(ShardId, Fence)]) -> Vec<bool> {
+        let claim = |&(shard, fence): &(ShardId, Fence)| {
+            let rows = Arc::make_mut(self.shards.0.entry(shard).or_default());
+            rows.fence = rows.fence.max(fence);
+            rows.fence == fence
+        };
+        claims.iter().map(claim).collect()
+    }
+
+    pub(super) fn commit(&mut self, batches: &[Batch]) -> Vec<bool> {
+        batches.iter().map(|batch| self.apply(batch)).collect()
+    }
+
+    fn apply(&mut self, batch: &Batch) -> bool {
+        let Some(rows) = self.shards.0.get_mut(&batch.shard).map(Arc::make_mut) else {
+            return false;
+        };
+        if rows.fence == batch.fence {
+            rows.fence = batch.fence.next();
+        } else if !mutated(Mutant::StoreIgnoresFence) {
+            return false;
+        }
+        for change in &batch.changes {
+            let key = &change.key;
+            if let Some((value, due_ms)) = rows.rows.remove(key) {
+                self.bytes -= row_bytes(key, &value);
+                if let Some(due_ms) = due_ms {
+                    self.due.remove(&(due_ms, batch.shard, key.clone()));
+                }
+            }
+            if let Some(value) = &change.value {
+                self.bytes += row_bytes(key, value);
+                self.due.extend(
+                    change
+                        .due_ms
+                        .map(|due_ms| (due_ms, batch.shard, key.clone())),
+                );
+                rows.rows
+                    .insert(key.clone(), (value.clone(), change.due_ms));
+            }
+        }
+        true
+    }
+
+    pub(super) fn load(&self, keys: &[(ShardId, Bytes)]) -> Vec<Option<Bytes>> {
+        let load = |(shard, key): &(ShardId, Bytes)| {
+            Some(self.shards.0.get(shard)?.rows.get(key)?.0.clone())
+        };
+        keys.iter().map(load).collect()
+    }
+
+    pub(super) fn due(
+        &self,
+        shards: &[ShardId],
+        until_ms: u64,
+        limit: usize,
+    ) -> Vec<(u64, ShardId, Bytes)> {
+        let due = self
+            .due
+            .iter()
+            .take_while(|(due_ms, ..)| *due_ms <= until_ms);
+        let ours = due.filter(|(_, shard, _)| shards.binary_search(shard).is_ok());
+        ours.take(limit).cloned().collect()
+    }
+
+    pub(super) fn list(&self, shard: ShardId, after: &[u8], limit: usize) -> Vec<Bytes> {
+        let rows = self.shards.0.get(&shard).into_iter();
+        let rows = rows.flat_map(|rows| {
+            rows.rows
+                .range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded))
+        });
+        rows.take(limit).map(|(key, _)| key.clone()).collect()
+    }
+}

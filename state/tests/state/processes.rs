@@ -1,0 +1,320 @@
+//! The examples as real processes, with plain HTTP clients.
+//!
+//! `FUNK_INCREMENTS=100000` makes the runs through faults longer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::postgres_server::{PASSWORD, Postgres, TIMEOUT, wait_until};
+
+const CLIENTS: u64 = 16;
+/// After this long a client retries through another node.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The examples have fixed ports.
+static PORTS: Mutex<()> = Mutex::new(());
+
+struct Nodes {
+    example: &'static str,
+    store: String,
+    dir: PathBuf,
+    running: BTreeMap<u16, Child>,
+    _ports: MutexGuard<'static, ()>,
+}
+
+fn example(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.ancestors().nth(2).unwrap().join("examples").join(name)
+}
+
+impl Nodes {
+    fn new(example: &'static str, store: &str) -> Self {
+        let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let dir = std::env::temp_dir().join(format!("funk-state-{example}-{}", std::process::id()));
+        std::fs::create_dir(&dir).unwrap();
+        Self {
+            example,
+            store: store.to_owned(),
+            dir,
+            running: BTreeMap::new(),
+            _ports: ports,
+        }
+    }
+
+    fn start(&mut self, n: u16) {
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.join("log"))
+            .unwrap();
+        let mut command = Command::new(example(self.example));
+        command
+            .arg(n.to_string())
+            .current_dir(&self.dir)
+            .stderr(log.try_clone().unwrap())
+            .stdout(log);
+        command
+            .env("STORE", &self.store)
+            .env("XDG_DATA_HOME", self.dir.join("home"));
+        self.running.insert(n, command.spawn().unwrap());
+        wait_until("the node listens", || {
+            let exit = self.running.get_mut(&n).unwrap().try_wait().unwrap();
+            assert!(exit.is_none(), "n{n} exited: {}", self.log());
+            TcpStream::connect(("127.0.0.1", 8080 + n)).is_ok()
+        });
+    }
+
+    fn signal(&self, n: u16, signal: &str) {
+        assert!(
+            Command::new("kill")
+                .args([signal, &self.running[&n].id().to_string()])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+
+    fn kill(&mut self, nodes: &[u16]) {
+        nodes.iter().for_each(|n| self.signal(*n, "-KILL"));
+        nodes
+            .iter()
+            .for_each(|n| drop(self.running.remove(n).unwrap().wait()));
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.join("log")).unwrap()
+    }
+}
+
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        self.running
+            .values_mut()
+            .for_each(|node| drop((node.kill(), node.wait())));
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// The head and the body of the response, if there is one.
+fn send(node: u16, request: &str, key: &str, body: &str) -> Option<(String, String)> {
+    let mut stream = TcpStream::connect(("127.0.0.1", 8080 + node)).ok()?;
+    stream.set_read_timeout(Some(CLIENT_TIMEOUT)).ok()?;
+    let head = format!(
+        "{request} HTTP/1.1\r\nHost: test\r\nConnection: close\r\nIdempotency-Key: {key}\r\n"
+    );
+    stream
+        .write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        .ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response
+        .split_once("\r\n\r\n")
+        .map(|(head, body)| (head.to_owned(), body.to_owned()))
+}
+
+/// Retries through one node after another until the status is 200. Returns the owner and the body.
+fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, String) {
+    let begun = Instant::now();
+    for attempt in first.. {
+        let response = send((attempt % 3 + 1) as u16, request, key, body);
+        if let Some((head, body)) = &response {
+            assert!(
+                !body.contains(PASSWORD) && matches!(&head[9..12], "200" | "502" | "503" | "504"),
+                "{head}\n{body}"
+            );
+            if head[9..12] == *"200" {
+                let owner = head
+                    .lines()
+                    .find_map(|line| line.strip_prefix("funk-owner: n"));
+                return (owner.unwrap().parse().unwrap(), body.clone());
+            }
+        }
+        assert!(begun.elapsed() < TIMEOUT, "{request}: {response:?}");
+        thread::sleep(Duration::from_millis(10));
+    }
+    unreachable!()
+}
+
+#[test]
+fn the_readme_shows_the_shop_as_it_is() {
+    let program = include_str!("../../examples/shop.rs");
+    let is_shown = include_str!("../../../README.md").contains(&format!("```rust\n{program}```\n"));
+    assert!(is_shown, "copy state/examples/shop.rs into README.md");
+    assert!(program.lines().count() < 45);
+}
+
+#[test]
+fn the_tutorial_shows_only_code_that_is_compiled() {
+    let program = include_str!("../../examples/tutorial.rs");
+    let blocks = include_str!("../../../docs/tutorial.md")
+        .split("```rust\n")
+        .skip(1);
+    let blocks: Vec<_> = blocks
+        .map(|block| block.split_once("```").unwrap().0)
+        .collect();
+    assert_eq!(
+        blocks.join("\n"),
+        program,
+        "the blocks of docs/tutorial.md, joined, are state/examples/tutorial.rs"
+    );
+}
+
+#[test]
+fn the_shop_runs_alone_and_keeps_its_carts_across_a_restart() {
+    let mut nodes = Nodes::new("shop", "");
+    nodes.start(1);
+    assert_eq!(
+        retry(0, "POST /carts/ann", "", "apples").1,
+        r#"{"items":["apples"]}"#
+    );
+    nodes.kill(&[1]);
+    nodes.start(1);
+    assert_eq!(
+        retry(0, "POST /carts/ann", "", "pears").1,
+        r#"{"items":["apples","pears"]}"#
+    );
+}
+
+#[test]
+fn transfers_conserve_the_total() {
+    let output = Command::new(example("transfer")).arg("2").output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout)
+            .matches("total 400")
+            .count(),
+        2
+    );
+}
+
+/// Half of the increments go to one key, and half to 1,000 others.
+fn count_through_faults(mut postgres: Option<Postgres>) {
+    let each: u64 = std::env::var("FUNK_INCREMENTS").map_or(1_000, |text| text.parse().unwrap());
+    let mut nodes = Nodes::new(
+        "counters",
+        &postgres.as_ref().map_or("log".to_owned(), Postgres::url),
+    );
+    (1..=3).for_each(|n| nodes.start(n));
+    let key_of = |n: u64| {
+        if n.is_multiple_of(2) {
+            "hot".to_owned()
+        } else {
+            format!("k{}", n / 2 % 1_000)
+        }
+    };
+    let owner = || retry(0, "GET /counters/hot", "", "").0;
+    // Clients may run only a little ahead of the faults, so that each fault meets requests.
+    let (next, done, allowed) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let seen = Mutex::new(BTreeMap::<String, BTreeSet<u64>>::new());
+    let client = || {
+        for n in std::iter::repeat_with(|| next.fetch_add(1, SeqCst)).take_while(|n| *n < 2 * each)
+        {
+            wait_until("the next fault is due", || n < allowed.load(SeqCst));
+            let value = retry(
+                n,
+                &format!("POST /counters/{}", key_of(n)),
+                &n.to_string(),
+                "",
+            )
+            .1;
+            let is_new = seen
+                .lock()
+                .unwrap()
+                .entry(key_of(n))
+                .or_default()
+                .insert(value.parse().unwrap());
+            assert!(is_new, "{value} was returned twice for {}", key_of(n));
+            done.fetch_add(1, SeqCst);
+        }
+    };
+    thread::scope(|scope| {
+        let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
+        let reach = |tenths: u64| {
+            allowed.store((tenths + 1) * each / 5, SeqCst);
+            while done.load(SeqCst) < tenths * each / 5 {
+                assert!(
+                    !clients.iter().any(|client| client.is_finished()),
+                    "a client failed"
+                );
+                thread::sleep(Duration::from_millis(1));
+            }
+        };
+        // A restarted node is back once it serves a key. Before that, another loss would cost the quorum.
+        let serves = |n: u16| {
+            let mut keys = (0..).map(|key| format!("GET /counters/probe{key}"));
+            wait_until("the node serves", || {
+                retry(0, &keys.next().unwrap(), "", "").0 == n
+            });
+        };
+        (1..=3).for_each(serves);
+        let victim = owner();
+        reach(1);
+        nodes.kill(&[victim]);
+        reach(2);
+        nodes.start(victim);
+        serves(victim);
+        let victim = owner();
+        reach(3);
+        nodes.signal(victim, "-STOP");
+        reach(4);
+        nodes.signal(victim, "-CONT");
+        reach(6);
+        nodes.kill(&[1, 2, 3]);
+        (1..=3).for_each(|n| nodes.start(n));
+        reach(8);
+        if let Some(postgres) = &mut postgres {
+            postgres.crash();
+            let is_clear = |(head, body): (String, String)| {
+                head.contains(" 503 ") && body.contains("PostgreSQL")
+            };
+            wait_until("the outage is reported", || {
+                send(1, "GET /counters/unloaded", "", "").is_some_and(is_clear)
+            });
+            postgres.start(&[]);
+        }
+        allowed.store(u64::MAX, SeqCst);
+    });
+    let seen = seen.into_inner().unwrap();
+    assert_eq!(
+        seen.values().map(BTreeSet::len).sum::<usize>() as u64,
+        2 * each
+    );
+    for (key, values) in seen {
+        let stored: u64 = retry(0, &format!("GET /counters/{key}"), "", "")
+            .1
+            .parse()
+            .unwrap();
+        assert_eq!(
+            (stored, values.last()),
+            (values.len() as u64, Some(&stored)),
+            "{key}"
+        );
+    }
+    assert!(!nodes.log().contains(PASSWORD));
+    println!("{each} increments of one key and {each} of 1,000 keys were all counted once");
+}
+
+#[test]
+fn increments_in_the_log_are_exact_through_kills_and_pauses() {
+    count_through_faults(None);
+}
+
+#[test]
+fn increments_in_postgres_are_exact_through_kills_pauses_and_its_crash() {
+    let Some(mut postgres) = Postgres::create() else {
+        return;
+    };
+    postgres.start(&[]);
+    count_through_faults(Some(postgres));
+}
