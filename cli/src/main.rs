@@ -25,6 +25,7 @@ mod output;
 mod proxy;
 mod recover;
 mod reference;
+mod state;
 mod status;
 
 use std::io::{IsTerminal, Write};
@@ -79,6 +80,9 @@ enum Command {
     Status(status::StatusArgs),
     /// Inspect a cluster (nodes, shards, history, plan) and administer it (drain, pin, freeze, step-down, remove)
     Ctl(ctl::CtlArgs),
+    /// Read, list, export and import the entities of a running cluster
+    #[command(after_help = state::EXAMPLES)]
+    State(state::StateArgs),
     /// Give a node no new shards; it keeps the ones it owns
     #[command(after_help = cordon::CORDON)]
     Cordon(cordon::CordonArgs),
@@ -138,6 +142,7 @@ fn main() -> ExitCode {
         Command::Call(arguments) => finish("call", runtime.block_on(call::run(arguments))),
         Command::Status(arguments) => finish("status", runtime.block_on(status::run(arguments))),
         Command::Ctl(arguments) => finish("ctl", runtime.block_on(ctl::run(arguments))),
+        Command::State(arguments) => finish("state", runtime.block_on(state::run(arguments))),
         Command::Cordon(arguments) => {
             let run = cordon::run(arguments, Some(Cordon::Cordoned));
             finish("cordon", runtime.block_on(run))

@@ -1,98 +1,127 @@
-//! The demo's service: counters. `increment` goes through the log, `get` is answered from the owner's replica.
+//! The demo's application: counters as entities in the log, and a service that answers the probes of shards.
 //!
-//! The owner's replica contains every acknowledged increment, for the reason given in `counter/service.rs`. Increments
-//! are not deduplicated, so that the demo detects one that is executed twice.
+//! Both report their guards to the ledger. Some increments also write a guarded entry, so that the order of tokens in the log is checked.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use funk::extension::Watched;
 use funk::ids::{Epoch, ShardId};
-use funk::{Applied, ReplicatedState, RestoreError, Service, ServiceError, ServiceRequest};
+use funk::typed::Message;
+use funk::{
+    Applied, Builder, Cluster, ReplicatedState, RestoreError, Service, ServiceError,
+    ServiceRequest, ShardGuard, StartError,
+};
+use funk_state::{Entities, Entity, Kind};
 use serde::{Deserialize, Serialize};
 
-use super::measure::ledger::Ledger;
-use crate::counter::protocol::{GET, INCREMENT, Refusal, encode};
+use super::measure::ledger::{Held, Ledger};
+use crate::counter::protocol::Refusal;
 
-/// One node's replica of all counters.
-pub(crate) type Replica = Arc<RwLock<Counters>>;
+/// One increment in so many writes a guarded entry.
+const GUARDED_WRITE_INTERVAL: u64 = 16;
 
-/// The replicated state proper.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Counters {
-    values: BTreeMap<String, u64>,
-    /// The highest token that was applied, by shard.
-    tokens: BTreeMap<u32, u64>,
+/// Adds 0 or 1 to a counter, and returns its value.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Add(pub(crate) u64);
+
+impl Message for Add {
+    type Reply = u64;
 }
 
-/// The service on one node.
-pub(crate) struct Counter {
-    pub(crate) replica: Replica,
-    pub(crate) ledger: Arc<Ledger>,
+/// Starts a node with the demo's application.
+pub(crate) async fn start(builder: Builder, ledger: &Arc<Ledger>) -> Result<Cluster, StartError> {
+    let node = Arc::new(OnceLock::new());
+    let (own_node, own_ledger) = (node.clone(), ledger.clone());
+    let counters = Kind::new("counter").on(move |counter, Add(amount)| {
+        let cluster = own_node.get().and_then(Watched::upgrade);
+        std::future::ready(add(counter, amount, cluster, &own_ledger))
+    });
+    let tokens = Tokens {
+        highest: BTreeMap::new(),
+        ledger: ledger.clone(),
+    };
+    let builder = builder.service(Probed(ledger.clone())).state(tokens);
+    let cluster = Entities::builder()
+        .kind(counters)
+        .build()
+        .install(builder)
+        .start()
+        .await?;
+    node.get_or_init(|| cluster.watch());
+    Ok(cluster)
 }
 
-impl Service for Counter {
+fn add(
+    mut counter: Entity<u64>,
+    amount: u64,
+    cluster: Option<Cluster>,
+    ledger: &Arc<Ledger>,
+) -> u64 {
+    if amount > 0 {
+        *counter += amount;
+    }
+    // A shard that is being handed over gives no further guard.
+    if let Some(cluster) = cluster
+        && let Some(guard) = cluster
+            .shard_of(counter.key())
+            .and_then(|shard| cluster.guard(shard))
+    {
+        let held = hold(ledger, &cluster, guard);
+        let sample = *counter + u64::from(held.guard().shard().0);
+        if held.may_answer() && amount > 0 && sample.is_multiple_of(GUARDED_WRITE_INTERVAL) {
+            cluster
+                .environment()
+                .spawn(async move { held.guard().propose("").await });
+        }
+    }
+    *counter
+}
+
+fn hold(ledger: &Arc<Ledger>, cluster: &Cluster, guard: ShardGuard) -> Held<ShardGuard> {
+    ledger.enter(cluster.instance(), guard.shard(), guard.epoch(), guard)
+}
+
+struct Probed(Arc<Ledger>);
+
+impl Service for Probed {
     async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
-        let (shard, epoch) = (request.guard.shard(), request.guard.epoch());
-        let held = self
-            .ledger
-            .enter(request.cluster.instance(), shard, epoch, request.guard);
-        let key = str::from_utf8(&request.key).map_err(|_| Refusal::BadRequest)?;
-        match &*request.body {
-            GET => {
-                let value = {
-                    let counters = self.replica.read().unwrap_or_else(PoisonError::into_inner);
-                    counters.values.get(key).copied().unwrap_or(0)
-                };
-                if held.may_answer() {
-                    Ok(encode(value))
-                } else {
-                    Err(Refusal::NotExecuted.into())
-                }
-            }
-            INCREMENT => match held.guard().propose(request.key.clone()).await {
-                Ok(proposed) => Ok(proposed.response),
-                Err(error) => Err(Refusal::from(&error).into()),
-            },
-            _ => Err(Refusal::BadRequest.into()),
+        match hold(&self.0, &request.cluster, request.guard).may_answer() {
+            true => Ok(Bytes::new()),
+            false => Err(Refusal::NotExecuted.into()),
         }
     }
 }
 
-/// The state that one node hands to the library.
-pub(crate) struct CounterState {
-    pub(crate) replica: Replica,
-    pub(crate) ledger: Arc<Ledger>,
+struct Tokens {
+    /// The highest token that was applied, by shard.
+    highest: BTreeMap<u32, u64>,
+    ledger: Arc<Ledger>,
 }
 
-impl ReplicatedState for CounterState {
+impl ReplicatedState for Tokens {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
-        let mut counters = self.replica.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(shard) = entry.shard {
-            let highest = counters.tokens.entry(shard.0).or_default();
+            let highest = self.highest.entry(shard.0).or_default();
             if entry.epoch.0 < *highest {
                 self.ledger
                     .applied_out_of_order(ShardId(shard.0), entry.epoch, Epoch(*highest));
             }
             *highest = entry.epoch.0.max(*highest);
         }
-        let key = String::from_utf8_lossy(entry.bytes).into_owned();
-        let value = counters.values.entry(key).or_default();
-        *value += 1;
-        encode(*value)
+        Bytes::new()
     }
 
     fn snapshot(&self) -> Bytes {
-        let counters = self.replica.read().unwrap_or_else(PoisonError::into_inner);
-        serde_json::to_vec(&*counters)
-            .expect("maps of text and numbers always encode")
+        serde_json::to_vec(&self.highest)
+            .expect("a map of numbers always encodes")
             .into()
     }
 
     fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
-        let counters = serde_json::from_slice(&snapshot)
-            .map_err(|error| RestoreError(format!("counters: {error}")))?;
-        *self.replica.write().unwrap_or_else(PoisonError::into_inner) = counters;
+        self.highest = serde_json::from_slice(&snapshot)
+            .map_err(|error| RestoreError(format!("tokens: {error}")))?;
         Ok(())
     }
 }
@@ -100,40 +129,28 @@ impl ReplicatedState for CounterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::counter::protocol::decode;
     use funk::ids::LogIndex;
 
-    fn state() -> CounterState {
-        CounterState {
-            replica: Replica::default(),
+    #[test]
+    fn a_token_that_goes_back_is_found_after_a_snapshot_too() {
+        let [mut first, mut second] = [(); 2].map(|()| Tokens {
+            highest: BTreeMap::new(),
             ledger: Arc::new(Ledger::new(4)),
-        }
-    }
-
-    fn apply(state: &mut CounterState, key: &str, epoch: u64) -> Option<u64> {
-        let answer = state.apply(Applied {
+        });
+        let entry = |epoch| Applied {
             index: LogIndex(1),
             shard: Some(ShardId(2)),
             epoch: Epoch(epoch),
-            bytes: key.as_bytes(),
-        });
-        decode(&answer)
-    }
-
-    #[test]
-    fn a_snapshot_holds_values_and_tokens() {
-        let mut first = state();
-        assert_eq!(apply(&mut first, "a", 5), Some(1));
-        assert_eq!(apply(&mut first, "a", 5), Some(2));
-        let mut second = state();
+            bytes: b"",
+        };
+        first.apply(entry(5));
+        first.apply(entry(5));
         second.restore(first.snapshot()).unwrap();
-        assert_eq!(apply(&mut second, "a", 4), Some(3));
-        assert_eq!(second.ledger.wrong_owner(), 1, "the token went backwards");
         assert!(second.restore(Bytes::from_static(b"{")).is_err());
+        second.apply(entry(4));
         assert_eq!(
-            apply(&mut second, "a", 5),
-            Some(4),
-            "a bad snapshot changes nothing"
+            (first.ledger.wrong_owner(), second.ledger.wrong_owner()),
+            (0, 1)
         );
     }
 }

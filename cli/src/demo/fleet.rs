@@ -13,7 +13,7 @@ use funk_quic::{Authority, Credentials, QuicConfig, QuicTransport};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::counter::{Counter, CounterState, Replica};
+use super::counter;
 use super::measure::ledger::Ledger;
 use super::options::Options;
 
@@ -43,6 +43,7 @@ pub(crate) enum FleetError {
 /// One incarnation of a node.
 pub(crate) struct LiveNode {
     pub(crate) cluster: Cluster,
+    pub(crate) counters: funk_state::EntityClient,
     transport: Arc<QuicTransport>,
     /// Turns true when the power is cut: callers on this node are gone with it.
     cut: watch::Sender<bool>,
@@ -184,30 +185,20 @@ impl Fleet {
         transport: Arc<QuicTransport>,
     ) -> Result<(), FleetError> {
         let slot = &mut self.slots[at];
-        let replica = Replica::default();
-        let service = Counter {
-            replica: replica.clone(),
-            ledger: self.ledger.clone(),
-        };
-        let state = CounterState {
-            replica,
-            ledger: self.ledger.clone(),
-        };
-        let cluster = Cluster::builder(CLUSTER, slot.name.as_str())
+        let builder = Cluster::builder(CLUSTER, slot.name.as_str())
             .transport(transport.clone())
             .seeds(self.seeds.iter().copied())
             .bootstrap_expect(BOOTSTRAP_EXPECT as u16)
             .shards(self.options.shards)
-            .timing(self.options.preset.timing())
-            .service(service)
-            .state(state)
-            .start()
+            .timing(self.options.preset.timing());
+        let cluster = counter::start(builder, &self.ledger)
             .await
             .map_err(|error| FleetError::Start {
                 node: slot.name.clone(),
                 error,
             })?;
         slot.live = Some(Arc::new(LiveNode {
+            counters: cluster.clone().into(),
             cluster,
             transport,
             cut: watch::Sender::new(false),

@@ -4,10 +4,9 @@
 //! and what is due beyond the bound is skipped and counted. A request ends in one of these ways:
 //!
 //! - *ok*: answered.
-//! - *ambiguous*: an increment that may have been executed or not. Increments are never sent twice.
-//! - *abandoned*: the node it was sent from was killed meanwhile, so that no caller was left to receive the response. That is
-//!   the caller's death, not a failure of the cluster; an increment counts as ambiguous then, a get not at all.
-//! - *failed*: everything else; for a get, no answer before the deadline.
+//! - *abandoned*: the node that sent it was killed meanwhile, so no caller was left to receive the response. Such an increment is
+//!   *ambiguous*: it may have been executed.
+//! - *failed*: everything else. That includes an increment that a live caller is left in doubt about.
 //!
 //! What the service certainly did not execute is asked for again until the deadline, as any client would.
 
@@ -17,20 +16,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::ids::ShardId;
 use funk::key::shard_of;
-use funk::{CallError, Request};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::counter::Add;
 use super::fleet::{Callers, LiveNode};
 use super::measure::counts::Counts;
 use super::measure::histogram::Histogram;
 use super::measure::now;
 use super::measure::windows::Windows;
 use super::options::Options;
-use crate::counter::protocol::{self, GET, INCREMENT, Refusal};
 
 /// Counters that the load uses.
 const KEYS: usize = 4_096;
@@ -160,13 +158,17 @@ impl Requests {
                 results.ok += 1;
                 results.increment.record(latency_us);
             }
-            (Outcome::Ambiguous | Outcome::Abandoned, Kind::Increment) => {
+            (Outcome::Abandoned, Kind::Increment) => {
                 self.counts.ambiguous(key);
                 self.locked().ambiguous += 1;
             }
             (Outcome::Abandoned, Kind::Get) => self.locked().abandoned += 1,
-            (Outcome::Ambiguous, Kind::Get) => {
-                self.record_failure("a get was reported as ambiguous".to_owned())
+            (Outcome::Ambiguous, _) => {
+                self.counts.ambiguous(key);
+                self.record_failure(format!(
+                    "an increment from {} was left in doubt",
+                    node.name()
+                ));
             }
             (Outcome::Failed(reason), _) => {
                 self.record_failure(format!(
@@ -183,32 +185,19 @@ impl Requests {
         loop {
             let time_left = deadline.saturating_duration_since(Instant::now());
             let name = self.names[key].clone();
-            let request = match kind {
-                Kind::Get => Request::key(name, GET).idempotent(),
-                Kind::Increment => Request::key(name, INCREMENT),
-            };
-            let error = match node.cluster.call(request.deadline(time_left)).await {
-                Ok(answer) => match protocol::decode(&answer.body) {
-                    Some(value) => return Outcome::Ok(value),
-                    None => return Outcome::Failed("the answer has no value".to_owned()),
-                },
-                Err(error) => error,
-            };
-            match (&error, kind) {
-                (CallError::Service(refusal), _) => match Refusal::decode(refusal) {
-                    Some(Refusal::NotExecuted) if Instant::now() + RETRY_BACKOFF < deadline => {
-                        self.locked().asked_again += 1;
-                        tokio::time::sleep(RETRY_BACKOFF).await;
-                    }
-                    Some(Refusal::Ambiguous) => return Outcome::Ambiguous,
-                    refusal => {
-                        return Outcome::Failed(format!(
-                            "the service returned an error: {refusal:?}"
-                        ));
-                    }
-                },
-                (CallError::Ambiguous(_), Kind::Increment) => return Outcome::Ambiguous,
-                _ => return Outcome::Failed(error.to_string()),
+            let ask = node
+                .counters
+                .ask(name, Add((kind == Kind::Increment).into()));
+            match ask.deadline(time_left).await {
+                Ok(value) => return Outcome::Ok(value),
+                Err(error) if error.is_retryable() && Instant::now() + RETRY_BACKOFF < deadline => {
+                    self.locked().asked_again += 1;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
+                Err(error) if error.may_be_executed() && kind == Kind::Increment => {
+                    return Outcome::Ambiguous;
+                }
+                Err(error) => return Outcome::Failed(error.to_string()),
             }
         }
     }

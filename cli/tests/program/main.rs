@@ -17,6 +17,7 @@ mod demo;
 mod deploy;
 #[cfg(target_os = "linux")]
 mod disk_full;
+mod entities;
 mod examples;
 mod health;
 mod many_shards;
