@@ -1,13 +1,13 @@
 # An image with the program `funk` and nothing else. From the root of the repository:
 #
 #   docker build -f deploy/Dockerfile -t funk .
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.95-slim-trixie AS build
 WORKDIR /source
 COPY . .
 RUN cargo install --locked --path cli --root /installed
 
 # The same release of Debian: the program is linked against its C library.
-FROM gcr.io/distroless/cc-debian12
+FROM gcr.io/distroless/cc-debian13
 COPY --from=build /installed/bin/funk /usr/local/bin/funk
 # An unprivileged user: the data directory must be writable for this user.
 USER 65532:65532

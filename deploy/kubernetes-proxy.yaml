@@ -1,6 +1,6 @@
-# Three copies of your HTTP program, each behind `funk proxy` as a native sidecar, on Kubernetes 1.30 or later. Name your program's
-# image below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes, with the node names shop-0,
-# shop-1 and shop-2 and the Secret `shop-certificates`. Then:
+# Three copies of your HTTP program, each behind `funk proxy`, as a StatefulSet on Kubernetes 1.30 or later. Name your program's image
+# and its hooks below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes, but call the Secret
+# `shop-certificates`. Then:
 #
 #   kubectl apply -f deploy/kubernetes-proxy.yaml
 #
@@ -56,7 +56,8 @@ metadata:
 spec:
   serviceName: shop-nodes
   replicas: 3
-  # All at once: the first node serves only when most of the others are there. Updates still go one pod after the other.
+  # All at once: the first node serves only when most of the others are there. An update replaces one pod after the other, but does
+  # not wait for a pod with a lower number that is down: see --shutdown-timeout.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -66,8 +67,8 @@ spec:
       labels:
         app: shop
     spec:
-      # The program's preStop hook, and the time that the program needs to exit.
-      terminationGracePeriodSeconds: 45
+      # More than the pause before SIGTERM and --shutdown-timeout together, or a node could be killed while the quorum needs it.
+      terminationGracePeriodSeconds: 620
       securityContext:
         # Lets the proxy write to the volume, and read the keys.
         fsGroup: 65532
@@ -81,11 +82,10 @@ spec:
           labelSelector:
             matchLabels:
               app: shop
-      initContainers:
+      containers:
+        # Not a native sidecar, which would get SIGTERM only after the program has exited.
         - name: proxy
           image: funk
-          # A native sidecar: it starts before the program, and runs beside it.
-          restartPolicy: Always
           args:
             - proxy
             - --name=$(POD_NAME)
@@ -95,17 +95,34 @@ spec:
             - --bootstrap-expect=3
             - --data-dir=/data/node
             - --tls=/certificates
-            - --shutdown-timeout=10
+            # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
+            # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.
+            - --shutdown-timeout=600
+            # Longer than it takes to replace one pod, or shards are rebalanced in the middle of an update.
+            - --rollout-timeout=180
             - --node-http=0.0.0.0:9090
             - --http=0.0.0.0:8080
             # Let the program listen on loopback only, so that no client can bypass the proxy.
             - --upstream=http://127.0.0.1:3000
             - --key=path:1
+            # Remove the hooks that your program does not have: see docs/proxy.md and docs/rollouts.md.
+            - --acquire=/funk/acquire
+            - --release=/funk/release
+            - --prepare=/funk/prepare
+            - --export=/funk/export
+            - --import=/funk/import
+            # Longer than the program needs to warm up.
+            - --prepare-timeout=10
           env:
             - name: POD_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            # Changes with every update, so shards move to pods that have been replaced already.
+            - name: FUNK_APP_VERSION
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['controller-revision-hash']
             # Where SIGUSR1 makes it save everything: see `funk recover --help`.
             - name: TMPDIR
               value: /data
@@ -117,13 +134,14 @@ spec:
               containerPort: 8080
             - name: probes
               containerPort: 9090
-          # The program starts only when this succeeds. /readyz and /settledz wait for the program, so they never would.
+          # An update goes on to the next pod when this succeeds: not before the program is healthy, all shards have settled and a
+          # voter can fail. It never gives up, since killing a node that waits for the others helps nobody.
           startupProbe:
             httpGet:
-              path: /livez
+              path: /settledz
               port: probes
             periodSeconds: 1
-            failureThreshold: 600
+            failureThreshold: 1000000
           # Fails while the program is down, too.
           readinessProbe:
             httpGet:
@@ -135,13 +153,13 @@ spec:
             httpGet:
               path: /livez
               port: probes
+            # A node that hangs does not get the pod's long grace period.
+            terminationGracePeriodSeconds: 30
           lifecycle:
-            # A sidecar gets SIGTERM only after the program has exited, too late for the program to finish its requests and release
-            # its shards. But this hook runs as soon as the pod terminates. The delay lets load balancers drop the pod first.
-            # The proxy is process 1 unless the pod has `shareProcessNamespace`.
+            # Load balancers learn that the pod is going a moment after it is told to stop.
             preStop:
-              exec:
-                command: [/usr/local/bin/funk, stop, "1", --after=2]
+              sleep:
+                seconds: 2
           resources:
             # No limit for the processor: a node that is throttled loses its leases.
             requests:
@@ -163,22 +181,15 @@ spec:
             - name: certificates
               mountPath: /certificates
               readOnly: true
-      containers:
         - name: program
+          # It must exit on SIGTERM, or every pod takes the whole grace period to stop. As process 1 it needs a handler for that.
           image: shop
-          # The proxy's port. An update goes on to the next pod when this succeeds: not before the program has its shards and a
-          # voter can fail. It never gives up, since killing a program that waits for the other pods helps nobody.
-          startupProbe:
-            httpGet:
-              path: /settledz
-              port: 9090
-            periodSeconds: 1
-            failureThreshold: 1000000
           lifecycle:
-            # The program keeps running until the proxy has left: longer than --after and --shutdown-timeout together.
+            # The program keeps running until its shards have moved: the proxy's pause, --prepare-timeout, 5 s for the last requests,
+            # and time for --export and --release.
             preStop:
               sleep:
-                seconds: 13
+                seconds: 25
       volumes:
         - name: certificates
           secret:

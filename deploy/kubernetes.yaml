@@ -2,12 +2,11 @@
 #
 #   docker build -f deploy/Dockerfile -t REGISTRY/funk . && docker push REGISTRY/funk
 #   funk ca init certs
-#   for n in funk-0 funk-1 funk-2; do funk ca issue certs $n; done
-#   kubectl create secret generic funk-certificates --from-file=certs/ca.pem \
-#     $(for n in funk-0 funk-1 funk-2; do echo --from-file=certs/$n.pem --from-file=certs/$n.key; done)
+#   funk ca issue certs nodes --any-node
+#   kubectl create secret generic funk-certificates --from-file=certs/ca.pem --from-file=certs/nodes.pem --from-file=certs/nodes.key
 #   kubectl apply -f deploy/kubernetes.yaml
 #
-# Keep certs/ca.key out of the cluster. To add a node, issue its certificate, replace the Secret, and raise `replicas`.
+# Keep certs/ca.key out of the cluster. All pods share one certificate, so to add a node, only raise `replicas`.
 # `kubectl port-forward funk-0 9090` shows a node's status at http://localhost:9090/status.
 apiVersion: v1
 kind: Service
@@ -46,7 +45,8 @@ metadata:
 spec:
   serviceName: funk
   replicas: 3
-  # All at once: the first node serves only when most of the others are there. Updates still go one node after the other.
+  # All at once: the first node serves only when most of the others are there. An update replaces one pod after the other, but does
+  # not wait for a pod with a lower number that is down: see --shutdown-timeout.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -56,8 +56,8 @@ spec:
       labels:
         app: funk
     spec:
-      # More than the pause below and --shutdown-timeout together, or the node would be killed before its shards have moved.
-      terminationGracePeriodSeconds: 40
+      # More than the pause before SIGTERM and --shutdown-timeout together, or a node could be killed while the quorum needs it.
+      terminationGracePeriodSeconds: 620
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -89,12 +89,21 @@ spec:
             # Renewed certificates are reloaded without a restart.
             - --tls=/certificates
             - --http=0.0.0.0:9090
-            - --shutdown-timeout=20
+            # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
+            # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.
+            - --shutdown-timeout=600
+            # Longer than it takes to replace one pod, or shards are rebalanced in the middle of an update.
+            - --rollout-timeout=180
           env:
             - name: POD_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            # Changes with every update, so shards move to pods that have been replaced already.
+            - name: FUNK_APP_VERSION
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['controller-revision-hash']
             # Where SIGUSR1 makes it save everything: see `funk recover --help`.
             - name: TMPDIR
               value: /data
@@ -122,6 +131,8 @@ spec:
             httpGet:
               path: /livez
               port: http
+            # A node that hangs does not get the pod's long grace period.
+            terminationGracePeriodSeconds: 30
           lifecycle:
             preStop:
               # Load balancers learn that the pod is going a moment after it is told to stop. Only services with clients of their own need this.

@@ -1,9 +1,12 @@
-//! The files under `deploy/` start nodes with arguments that there are.
+//! The files under `deploy/` start nodes with arguments that there are, and give them the time that they need to stop.
+
+use funk::Timing;
 
 use crate::common::Scratch;
 
 const KUBERNETES: &str = include_str!("../../../deploy/kubernetes.yaml");
 const SIDECAR: &str = include_str!("../../../deploy/kubernetes-proxy.yaml");
+const DEPLOYMENT: &str = include_str!("../../../deploy/kubernetes-deployment.yaml");
 const SYSTEMD: &str = include_str!("../../../deploy/funk.service");
 
 /// Fails if one of the arguments is unknown or has an impossible value: they are read before the help is asked for.
@@ -35,58 +38,78 @@ fn kubernetes_starts_nodes_with_arguments_that_they_take() {
 }
 
 #[test]
-fn kubernetes_starts_and_stops_the_sidecar_with_arguments_that_it_takes() {
-    let arguments = arguments_in(SIDECAR, "proxy");
-    are_taken(&arguments);
-    // Unlike the help, this notices a missing flag. It would also look for the certificates and resolve the seeds.
-    let is_local = |flag: &&str| {
-        !["--tls=", "--listen=", "--join=", "--data-dir="]
-            .iter()
-            .any(|name| flag.starts_with(name))
-    };
-    let mut check = vec!["config", "check", "--join=127.0.0.1:7401"];
-    check.extend(arguments[1..].iter().copied().filter(is_local));
-    Scratch::new("deploy-sidecar").funk(&check).succeeds();
+fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
+    for manifest in [SIDECAR, DEPLOYMENT] {
+        let arguments = arguments_in(manifest, "proxy");
+        are_taken(&arguments);
+        // Unlike the help, this notices a missing flag. It would also look for the certificates and resolve the seeds.
+        let is_local = |flag: &&str| {
+            !["--tls=", "--listen=", "--join=", "--data-dir="]
+                .iter()
+                .any(|name| flag.starts_with(name))
+        };
+        let mut check = vec!["config", "check", "--join=127.0.0.1:7401"];
+        check.extend(arguments[1..].iter().copied().filter(is_local));
+        Scratch::new("deploy-sidecar").funk(&check).succeeds();
+    }
+}
 
-    let between = |start: &str, end: char| {
-        SIDECAR
-            .split_once(start)
-            .unwrap()
-            .1
-            .split_once(end)
-            .unwrap()
-            .0
-    };
-    let stop = between("command: [/usr/local/bin/funk, ", ']').replace('"', "");
-    are_taken(&stop.split(", ").collect::<Vec<_>>());
-    let seconds = |start: &str, end: char| between(start, end).parse::<u32>().unwrap();
-    let proxy_has_left = seconds("--after=", ']') + seconds("--shutdown-timeout=", '\n');
-    let program_stops = seconds(" seconds: ", '\n');
-    assert!(proxy_has_left < program_stops);
-    assert!(program_stops < seconds("terminationGracePeriodSeconds: ", '\n'));
+/// The numbers in the lines that begin with `start`, in their order.
+fn numbers(manifest: &str, start: &str) -> Vec<u64> {
+    let lines = manifest.lines();
+    let found = lines.filter_map(|line| line.trim().strip_prefix(start));
+    found.map(|number| number.parse().unwrap()).collect()
 }
 
 #[test]
-fn systemd_starts_nodes_with_arguments_that_they_take() {
-    let (_, command) = SYSTEMD
-        .split_once("ExecStart=/usr/local/bin/funk ")
-        .unwrap();
-    let mut lines = command.lines();
-    let mut arguments = Vec::new();
-    for line in &mut lines {
-        let more = line.strip_suffix('\\');
-        arguments.extend(
-            more.unwrap_or(line)
-                .split_whitespace()
-                .map(|word| match word {
-                    "%l" => "n1",
-                    "${JOIN}" => "n1.example:7401,n2.example:7401",
-                    word => word,
-                }),
-        );
-        if more.is_none() {
-            break;
-        }
+fn kubernetes_lets_a_leaving_node_vote_until_a_dead_voter_is_removed() {
+    for manifest in [KUBERNETES, SIDECAR, DEPLOYMENT] {
+        let pause = numbers(manifest, "seconds: ")[0];
+        let shutdown = numbers(manifest, "- --shutdown-timeout=")[0];
+        let grace = numbers(manifest, "terminationGracePeriodSeconds: ")[0];
+        // It waits for the leader for three quarters of its timeout.
+        assert!(Timing::auto().stale_after.as_secs() < shutdown * 3 / 4);
+        assert!(pause + shutdown < grace);
     }
-    are_taken(&arguments);
+}
+
+#[test]
+fn kubernetes_keeps_the_program_running_until_its_shards_have_moved() {
+    for manifest in [SIDECAR, DEPLOYMENT] {
+        let [proxy, program] = numbers(manifest, "seconds: ")[..] else {
+            panic!("each container sleeps before it stops");
+        };
+        let prepare = numbers(manifest, "- --prepare-timeout=")[0];
+        assert!(proxy + prepare + Timing::auto().drain_timeout.as_secs() < program);
+    }
+}
+
+/// The arguments that the unit's shell passes to `funk` on a machine with this host name, and with `FUNK_NAME` set to `name`.
+#[cfg(unix)]
+fn arguments_of_unit(host: &str, name: &str) -> String {
+    let unit = SYSTEMD.replace("\\\n", " ");
+    let command = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ExecStart=/bin/sh -c '"));
+    let (script, words) = command.unwrap().split_once('\'').unwrap();
+    let words = words
+        .replace("/usr/local/bin/funk", "echo")
+        .replace("${JOIN}", "n1.example:7401,n2.example:7401");
+    let output = std::process::Command::new("/bin/sh")
+        .args(["-c", &script.replace("%l", host).replace("$$", "$")])
+        .args(words.split_whitespace())
+        .env("FUNK_NAME", name)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[cfg(unix)]
+#[test]
+fn systemd_starts_nodes_with_arguments_that_they_take() {
+    let arguments = arguments_of_unit("Web_DB-01", "");
+    assert!(arguments.ends_with(" --name web-db-01\n"), "{arguments}");
+    are_taken(&arguments.split_whitespace().collect::<Vec<_>>());
+    assert!(arguments_of_unit("Web", "n1").ends_with(" --name n1\n"));
 }

@@ -1,0 +1,205 @@
+# Five copies of your HTTP program, each behind `funk proxy`, as a Deployment on Kubernetes 1.30 or later. An update starts each new pod
+# before it stops an old one. Nothing outlives the pods, so keep durable state in a database: see docs/production.md.
+#
+# Name your program's image and its hooks below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes,
+# but call the Secret `shop-certificates`. Then:
+#
+#   kubectl apply -f deploy/kubernetes-deployment.yaml
+#
+# Clients use http://shop. `kubectl port-forward deployment/shop 9090` shows the cluster at http://localhost:9090/console.
+apiVersion: v1
+kind: Service
+metadata:
+  name: shop
+  labels:
+    app: shop
+spec:
+  selector:
+    app: shop
+  ports:
+    - name: http
+      port: 80
+      targetPort: 8080
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: shop-nodes
+  labels:
+    app: shop
+spec:
+  clusterIP: None
+  # Nodes must find each other before they serve.
+  publishNotReadyAddresses: true
+  selector:
+    app: shop
+  ports:
+    - name: cluster
+      port: 7401
+      protocol: UDP
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: shop
+spec:
+  # Draining a machine waits until the previously evicted pod is back.
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: shop
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop
+  labels:
+    app: shop
+spec:
+  # A lost pod never comes back, and a cluster that has lost most of its voters stays down. Five survive the loss of two at once.
+  replicas: 5
+  strategy:
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
+  # A Deployment does not wait for a pod that is terminating. This gives that pod time to hand over its shards before the next one stops.
+  minReadySeconds: 15
+  selector:
+    matchLabels:
+      app: shop
+  template:
+    metadata:
+      labels:
+        app: shop
+    spec:
+      # More than the pause before SIGTERM and --shutdown-timeout together, or a node could be killed while the quorum needs it.
+      terminationGracePeriodSeconds: 620
+      securityContext:
+        # Lets the proxy write to the volume, and read the keys.
+        fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      topologySpreadConstraints:
+        # Two nodes on one machine are lost together.
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: shop
+      containers:
+        # Not a native sidecar, which would get SIGTERM only after the program has exited.
+        - name: proxy
+          image: funk
+          args:
+            - proxy
+            - --name=$(POD_NAME)
+            - --listen=0.0.0.0:7401
+            - --join=shop-nodes:7401
+            # This many new pods form a new cluster if they reach no other pod. Keep it above half of `replicas`, and not above all.
+            - --bootstrap-expect=5
+            - --data-dir=/data/node
+            - --tls=/certificates
+            # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
+            # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.
+            - --shutdown-timeout=600
+            # Longer than it takes to replace one pod, or shards are rebalanced in the middle of an update.
+            - --rollout-timeout=180
+            - --node-http=0.0.0.0:9090
+            - --http=0.0.0.0:8080
+            # Let the program listen on loopback only, so that no client can bypass the proxy.
+            - --upstream=http://127.0.0.1:3000
+            - --key=path:1
+            # Remove the hooks that your program does not have: see docs/proxy.md and docs/rollouts.md.
+            - --acquire=/funk/acquire
+            - --release=/funk/release
+            - --prepare=/funk/prepare
+            - --export=/funk/export
+            - --import=/funk/import
+            # Longer than the program needs to warm up.
+            - --prepare-timeout=10
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            # Changes with every update, so shards move to pods that have been replaced already.
+            - name: FUNK_APP_VERSION
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['pod-template-hash']
+            # Where SIGUSR1 makes it save everything: see `funk recover --help`.
+            - name: TMPDIR
+              value: /data
+          ports:
+            - name: cluster
+              containerPort: 7401
+              protocol: UDP
+            - name: http
+              containerPort: 8080
+            - name: probes
+              containerPort: 9090
+          # An update goes on to the next pod when this succeeds: not before the program is healthy, all shards have settled and a
+          # voter can fail. It never gives up, since killing a node that waits for the others helps nobody.
+          startupProbe:
+            httpGet:
+              path: /settledz
+              port: probes
+            periodSeconds: 1
+            failureThreshold: 1000000
+          # Fails while the program is down, too.
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: probes
+            periodSeconds: 1
+            failureThreshold: 2
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: probes
+            # A node that hangs does not get the pod's long grace period.
+            terminationGracePeriodSeconds: 30
+          lifecycle:
+            # Load balancers learn that the pod is going a moment after it is told to stop.
+            preStop:
+              sleep:
+                seconds: 2
+          resources:
+            # No limit for the processor: a node that is throttled loses its leases.
+            requests:
+              cpu: 250m
+              memory: 256Mi
+            limits:
+              memory: 2Gi
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: certificates
+              mountPath: /certificates
+              readOnly: true
+        - name: program
+          # It must exit on SIGTERM, or every pod takes the whole grace period to stop. As process 1 it needs a handler for that.
+          image: shop
+          lifecycle:
+            # The program keeps running until its shards have moved: the proxy's pause, --prepare-timeout, 5 s for the last requests,
+            # and time for --export and --release.
+            preStop:
+              sleep:
+                seconds: 25
+      volumes:
+        # A proxy that is restarted in its pod keeps its vote.
+        - name: data
+          emptyDir: {}
+        - name: certificates
+          secret:
+            secretName: shop-certificates
+            defaultMode: 0440
