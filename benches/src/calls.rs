@@ -36,8 +36,7 @@ const ALPN: &[u8] = b"echo";
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("A call");
-    let words =
-        "a call over one hop, tonic over TLS, QUIC alone, a client's call, a node's, a local call";
+    let words = "p99 of a call over one hop, tonic over TLS, QUIC alone, a client's call, a node's, a local call";
     let lines =
         LOADS.map(|(bytes, in_flight, _)| format!("{words}, {bytes} B, {in_flight} in flight"));
     if !lines.iter().any(|line| bench.wants(line)) {
@@ -58,12 +57,12 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     };
     for load @ (bytes, in_flight, count) in LOADS {
         let body = Bytes::from(vec![7; bytes]);
-        let by_node = async || echoes.by_node(0, load).await;
-        let by_client = async || echoes.by_client(load).await;
-        let by_grpc = async || by_grpc(load).await;
+        let by_node = async || Ok(echoes.by_node(0, load).await?.each);
+        let by_client = async || Ok(echoes.by_client(load).await?.each);
+        let by_grpc = async || Ok(by_grpc(load).await?.each);
         let by_quic = async || {
             let begin = async || Ok((quic.connection.clone(), body.clone()));
-            time_each(count, in_flight, begin, call_quic).await
+            Ok(time_each(count, in_flight, begin, call_quic).await?.each)
         };
         bench
             .compare(what(hop, load), TURNS, by_node, tonic, by_grpc)
@@ -76,7 +75,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             .await?;
         // A local call passes its body on as it is.
         if bytes == LOADS[0].0 {
-            let by_owner = async || echoes.by_node(1, load).await;
+            let by_owner = async || Ok(echoes.by_node(1, load).await?.each);
             bench
                 .compare(
                     what("a local call", load),
@@ -88,7 +87,18 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
                 .await?;
         }
     }
-    Ok(())
+    let load = LOADS[LOADS.len() - 1];
+    let ours = async || Ok(echoes.by_node(0, load).await?.p99);
+    let theirs = async || Ok(by_grpc(load).await?.p99);
+    bench
+        .compare(
+            what("p99 of a call over one hop", load),
+            TURNS,
+            ours,
+            tonic,
+            theirs,
+        )
+        .await
 }
 
 /// A gRPC server with one method that answers with what it was sent, and a connection to it.

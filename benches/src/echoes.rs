@@ -7,7 +7,7 @@ use funk::{Client, Cluster, NodeId, Request};
 use funk_quic::{QuicConfig, QuicTransport};
 
 use crate::Failure;
-use crate::world::{CLUSTER, World, time_each};
+use crate::world::{CLUSTER, Times, World, time_each};
 
 /// Bytes there and back, calls in flight, and how many there are in a turn.
 pub(crate) type Load = (usize, usize, usize);
@@ -40,7 +40,7 @@ impl Echoes {
         &self,
         node: usize,
         (bytes, in_flight, count): Load,
-    ) -> Result<Duration, Failure> {
+    ) -> Result<Times, Failure> {
         let request = self.request(bytes);
         let call = |(node, request): (Cluster, Request)| async move {
             node.call(request.clone()).await?;
@@ -53,7 +53,7 @@ impl Echoes {
     pub(crate) async fn by_client(
         &self,
         (bytes, in_flight, count): Load,
-    ) -> Result<Duration, Failure> {
+    ) -> Result<Times, Failure> {
         let request = self.request(bytes);
         let call = |(client, request): (Client, Request)| async move {
             client.call(request.clone()).await?;

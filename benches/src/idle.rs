@@ -13,6 +13,8 @@ const CLUSTERS: [(usize, u32); 4] = [(5, 10_000), (5, 1_000_000), (20, 10_000), 
 /// After the last shard has moved.
 const REST: Duration = Duration::from_secs(5);
 const MEASURED: Duration = Duration::from_secs(15);
+/// Until a cluster with adaptive timing has lengthened its leases.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
 const QUICK: Duration = Duration::from_secs(2);
 
 /// What nodes take while nobody asks for anything: the leader, and the followers in the median.
@@ -62,13 +64,27 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     }
     let mut rows = Vec::new();
     let funk = program().await?;
+    if !bench.is_quick() {
+        let (nodes, shards) = CLUSTERS[0];
+        println!("{nodes} idle nodes with the default timing");
+        let processes = Processes::start(&funk, nodes, shards, None)?;
+        let leader = processes.settled().await?;
+        sleep(IDLE_AFTER).await;
+        let usage = measure(processes, leader, false).await?;
+        rows.push(row("funk node", nodes, &shards.to_string(), usage));
+    }
     let count = if bench.is_quick() { 1 } else { CLUSTERS.len() };
     for (nodes, shards) in CLUSTERS.into_iter().take(count) {
         println!("{nodes} idle nodes, {shards} shards");
         let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
         let leader = processes.settled().await?;
         let usage = measure(processes, leader, bench.is_quick()).await?;
-        rows.push(row("funk node", nodes, &shards.to_string(), usage));
+        rows.push(row(
+            "funk node --timing lan",
+            nodes,
+            &shards.to_string(),
+            usage,
+        ));
     }
     let (nodes, shards) = CLUSTERS[0];
     let pingers = Processes::start(&own_program()?, nodes, shards, None)?;
@@ -77,8 +93,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.table(Table {
         title: "An idle cluster",
         about: "\
-Share of one processor over 15 s with the timing `lan`, and memory: the leader's, and the median of the followers. *Pings alone* is the \
-floor: processes with nothing but the transport, one of which sends the others a datagram every 20 ms and gets it back.",
+Share of one processor over 15 s, and memory: the leader's, and the median of the followers. With the default timing the cluster \
+has been idle for a minute, and has lengthened its leases. *Pings alone* is the floor for `lan`: processes with nothing but the transport, one of which sends the others a datagram every 20 ms and gets it back.",
         head: &[
             "program",
             "nodes",

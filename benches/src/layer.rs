@@ -102,7 +102,7 @@ async fn ask(
         tokio::spawn(connection);
         Ok((sender, path.to_owned(), body.clone()))
     };
-    time_each(REQUESTS, in_flight, begin, request).await
+    Ok(time_each(REQUESTS, in_flight, begin, request).await?.each)
 }
 
 /// A connection, the path, and the body.

@@ -16,13 +16,14 @@ const LOOKS: u32 = 200_000;
 const SHARDS: u32 = 1_024;
 
 /// Time for a thousand, on each of one or several threads.
-fn look<T>(threads: usize, look: impl Fn(u32) -> T + Sync) -> Result<Duration, Failure> {
+fn look<T>(threads: usize, look: impl Fn(usize, u32) -> T + Sync) -> Result<Duration, Failure> {
     let begun = Instant::now();
     std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
+        for thread in 0..threads {
+            let look = &look;
+            scope.spawn(move || {
                 for n in 0..LOOKS {
-                    black_box(look(black_box(n)));
+                    black_box(look(thread, black_box(n)));
                 }
             });
         }
@@ -32,7 +33,7 @@ fn look<T>(threads: usize, look: impl Fn(u32) -> T + Sync) -> Result<Duration, F
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("Lookups and guards");
-    if bench.wants("1,000 guards of shards, 1 thread, 2 threads reading an array") {
+    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards reading an array") {
         let world = World::start().await?;
         let owner = &world.nodes[1];
         let map = owner.shard_map();
@@ -42,27 +43,30 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         };
         let owned: Vec<ShardId> = (0..map.shards()).map(ShardId).filter(is_owned).collect();
         let table: Vec<u32> = (0..SHARDS).collect();
-        for (threads, on) in [(1, "1 thread"), (2, "2 threads")] {
-            let guard = |n: u32| owner.guard(owned[n as usize % owned.len()]).is_some();
-            let read = |n: u32| table[n as usize % table.len()];
-            let ours = async || look(threads, guard);
-            let theirs = async || look(threads, read);
-            let what = format!("1,000 guards of shards, {on}");
-            let compared = bench.compare(what, TURNS, ours, "reading an array", theirs);
-            compared.await?;
-        }
+        let guard = |at: usize| owner.guard(owned[at % owned.len()]).is_some();
+        let same = |_, n: u32| guard(n as usize);
+        // The threads take turns along the shards, so each has the other's as neighbours.
+        let different = |thread, n: u32| guard(n as usize * 2 + thread);
+        let one = async || look(1, same);
+        let read = async || look(1, |_, n| table[n as usize % table.len()]);
+        let what = |how: &str| format!("1,000 guards of shards, {how}");
+        bench.compare(what("1 thread"), TURNS, one, "reading an array", read).await?;
+        let two = async || look(2, different);
+        bench.compare(what("2 threads, different shards"), TURNS, two, "1 thread", one).await?;
+        let two = async || look(2, same);
+        bench.compare(what("2 threads, the same shards"), TURNS, two, "1 thread", one).await?;
     }
     let key = |n: u32| {
         let mut key = [7; 16];
         key[..4].copy_from_slice(&n.to_le_bytes());
         key
     };
-    let by_std = |n: u32| {
+    let by_std = |_, n: u32| {
         let mut hasher = DefaultHasher::new();
         key(n).hash(&mut hasher);
         hasher.finish() % u64::from(SHARDS)
     };
-    let ours = async || look(1, |n| shard_of(&key(n), SHARDS));
+    let ours = async || look(1, |_, n| shard_of(&key(n), SHARDS));
     let theirs = async || look(1, by_std);
     let rival = "the standard library's hash";
     let what = "1,000 shards of keys of 16 bytes".to_owned();

@@ -28,6 +28,8 @@ mod page;
 mod pings;
 mod processes;
 mod proposals;
+mod rollout;
+mod sidecar;
 mod watcher;
 mod world;
 
@@ -62,6 +64,8 @@ struct Arguments {
 enum Role {
     #[command(hide = true)]
     Node(pings::Pinger),
+    #[command(hide = true)]
+    Keeper(Box<rollout::KeeperArgs>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -71,8 +75,10 @@ enum Part {
     Departure,
     Calls,
     Http,
+    Sidecar,
     Proposals,
     Failover,
+    Rollout,
     Idle,
     Load,
 }
@@ -83,10 +89,6 @@ impl Arguments {
     }
 
     async fn run(self) -> Result<(), Failure> {
-        if let Some(Role::Node(pinger)) = self.role {
-            // On a worker, as the tasks of a node are.
-            return tokio::spawn(pinger.run()).await?;
-        }
         let mut bench = Bench::new(self.words.clone(), self.quick);
         // A part that fails must not discard the results of earlier ones.
         let mut failed = Vec::new();
@@ -116,6 +118,10 @@ impl Arguments {
             let result = layer::run(&mut bench).await;
             note(Part::Http, result);
         }
+        if self.wants(Part::Sidecar) {
+            let result = sidecar::run(&mut bench).await;
+            note(Part::Sidecar, result);
+        }
         if self.wants(Part::Proposals) {
             let result = proposals::run(&mut bench).await;
             note(Part::Proposals, result);
@@ -123,6 +129,10 @@ impl Arguments {
         if self.wants(Part::Failover) {
             let result = failover::run(&mut bench).await;
             note(Part::Failover, result);
+        }
+        if self.wants(Part::Rollout) {
+            let result = rollout::run(&mut bench).await;
+            note(Part::Rollout, result);
         }
         if self.wants(Part::Idle) {
             let result = idle::run(&mut bench).await;
@@ -148,7 +158,13 @@ impl Arguments {
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let arguments = Arguments::parse();
+    let mut arguments = Arguments::parse();
+    match arguments.role.take() {
+        // On a worker, as the tasks of a node are.
+        Some(Role::Node(pinger)) => return tokio::spawn(pinger.run()).await?,
+        Some(Role::Keeper(keeper)) => return keeper.run().await,
+        None => {}
+    }
     let mut signals = Signals::new()?;
     // Dropping the future kills the processes that it started.
     tokio::select! {

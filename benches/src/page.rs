@@ -19,8 +19,8 @@ figures, and what they mean for larger clusters. [Entities](entities.md#speed) h
 
 ## Method
 
-`cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs an idle machine for up to
-fifteen minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
+`cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs nginx, wrk, Python,
+and an idle machine for up to twenty minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
 of load.
 
 Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
@@ -32,6 +32,8 @@ a disk unless a row says so.
 - *A plain proxy* is hyper and axum with persistent connections. It does not encrypt, and it knows where the application is, whereas
   funk forwards over mutual TLS to a node that checks that it owns the shard. *A proxy that encrypts* also uses mutual TLS to reach the
   application.
+- *The sidecar* is the program `funk`, under load from wrk. Behind it, and behind its rivals, is an nginx that responds with 100 bytes.
+  Each nginx is one process with persistent connections, and does not encrypt.
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
   once as there are in flight, and flush them to the disk.

@@ -2,9 +2,10 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -59,6 +60,41 @@ pub(crate) async fn program() -> Result<PathBuf, Failure> {
     }
 }
 
+/// Loopback addresses whose ports are free for TCP and UDP. They are below the range from which connections take theirs.
+pub(crate) fn free_addresses(count: usize) -> Vec<SocketAddr> {
+    static NEXT: AtomicU16 = AtomicU16::new(21_000);
+    let next = || SocketAddr::from(([127, 0, 0, 1], NEXT.fetch_add(1, Ordering::Relaxed)));
+    let is_free =
+        |addr: &SocketAddr| TcpListener::bind(addr).is_ok() && UdpSocket::bind(addr).is_ok();
+    std::iter::repeat_with(next)
+        .filter(is_free)
+        .take(count)
+        .collect()
+}
+
+/// Starts a process without input or output, which is killed when it is dropped. The arguments contain no spaces.
+pub(crate) fn spawn(mut command: Command, arguments: &str) -> Result<Child, Failure> {
+    command
+        .args(arguments.split_whitespace())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    let program = command.as_std().get_program().to_owned();
+    let spawned = command.kill_on_drop(true).spawn();
+    Ok(spawned
+        .map_err(|error| format!("cannot start {}: {error}; install it", program.display()))?)
+}
+
+/// Polls until `check` succeeds, and otherwise returns its last error.
+pub(crate) async fn until<T>(check: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    let begun = Instant::now();
+    loop {
+        match check().await {
+            Err(_) if begun.elapsed() < SETTLE_TIMEOUT => sleep(POLL_INTERVAL / 4).await,
+            result => return result,
+        }
+    }
+}
+
 /// What a process has taken so far.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
@@ -84,15 +120,11 @@ impl Processes {
         shards: u32,
         timing: Option<&'static str>,
     ) -> Result<Self, Failure> {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        // All are held until the last one is found, or two might be the same.
-        let sockets: Result<Vec<_>, _> = (0..nodes).map(|_| UdpSocket::bind(any)).collect();
-        let addrs: Result<Vec<_>, _> = sockets?.iter().map(UdpSocket::local_addr).collect();
         let mut processes = Self {
             funk: funk.to_owned(),
             shards,
             timing,
-            addrs: addrs?,
+            addrs: free_addresses(nodes),
             running: Vec::new(),
         };
         processes.running.resize_with(nodes, || None);

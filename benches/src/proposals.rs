@@ -37,7 +37,7 @@ async fn propose(
         node.propose(entry.clone()).await?;
         Ok((node, entry))
     };
-    time_each(count, in_flight, begin, call).await
+    Ok(time_each(count, in_flight, begin, call).await?.each)
 }
 
 /// Time for each entry if so many are written and flushed together.
@@ -82,7 +82,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             };
             let request = Request::key(key.clone(), entry.clone()).idempotent();
             let begin = async || Ok((in_memory.nodes[0].clone(), request.clone()));
-            time_each(load.1, load.0, begin, call).await
+            Ok(time_each(load.1, load.0, begin, call).await?.each)
         };
         let three = async || propose(&in_memory, load, &entry).await;
         let five = async || propose(&of_five, load, &entry).await;

@@ -80,6 +80,14 @@ impl World {
     }
 }
 
+/// The duration of a turn's calls.
+pub(crate) struct Times {
+    /// The turn's duration, divided by its calls.
+    pub(crate) each: Duration,
+    /// The 99th percentile of their latencies.
+    pub(crate) p99: Duration,
+}
+
 /// How long one of `count` calls takes on average, if so many are always on their way. Each of those who call has what `begin` gives
 /// it, and every call gives that back.
 pub(crate) async fn time_each<C, Calling>(
@@ -87,7 +95,7 @@ pub(crate) async fn time_each<C, Calling>(
     in_flight: usize,
     begin: impl AsyncFn() -> Result<C, Failure>,
     call: impl Fn(C) -> Calling + Clone + Send + 'static,
-) -> Result<Duration, Failure>
+) -> Result<Times, Failure>
 where
     C: Send + 'static,
     Calling: Future<Output = Result<C, Failure>> + Send,
@@ -101,14 +109,21 @@ where
     let tasks = callers.into_iter().map(|mut caller| {
         let call = call.clone();
         tokio::spawn(async move {
+            let mut ends = Vec::with_capacity(each + 1);
+            ends.push(Instant::now());
             for _ in 0..each {
                 caller = call(caller).await?;
+                ends.push(Instant::now());
             }
-            Ok::<_, Failure>(())
+            Ok::<_, Failure>(ends)
         })
     });
+    let mut latencies = Vec::new();
     for task in tasks.collect::<Vec<_>>() {
-        task.await??;
+        latencies.extend(task.await??.windows(2).map(|ends| ends[1] - ends[0]));
     }
-    Ok(begun.elapsed() / (each * in_flight) as u32)
+    let each = begun.elapsed() / latencies.len() as u32;
+    latencies.sort_unstable();
+    let p99 = latencies[latencies.len() * 99 / 100];
+    Ok(Times { each, p99 })
 }

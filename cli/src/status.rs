@@ -1,5 +1,6 @@
 //! `funk status`: a node's own state, and its view of the other members.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::slice;
 
@@ -109,6 +110,22 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     }
     if let Some(orders) = orders(&status.orders) {
         writeln!(out, "orders    {orders}")?;
+    }
+    let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in status
+        .members
+        .iter()
+        .filter(|member| member.worker.is_some())
+    {
+        if let Some(version) = status.app_versions.get(&member.node) {
+            versions
+                .entry(version)
+                .or_default()
+                .push(member.node.as_str());
+        }
+    }
+    for (version, nodes) in versions {
+        writeln!(out, "version   {version:?} on {}", nodes.join(", "))?;
     }
     for warning in &status.warnings {
         writeln!(out, "warning   {warning}")?;

@@ -139,9 +139,14 @@ impl PreparedNode {
             .shards(checked.shards)
             .capacity(checked.capacity)
             .balance(checked.balance)
+            .prepare_timeout(checked.prepare_timeout)
+            .rollout_timeout(checked.rollout_timeout)
             .timing(checked.timing);
         for (name, value) in &checked.tags {
             builder = builder.tag(name, value);
+        }
+        if let Some(version) = &checked.app_version {
+            builder = builder.app_version(version);
         }
         if let Some(moves) = checked.max_moves {
             builder = builder.max_moves(moves);

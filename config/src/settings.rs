@@ -76,6 +76,17 @@ pub struct Config {
     /// Number of shards that may be rebalanced at a time (default: all); use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "N"))]
     pub max_moves: Option<u32>,
+    /// Version of the application: any text. While the nodes' versions differ, the shards of a node that leaves go to nodes of
+    /// another version and rebalancing waits, so that a rollout moves most shards once
+    #[cfg_attr(feature = "clap", arg(long, value_name = "TEXT"))]
+    pub app_version: Option<String>,
+    /// Time for which rebalancing waits for the next node of a rollout, in seconds (default: 60); use the same value on all nodes
+    #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
+    pub rollout_timeout: Option<f64>,
+    /// Time for which a planned move waits until the next owner has prepared its shards, in seconds (default: 4). Must be less than
+    /// three quarters of --shutdown-timeout; use the same value on all nodes
+    #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
+    pub prepare_timeout: Option<f64>,
     /// What the leader balances: weights (the default: the number of shards, unless they were given weights) or measured (the
     /// load on the shards); use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "BY"))]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use funk::builder::{DEFAULT_SHARDS, MAX_SEEDS};
+use funk::builder::{DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS, MAX_SEEDS};
 use funk::ids::ClusterName;
-use funk::limits::{MAX_CAPACITY, MAX_SHARDS};
+use funk::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_TAG_VALUE_BYTES};
 use funk::timing::{MAX_FAILOVER, MIN_FAILOVER};
 use funk::{Balance, NodeId, Timing};
 
@@ -30,6 +30,9 @@ pub(crate) struct Validated {
     pub(crate) shards: u32,
     pub(crate) capacity: u32,
     pub(crate) max_moves: Option<u32>,
+    pub(crate) app_version: Option<String>,
+    pub(crate) rollout_timeout: Duration,
+    pub(crate) prepare_timeout: Duration,
     pub(crate) balance: Balance,
     pub(crate) timing: Timing,
     pub(crate) tags: Vec<(String, String)>,
@@ -69,6 +72,20 @@ impl Errors<'_> {
         }
         value
     }
+
+    fn seconds(&mut self, name: &str, value: Option<f64>, default: Duration) -> Duration {
+        match value {
+            None => default,
+            Some(seconds) if (0.0..=MAX_SECONDS).contains(&seconds) => {
+                Duration::from_secs_f64(seconds)
+            }
+            Some(seconds) => {
+                let allowed = format!("expected seconds from 0 to {MAX_SECONDS}, for example 2.5");
+                self.add(name, &seconds.to_string(), allowed);
+                default
+            }
+        }
+    }
 }
 
 impl Loaded {
@@ -89,6 +106,14 @@ impl Loaded {
             ("capacity", "1".to_owned()),
             ("timing", "auto".to_owned()),
             ("balance", "weights".to_owned()),
+            (
+                "rollout-timeout",
+                DEFAULT_ROLLOUT_TIMEOUT.as_secs().to_string(),
+            ),
+            (
+                "prepare-timeout",
+                DEFAULT_PREPARE_TIMEOUT.as_secs().to_string(),
+            ),
             ("shutdown-timeout", SHUTDOWN_TIMEOUT.as_secs().to_string()),
         ];
         if let Ok(checked) = self.check() {
@@ -159,19 +184,32 @@ impl Loaded {
                 .iter()
                 .filter_map(|text| errors.read("tag", Some(text), tag))
                 .collect(),
-            shutdown_timeout: match config.drain_timeout {
-                None => SHUTDOWN_TIMEOUT,
-                Some(seconds) if (0.0..=MAX_SECONDS).contains(&seconds) => {
-                    Duration::from_secs_f64(seconds)
-                }
-                Some(seconds) => {
-                    let allowed =
-                        format!("expected seconds from 0 to {MAX_SECONDS}, for example 2.5");
-                    errors.add("shutdown-timeout", &seconds.to_string(), allowed);
-                    SHUTDOWN_TIMEOUT
-                }
-            },
+            shutdown_timeout: errors.seconds(
+                "shutdown-timeout",
+                config.drain_timeout,
+                SHUTDOWN_TIMEOUT,
+            ),
+            app_version: errors.read("app-version", config.app_version.as_ref(), app_version),
+            rollout_timeout: errors.seconds(
+                "rollout-timeout",
+                config.rollout_timeout,
+                DEFAULT_ROLLOUT_TIMEOUT,
+            ),
+            prepare_timeout: errors.seconds(
+                "prepare-timeout",
+                config.prepare_timeout,
+                DEFAULT_PREPARE_TIMEOUT,
+            ),
         };
+        if let Some(seconds) = config.prepare_timeout
+            && checked.prepare_timeout * 4 >= checked.shutdown_timeout * 3
+        {
+            let least = seconds * 4.0 / 3.0;
+            let what = format!(
+                "a leaving node would give up its shards before that; set --shutdown-timeout above {least:.1}"
+            );
+            errors.add("prepare-timeout", &seconds.to_string(), what);
+        }
         if config.non_member && (config.non_voting || config.data_dir.is_some()) {
             let what = "a non-member has no log and no vote: leave out --non-voting and --data-dir";
             errors.found.push(format!("--non-member: {what}"));
@@ -180,6 +218,13 @@ impl Loaded {
             true => Ok(checked),
             false => Err(SetupError::setting(errors.found.join("\n"))),
         }
+    }
+}
+
+fn app_version(text: &str) -> Result<String, String> {
+    match text.len() {
+        ..=MAX_TAG_VALUE_BYTES => Ok(text.to_owned()),
+        _ => Err(format!("at most {MAX_TAG_VALUE_BYTES} bytes are allowed")),
     }
 }
 
@@ -250,6 +295,21 @@ mod tests {
         assert!(
             error.contains("--shards '0': must be 1 to 1048576"),
             "{error}"
+        );
+    }
+
+    #[test]
+    fn a_preparation_must_fit_into_the_shutdown() {
+        let with = |shutdown| Config {
+            prepare_timeout: Some(30.0),
+            drain_timeout: shutdown,
+            ..Config::default()
+        };
+        let error = check(with(None)).unwrap_err();
+        assert!(error.contains("--shutdown-timeout above 40.0"), "{error}");
+        assert_eq!(
+            check(with(Some(41.0))).unwrap().prepare_timeout.as_secs(),
+            30
         );
     }
 

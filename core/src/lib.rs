@@ -28,8 +28,8 @@
 //! - **Voters** are the nodes, [five by default](Builder::voters), that elect the leader and commit the shard map. Further
 //!   nodes own shards without voting. The cluster serves requests while a majority of the voters can reach each other.
 //!
-//! The crate moves ownership, not data. Load and save a shard's data in `acquire` and `release`, or replicate it to all
-//! nodes with a [`ReplicatedState`]. For durable state per key, with locking and exactly-once calls, use the crate `funk-state`.
+//! State in memory can [follow its shard](Service#planned-moves) when a node joins or leaves, but not after a crash. To keep it, store it
+//! and load it in `acquire`, or replicate it to all nodes with a [`ReplicatedState`]. For durable state per key, with locking and exactly-once calls, use the crate `funk-state`.
 //!
 //! # Example
 //!
@@ -143,7 +143,7 @@ pub use api::{builder, client, cluster, guard, service, typed};
 pub use node::rpc::{cordon, orders, weights};
 pub use storage::{inspect, recover};
 pub use telemetry::{health, status};
-pub use types::{call, ids, key, limits, state, time, timing, versions};
+pub use types::{call, ids, key, limits, moves, state, time, timing, versions};
 // For the other crates of this workspace. Not covered by semantic versioning.
 #[doc(hidden)]
 pub use {

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use funk::{MapChange, MemberState, PhaseTimes, ShardId};
+use funk::{MapChange, MemberState, ShardId};
 
 use super::{CommonArgs, age, direction, json, shards};
 use crate::failure::Failure;
@@ -15,8 +15,8 @@ Examples:
   funk ctl history --last 1000 --json | jq 'select(.reason | contains(\"n3\"))'
 
 A node remembers the last 1,000 changes that it has seen since its start. Query the one that has run longest. The duration of each phase
-is that of the slowest node: the last requests on the moving shards complete (drained), the services release them, and other nodes
-acquire them.
+is that of the slowest node: the next owners prepare the shards while they are still served, the last requests complete (drained), the
+final state is transferred, the services release the shards, and the next owners acquire them.
 
 Exit status: 0 the node responded; 1 it did not; 2 invalid arguments.";
 
@@ -82,22 +82,21 @@ fn text(change: &MapChange) -> String {
         "{age:>12}  map {map}: {reason}\n{:14}{moved} moved, {became}\n",
         ""
     );
+    let times = change.phases;
+    let phases = [
+        ("prepared", times.prepare_us),
+        ("drained", times.drain_us),
+        ("transferred", times.transfer_us),
+        ("released", times.release_us),
+        ("acquired", times.acquire_us),
+    ];
+    let phases = phases.into_iter().filter(|(_, micros)| *micros > 0);
+    let phases: Vec<String> = phases
+        .map(|(phase, micros)| format!("{phase} in {} ms", micros.div_ceil(1_000)))
+        .collect();
     // Writing to a string cannot fail.
-    let PhaseTimes {
-        drain_us,
-        release_us,
-        acquire_us,
-        ..
-    } = change.phases;
-    if drain_us + release_us + acquire_us > 0 {
-        let _ = writeln!(
-            out,
-            "{:14}drained in {} ms, released in {} ms, acquired in {} ms",
-            "",
-            drain_us.div_ceil(1_000),
-            release_us.div_ceil(1_000),
-            acquire_us.div_ceil(1_000)
-        );
+    if !phases.is_empty() {
+        let _ = writeln!(out, "{:14}{}", "", phases.join(", "));
     }
     for moved in &change.moves {
         let _ = writeln!(

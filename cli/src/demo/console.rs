@@ -26,6 +26,9 @@ const RESTART: &str = "restart";
 const DRAIN: &str = "drain";
 const UNCORDON: &str = "end drain";
 const START: &str = "start";
+const UPGRADE: &str = "upgrade all";
+/// Pause after each node of an upgrade, so that people can follow it.
+const UPGRADE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The nodes, as the page sees them.
 struct DemoStage {
@@ -53,14 +56,22 @@ impl Stage for DemoStage {
             (true, false) => vec![KILL, RESTART, DRAIN],
             (true, true) => vec![KILL, RESTART, UNCORDON],
         };
-        self.names
+        let mut all: BTreeMap<_, _> = self
+            .names
             .iter()
             .map(|name| (name.clone(), acts(name)))
-            .collect()
+            .collect();
+        if let Some(mut first) = all
+            .first_entry()
+            .filter(|_| self.names.iter().all(|name| self.callers.runs(name)))
+        {
+            first.get_mut().push(UPGRADE);
+        }
+        all
     }
 
     fn act(&self, node: &str, act: &str) {
-        let known = [KILL, RESTART, DRAIN, UNCORDON, START];
+        let known = [KILL, RESTART, DRAIN, UNCORDON, START, UPGRADE];
         let act = known.into_iter().find(|known| *known == act);
         let node = self.names.iter().find(|name| name.as_str() == node);
         if let (Some(node), Some(act)) = (node, act) {
@@ -120,6 +131,16 @@ async fn start_load(options: Options, callers: Callers) -> Load {
     Load::start(Arc::new(requests), options.rate, options.seed)
 }
 
+async fn restart(fleet: &Mutex<Fleet>, node: &NodeId) -> Result<(), Failure> {
+    let leaves = fleet.lock().await.leave(node);
+    if let Some(leaves) = leaves {
+        leaves.await;
+        let restarted = fleet.lock().await.restart(node).await;
+        restarted.map_err(Failure::error)?;
+    }
+    Ok(())
+}
+
 async fn execute(fleet: &Mutex<Fleet>, node: &NodeId, act: &str) -> Result<(), Failure> {
     match act {
         KILL => {
@@ -128,12 +149,20 @@ async fn execute(fleet: &Mutex<Fleet>, node: &NodeId, act: &str) -> Result<(), F
                 cut.await;
             }
         }
-        RESTART => {
-            let leaves = fleet.lock().await.leave(node);
-            if let Some(leaves) = leaves {
-                leaves.await;
-                let restarted = fleet.lock().await.restart(node).await;
-                restarted.map_err(Failure::error)?;
+        RESTART => restart(fleet, node).await?,
+        UPGRADE => {
+            // A second click must not stop two nodes at once.
+            static UPGRADING: Mutex<()> = Mutex::const_new(());
+            let Ok(_upgrading) = UPGRADING.try_lock() else {
+                return Ok(());
+            };
+            let nodes = fleet.lock().await.raise_version();
+            for node in nodes {
+                restart(fleet, &node).await?;
+                while !fleet.lock().await.is_ready() {
+                    tokio::time::sleep(FORMATION_POLL_INTERVAL).await;
+                }
+                tokio::time::sleep(UPGRADE_PAUSE).await;
             }
         }
         START => {

@@ -21,7 +21,7 @@ use super::probe::{Probes, Touched};
 use super::progress::Progress;
 
 /// How often the demo checks whether the cluster has recovered.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Undisturbed time before the first fault.
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -43,11 +43,13 @@ pub(crate) enum Kind {
     Leave,
     /// It comes back.
     Return,
+    /// One node after the other leaves, and comes back with the next version.
+    Upgrade,
 }
 
 impl Kind {
     /// All faults in the order in which they take place.
-    pub(crate) const SCHEDULE: [Self; 7] = [
+    pub(crate) const SCHEDULE: [Self; 8] = [
         Self::KillNode,
         Self::RestartNode,
         Self::KillLeader,
@@ -55,6 +57,7 @@ impl Kind {
         Self::StepDown,
         Self::Leave,
         Self::Return,
+        Self::Upgrade,
     ];
 
     fn is_kill(self) -> bool {
@@ -72,6 +75,7 @@ impl fmt::Display for Kind {
             Self::StepDown => "leader steps down",
             Self::Leave => "a node leaves",
             Self::Return => "it comes back",
+            Self::Upgrade => "rolling upgrade",
         })
     }
 }
@@ -158,7 +162,7 @@ impl Observer {
 }
 
 /// Shards that are on another node (by name) in the second map.
-fn changed_owner<'a>(
+pub(super) fn changed_owner<'a>(
     before: &'a ShardMap,
     after: &'a ShardMap,
 ) -> impl Iterator<Item = ShardId> + 'a {
@@ -173,8 +177,7 @@ impl Faults<'_> {
         let timeout = self.preset.timeout();
         let wait = async {
             loop {
-                let settled = self.fleet.settled_map().is_some() && self.fleet.has_voters();
-                if let Some(leader) = self.fleet.leader().filter(|_| settled) {
+                if let Some(leader) = self.fleet.leader().filter(|_| self.fleet.is_ready()) {
                     return leader;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -191,7 +194,8 @@ impl Faults<'_> {
         duration: Duration,
     ) -> (Vec<Fault>, Option<(Kind, FaultError)>) {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
-        let slot = duration.saturating_sub(WARM_UP * 2) / Kind::SCHEDULE.len() as u32;
+        // The upgrade at the end gets two slots.
+        let slot = duration.saturating_sub(WARM_UP * 2) / (Kind::SCHEDULE.len() as u32 + 1);
         let mut over: Vec<Fault> = Vec::new();
         for (kind, number) in Kind::SCHEDULE.into_iter().zip(0..) {
             let due = begin + WARM_UP + slot * number;
@@ -199,7 +203,11 @@ impl Faults<'_> {
             self.progress
                 .say("waiting until the cluster is ready for the next fault");
             let victim = over.last().map(|fault| fault.node.clone());
-            match self.one(kind, victim, &mut rng).await {
+            let fault = match kind {
+                Kind::Upgrade => self.upgrade(rng.random()).await,
+                _ => self.one(kind, victim, &mut rng).await,
+            };
+            match fault {
                 Ok(fault) => over.push(fault),
                 Err(error) => return (over, Some((kind, error))),
             }
@@ -284,6 +292,7 @@ impl Faults<'_> {
                 }
             }
             Kind::Leave => ends = self.fleet.leave(&victim).map(tokio::spawn),
+            Kind::Upgrade => unreachable!("it has no single victim"),
         }
 
         let is_over = |fleet: &Fleet| {

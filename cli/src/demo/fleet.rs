@@ -114,6 +114,8 @@ pub(crate) struct Fleet {
     slots: Vec<Slot>,
     /// What the load and the probes choose from.
     callers: Arc<RwLock<Arc<[Arc<LiveNode>]>>>,
+    /// The version of the application with which nodes start.
+    version: u32,
 }
 
 /// The nodes that calls can be made from, as they come and go.
@@ -172,6 +174,7 @@ impl Fleet {
             seeds: slots.iter().map(|slot| slot.addr).take(SEEDS).collect(),
             slots,
             callers: Arc::new(RwLock::new(Arc::from([]))),
+            version: 1,
         };
         for (at, transport) in transports.into_iter().enumerate() {
             fleet.start_node(at, transport).await?;
@@ -190,6 +193,7 @@ impl Fleet {
             .seeds(self.seeds.iter().copied())
             .bootstrap_expect(BOOTSTRAP_EXPECT as u16)
             .shards(self.options.shards)
+            .app_version(&format!("v{}", self.version))
             .timing(self.options.preset.timing());
         let cluster = counter::start(builder, &self.ledger)
             .await
@@ -207,6 +211,17 @@ impl Fleet {
         }));
         self.publish();
         Ok(())
+    }
+
+    /// From now on nodes start with the next version. Returns those that run an older one.
+    pub(crate) fn raise_version(&mut self) -> Vec<NodeId> {
+        self.version += 1;
+        self.live().iter().map(|live| live.name().clone()).collect()
+    }
+
+    /// Whether a node may be stopped: there is one map, one leader and enough voters.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.settled_map().is_some() && self.has_voters()
     }
 
     /// Starts a node that was killed or that left: same name, same port, nothing remembered.
@@ -330,7 +345,7 @@ impl Fleet {
     }
 
     /// Whether as many of the live nodes vote as can be expected, so that one of them can be killed.
-    pub(crate) fn has_voters(&self) -> bool {
+    fn has_voters(&self) -> bool {
         let live = self.live();
         let votes =
             |node: &&Arc<LiveNode>| matches!(node.cluster.role(), Role::Follower | Role::Leader);

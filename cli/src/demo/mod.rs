@@ -11,6 +11,7 @@ mod probe;
 mod progress;
 mod report;
 mod table;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;

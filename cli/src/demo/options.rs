@@ -26,9 +26,9 @@ Examples:
 
 All nodes run in this process, each with its own QUIC endpoint on a loopback port. Random nodes send requests for
 random keys. Meanwhile nodes are killed (as by a power cut: their peers are not notified) and restarted without their
-state, the leader steps down, and a node leaves and comes back. The demo checks from outside the library that no
-shard has two owners at a time, that only the owner answers, that every acknowledged increment counts exactly once,
-and that no request fails.
+state, the leader steps down, a node leaves and comes back, and all are upgraded in turn. The demo checks from outside
+the library that no shard has two owners at a time, that only the owner answers, that every acknowledged increment
+counts exactly once, and that no request fails.
 
 Exit status: 0 all checks passed and every fault took place; 1 if not, with the reasons on standard error; 2 invalid
 arguments.
@@ -60,7 +60,7 @@ pub(crate) struct DemoArgs {
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Run until Ctrl-C, and show the cluster on a page with buttons that kill, restart and drain nodes. A port alone listens on
+    /// Run until Ctrl-C, and show the cluster on a page with buttons that kill, restart, drain and upgrade nodes. A port alone listens on
     /// this machine only
     #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "7480", value_parser = host_port_or_port,
         conflicts_with_all = ["json", "seconds"])]

@@ -3,7 +3,8 @@
 //! The proxy keeps one connection to the program open and in use. When that breaks, or a connection is refused, the process has
 //! exited, and its successor knows of no shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub(super) struct Acquired {
     shards: RwLock<Mutex<BTreeMap<ShardId, Epoch>>>,
     /// The current process has not been sent its shards.
     is_new: watch::Sender<bool>,
+    /// Rises when a process has ended.
+    generation: AtomicU64,
     /// The connection that is kept open.
     kept: Mutex<Option<Arc<Probe>>>,
 }
@@ -42,7 +45,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// What is posted to `--acquire` and `--release`.
 pub(super) fn list(shards: &[OwnedShard]) -> String {
-    let shard = |owned: &OwnedShard| json!({"shard": owned.shard.0, "epoch": owned.epoch.0});
+    list_with(shards, &BTreeSet::new())
+}
+
+fn list_with(shards: &[OwnedShard], current: &BTreeSet<ShardId>) -> String {
+    let shard = |owned: &OwnedShard| {
+        let mut shard = json!({"shard": owned.shard.0, "epoch": owned.epoch.0});
+        if current.contains(&owned.shard) {
+            shard["current"] = true.into();
+        }
+        shard
+    };
     let shards: Vec<_> = shards.iter().map(shard).collect();
     json!({"shards": shards}).to_string()
 }
@@ -53,21 +66,23 @@ impl Acquired {
             path,
             shards: RwLock::default(),
             is_new: watch::Sender::new(false),
+            generation: AtomicU64::new(0),
             kept: Mutex::default(),
         }
     }
 
-    /// Has the program make these shards ready.
+    /// Has the program make these shards ready. It has just imported the state of the `current` ones.
     pub(super) async fn acquire(
         &self,
         program: &Upstream,
         shards: &[OwnedShard],
+        current: &BTreeSet<ShardId>,
     ) -> Result<(), String> {
         let Some(path) = &self.path else {
             return Ok(());
         };
         let acquired = self.shards.read().await;
-        program.ask(path, Some(list(shards))).await?;
+        program.ask(path, Some(list_with(shards, current))).await?;
         let shards = shards.iter().map(|owned| (owned.shard, owned.epoch));
         lock(&acquired).extend(shards);
         Ok(())
@@ -117,8 +132,15 @@ impl Acquired {
     /// The process has ended: whatever answers next is a new one.
     pub(super) fn has_ended(&self) {
         if self.path.is_some() {
+            self.generation.fetch_add(1, Ordering::SeqCst);
             self.is_new.send_replace(true);
         }
+    }
+
+    /// Identifies the process that runs now; `None` if that does not know its shards yet.
+    pub(super) fn generation(&self) -> Option<u64> {
+        let is_known = self.is_up_to_date();
+        is_known.then(|| self.generation.load(Ordering::SeqCst))
     }
 
     /// Monitors the program for as long as the proxy runs.

@@ -1,11 +1,13 @@
-//! The node's service: calls the program's `--acquire` and `--release` hooks, and reports its health.
+//! The node's service: calls the program's hooks, and reports its health.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
+use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard};
+use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest, ShardId};
 
 use super::acquired::list;
+use super::moves::Moves;
 use super::upstream::Upstream;
 
 /// How long a program that hangs gets for `--release`: enough to send it the request, which it reads if it resumes.
@@ -14,6 +16,7 @@ const HUNG_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct Hooks {
     pub(super) upstream: Upstream,
     pub(super) release: Option<String>,
+    pub(super) moves: Moves,
 }
 
 impl Hooks {
@@ -38,13 +41,37 @@ impl Service for Hooks {
         Err("the nodes of this cluster take requests over HTTP only".into())
     }
 
-    async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
-        let acquired = self
-            .upstream
-            .acquired
-            .acquire(&self.upstream, &shards)
-            .await;
-        acquired.map_err(AcquireError::from)
+    fn prepares(&self) -> bool {
+        self.moves.hooks.prepare.is_some()
+    }
+
+    fn transfers(&self) -> bool {
+        self.moves.hooks.export.is_some()
+    }
+
+    async fn prepare(&self, _: Cluster, shards: Vec<IncomingShard>) -> Result<(), AcquireError> {
+        Ok(self.moves.prepare(shards).await?)
+    }
+
+    async fn cancel_prepare(&self, _: Cluster, shards: Vec<ShardId>) {
+        if let Err(error) = self.moves.cancel(&shards).await
+            && !self.upstream.health.is_gone()
+        {
+            tracing::warn!(error, "cannot notify the program that shards will not come");
+        }
+    }
+
+    async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
+        Ok(self.moves.export(request).await?)
+    }
+
+    async fn acquire_with(&self, _: Cluster, shards: Vec<GainedShard>) -> Result<(), AcquireError> {
+        let current = self.moves.import_final(&shards).await;
+        let shards: Vec<OwnedShard> = shards.iter().map(|gained| gained.owned).collect();
+        let program = &self.upstream;
+        program.acquired.acquire(program, &shards, &current).await?;
+        self.moves.forget(shards.iter().map(|owned| owned.shard));
+        Ok(())
     }
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {

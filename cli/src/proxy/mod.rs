@@ -6,6 +6,7 @@ mod files;
 mod front;
 mod health;
 mod hooks;
+mod moves;
 mod reserved;
 mod routing;
 pub(crate) mod settings;
@@ -32,6 +33,7 @@ use files::Files;
 use front::{Front, FrontArgs};
 use health::HealthArgs;
 use hooks::Hooks;
+use moves::{MoveArgs, Moves};
 use reserved::Reserved;
 use routing::{Routing, RoutingArgs, pass_key, routed_key};
 use state::{State, StateArgs};
@@ -53,8 +55,8 @@ goes to the program beside the proxy that receives it. HTTP/1, HTTP/2, gRPC, str
 A request whose key servers could read in two ways gets 400. For a session id that the program chooses, add --wrap-id:
   --key cookie:connect.sid --wrap-id cookie:connect.sid --route '/static key=none'
 
-What the program keeps only in memory is lost or stale after any move of a shard. Use --state, or a store of your own that rejects
-older fencing tokens than the one in the request header `funk-epoch`.
+What the program keeps only in memory is lost or stale after a move of a shard; --export and --import carry it through planned moves
+only. Use --state, or a store of your own that rejects older fencing tokens than the one in the request header `funk-epoch`.
 
 A proxy has shards, and is ready, only while its program is healthy.
 
@@ -97,6 +99,8 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
     release: Option<String>,
     #[command(flatten)]
+    moves: MoveArgs,
+    #[command(flatten)]
     health: HealthArgs,
     #[command(flatten)]
     state: StateArgs,
@@ -111,6 +115,9 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let hooks = [
         &arguments.acquire,
         &arguments.release,
+        &arguments.moves.prepare,
+        &arguments.moves.export,
+        &arguments.moves.import,
         &arguments.state.timer,
     ];
     let reserved = hooks.into_iter().flatten();
@@ -124,6 +131,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let hooks = Hooks {
         upstream: upstream.clone(),
         release: arguments.release,
+        moves: Moves::new(arguments.moves, upstream.clone()),
     };
     let mut server = None;
     let status = node::run_with(

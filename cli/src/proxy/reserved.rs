@@ -1,4 +1,4 @@
-//! Keeps clients away from `--acquire` and `--release`, by which they could take a program's shards or invent tokens.
+//! Keeps clients away from the hooks, by which they could take a program's shards, invent tokens, or read and replace its state.
 //!
 //! The proxy does not know how the program parses a path, so it rejects every spelling that common servers treat as the same.
 

@@ -305,6 +305,16 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
             "!card.classList.contains('gone') && /[1-9].* shards/.test(card.textContent)",
         ))
         .await;
+        page.press("n1", "upgrade all").await;
+        page.until("/during a rollout: . on v/.test(document.querySelector('#summary').textContent)")
+            .await;
+        page.until("/rollout: .*prepared in/.test(document.querySelector('#history').textContent)")
+            .await;
+        page.picture("rollout").await;
+        page.until("[...document.querySelectorAll('.node')].every((card) => card.textContent.includes('v2'))")
+            .await;
+        page.until("document.querySelector('#summary').textContent === 'All shards are served.'")
+            .await;
         page.press("n2", "drain").await;
         page.until(&card("n2", "card.textContent.includes('drained')"))
             .await;

@@ -53,14 +53,15 @@ fn three_nodes_survive_everything_and_only_the_object_is_on_standard_output() {
         "step_down",
         "leave",
         "return",
+        "upgrade",
     ];
     assert_eq!(kinds, expected);
     for fault in report["faults"].as_array().unwrap() {
         assert_eq!(fault["moved"], fault["minimum_moves"], "{fault}");
-        let moves = if fault["kind"] == "step_down" {
-            0..1
-        } else {
-            341..343
+        let moves = match fault["kind"].as_str() {
+            Some("step_down") => 0..1,
+            Some("upgrade") => 1_706..1_708,
+            _ => 341..343,
         };
         assert!(moves.contains(&fault["moved"].as_i64().unwrap()), "{fault}");
     }

@@ -3,11 +3,13 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::service::Service;
 use crate::node::config::{Checked, Parts};
 use crate::node::driver;
+use crate::node::moves::Mover;
 use crate::storage::Storage;
 use crate::testing::observer::Observer;
 use crate::transport::Transport;
@@ -16,12 +18,14 @@ use crate::types::ids::{BootId, ClusterName, MemberKind, NodeId};
 use crate::types::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_WORKERS};
 use crate::types::settings::{Balance, Settings};
 use crate::types::state::ReplicatedState;
-use crate::types::tags::Tags;
+use crate::types::tags::{PREPARES_TAG, Tags, VERSION_TAG};
 use crate::types::timing::Timing;
 use crate::types::versions::VersionRange;
 
 pub use crate::node::config::{ConfigError, StartError};
-pub use crate::types::settings::{DEFAULT_SHARDS, DEFAULT_VOTERS};
+pub use crate::types::settings::{
+    DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS, DEFAULT_VOTERS,
+};
 
 /// Maximum number of seed addresses.
 pub const MAX_SEEDS: usize = 64;
@@ -164,6 +168,33 @@ impl Builder {
         self
     }
 
+    /// States the application's version: any text of at most [`MAX_TAG_VALUE_BYTES`](crate::limits::MAX_TAG_VALUE_BYTES). Peers see it
+    /// as the tag `funk.version`.
+    ///
+    /// While the nodes' versions differ, the shards of a node that leaves go to nodes of another version, and rebalancing waits. So
+    /// a rolling upgrade moves most shards only once.
+    #[doc(alias = "rollout")]
+    pub fn app_version(self, version: &str) -> Self {
+        self.tag(VERSION_TAG, version)
+    }
+
+    /// Sets how long rebalancing waits for the next node of a [rollout](Self::app_version): [`DEFAULT_ROLLOUT_TIMEOUT`] by default.
+    /// After that a canary gets its share. The leader's setting applies, so give all nodes the same.
+    pub fn rollout_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.rollout_timeout = timeout;
+        self
+    }
+
+    /// Sets how long a planned move waits for [`Service::prepare`]: [`DEFAULT_PREPARE_TIMEOUT`] by default. The leader's setting
+    /// applies, so give all nodes the same.
+    ///
+    /// Keep it well below the timeout of [`Cluster::shutdown`]: after three quarters of that, a leaving node releases its shards
+    /// without a successor.
+    pub fn prepare_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.prepare_timeout = timeout;
+        self
+    }
+
     /// Sets what the leader balances: the number of shards and their [weights](Cluster::set_weights), or the load that the nodes
     /// measure. The leader's setting applies, so give all nodes the same.
     ///
@@ -223,9 +254,15 @@ impl Builder {
 
     /// Registers one of several services under a name of its own. It replaces a service that had this name before.
     pub fn named_service(mut self, name: &str, service: impl Service) -> Self {
-        self.parts
-            .services
-            .insert(name.to_owned(), Arc::new(service));
+        let service = Arc::new(service);
+        self.parts.movers.remove(name);
+        let transfers = service.transfers();
+        if transfers || service.prepares() {
+            let hooks = service.clone();
+            let mover = Mover { hooks, transfers };
+            self.parts.movers.insert(name.to_owned(), mover);
+        }
+        self.parts.services.insert(name.to_owned(), service);
         self
     }
 
@@ -405,7 +442,9 @@ impl Builder {
             );
         }
         let mut tags = Tags::new();
-        for (name, value) in &self.tags {
+        let given = self.tags.iter().map(|(name, value)| (&**name, &**value));
+        let prepares = (!self.parts.movers.is_empty()).then_some((PREPARES_TAG, ""));
+        for (name, value) in prepares.into_iter().chain(given) {
             if let Err(error) = tags.insert(name, value) {
                 wrong("tag", format!("{name:?}"), error.to_string());
             }

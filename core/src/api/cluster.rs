@@ -581,7 +581,14 @@ impl Cluster {
     /// The last 1,000 changes of the shard map that this node has seen since it started, the oldest first: why shards moved,
     /// which, and how long that took. `funk ctl history` shows them.
     pub fn history(&self) -> Vec<crate::telemetry::map_history::MapChange> {
-        self.node.history.all()
+        self.node.history.latest(usize::MAX)
+    }
+
+    /// Adds the other nodes' phase times to the latest `count` changes of the [history](Self::history). For the console.
+    #[doc(hidden)]
+    pub async fn collect_phase_times(&self, count: usize) {
+        let asked = crate::node::rpc::history::collect_phase_times(&self.node, count);
+        self.node.environment.scope(asked).await
     }
 
     /// Counters of rare events since this node started, by name, for metrics and for troubleshooting: dropped or

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::node::Node;
-use crate::node::routing::{Entry, ServingTable};
+use crate::node::routing::{Entry, Handle};
 use crate::node::rpc::proposals;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{ProposeError, Proposed};
@@ -56,24 +56,30 @@ use crate::types::time::Time;
 /// | [`lapsed`](Self::lapsed) | (nothing else) | stop at once: another node may own the shard |
 pub struct ShardGuard {
     lease: LeaseHold,
-    entry: Entry,
+    entry: Entry<Handle>,
 }
 
 /// The lease under a guard.
 struct LeaseHold {
-    node: Arc<Node>,
     generation: u64,
     /// Rule S6: expiry is final.
     expired: AtomicBool,
 }
 
 impl LeaseHold {
-    fn valid_until(&self) -> Option<Time> {
+    fn new(generation: u64) -> Self {
+        Self {
+            generation,
+            expired: AtomicBool::new(false),
+        }
+    }
+
+    fn valid_until(&self, node: &Node) -> Option<Time> {
         if self.expired.load(Ordering::Relaxed) {
             return None;
         }
-        let until = self.node.lease.until(self.generation);
-        let until = until.filter(|&until| self.node.environment.now() < until);
+        let until = node.lease.until(self.generation);
+        let until = until.filter(|&until| node.environment.now() < until);
         if until.is_none() {
             self.expired.store(true, Ordering::Relaxed);
         }
@@ -82,13 +88,13 @@ impl LeaseHold {
 
     /// Waits until the lease expires or `ended` returns `true`. Checks again at each change: an election or a suspension of the
     /// machine can make the lease expire earlier than planned.
-    async fn expired_or(&self, ended: impl Fn() -> bool) {
-        let mut changes = self.node.changes.subscribe();
+    async fn expired_or(&self, node: &Node, ended: impl Fn() -> bool) {
+        let mut changes = node.changes.subscribe();
         while !ended() {
-            let environment = &self.node.environment;
+            let environment = &node.environment;
             let outlived = mutated(Mutant::FutureOutlivesLease)
                 .then(|| environment.now() + Duration::from_secs(1));
-            let Some(until) = self.valid_until().or(outlived) else {
+            let Some(until) = self.valid_until(node).or(outlived) else {
                 return;
             };
             tokio::select! {
@@ -103,14 +109,14 @@ impl LeaseHold {
 /// Detects, from outside, when a future that the library runs under a guard must be cancelled.
 pub(crate) struct GuardWatch {
     lease: LeaseHold,
-    table: Arc<ServingTable>,
+    table: Handle,
     shard: ShardId,
 }
 
 impl GuardWatch {
     /// Whether the lease is still valid.
     pub(crate) fn is_valid(&self) -> bool {
-        self.lease.valid_until().is_some()
+        self.lease.valid_until(self.table.node()).is_some()
             || mutated(Mutant::LeaseUnchecked)
             || mutated(Mutant::FutureOutlivesLease)
     }
@@ -123,7 +129,7 @@ impl GuardWatch {
     /// Waits until the lease expires or a drain takes too long.
     pub(crate) async fn ended(&self) {
         let cancelled = || self.table.is_cancelled(self.shard);
-        self.lease.expired_or(cancelled).await;
+        self.lease.expired_or(self.table.node(), cancelled).await;
     }
 
     async fn ended_owned(self) {
@@ -141,15 +147,15 @@ impl ShardGuard {
     /// Rule S4: the shard is in the serving set and the lease is valid at this moment.
     #[inline]
     pub(crate) fn take(node: &Arc<Node>, shard: ShardId) -> Option<Self> {
-        let (entry, generation) = node
-            .lease
-            .enter(&node.table.load(), shard, || node.environment.now())?;
-        let lease = LeaseHold {
-            node: node.clone(),
-            generation,
-            expired: AtomicBool::new(false),
-        };
+        node.usage.record();
+        let enter = |handle: &Handle| node.lease.enter(handle, shard, || node.environment.now());
+        let (entry, generation) = node.handles.with(enter)?;
+        let lease = LeaseHold::new(generation);
         Some(Self { lease, entry })
+    }
+
+    fn node(&self) -> &Arc<Node> {
+        self.entry.table.node()
     }
 
     /// The shard that this guard is for.
@@ -172,7 +178,7 @@ impl ShardGuard {
     /// When the guard expires, on this node's lease clock. Lease renewals extend it. `None` if the guard has expired, which is
     /// final.
     pub fn valid_until(&self) -> Option<Time> {
-        self.lease.valid_until()
+        self.lease.valid_until(self.node())
     }
 
     /// Whether the guard is valid at this moment.
@@ -187,8 +193,10 @@ impl ShardGuard {
     /// Cancel safe: the future only waits.
     #[doc(alias = "expired")]
     pub async fn lapsed(&self) {
-        let environment = self.lease.node.environment.clone();
-        environment.scope(self.lease.expired_or(|| false)).await;
+        let environment = self.node().environment.clone();
+        environment
+            .scope(self.lease.expired_or(self.node(), || false))
+            .await;
     }
 
     /// Waits until a hand-over of the shard begins, or the guard expires. Long-running work, such as an open connection,
@@ -198,9 +206,11 @@ impl ShardGuard {
     ///
     /// Cancel safe: the future only waits.
     pub async fn draining(&self) {
-        let environment = self.lease.node.environment.clone();
-        let is_closed = || !self.entry.table().is_open(self.shard());
-        environment.scope(self.lease.expired_or(is_closed)).await;
+        let environment = self.node().environment.clone();
+        let is_closed = || !self.entry.table.is_open(self.shard());
+        environment
+            .scope(self.lease.expired_or(self.node(), is_closed))
+            .await;
     }
 
     /// Returns a future that completes when work under this guard must stop at once: the guard has expired, or a hand-over has
@@ -213,7 +223,7 @@ impl ShardGuard {
     /// Cancel safe: the future only waits.
     #[doc(alias = "cancelled")]
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (watch, environment) = (self.watch(), self.lease.node.environment.clone());
+        let (watch, environment) = (self.watch(), self.node().environment.clone());
         async move { environment.scope(watch.ended_owned()).await }
     }
 
@@ -223,10 +233,10 @@ impl ShardGuard {
     pub async fn successor(&self) -> Option<Self> {
         /// A renewal that the driver made just before the expiry, and published just after it, wakes no task.
         const POLL_INTERVAL: Duration = Duration::from_millis(500);
-        let node = &self.lease.node;
+        let node = self.node();
         let mut changes = node.changes.subscribe();
         // While this guard exists the shard cannot be released. So if it is open, it has been open throughout.
-        while self.entry.table().is_open(self.shard()) && !node.is_stopped() {
+        while self.entry.table.is_open(self.shard()) && !node.is_stopped() {
             if let Some(guard) = Self::take(node, self.shard()) {
                 return (guard.epoch() == self.epoch()).then_some(guard);
             }
@@ -238,12 +248,8 @@ impl ShardGuard {
 
     pub(crate) fn watch(&self) -> GuardWatch {
         GuardWatch {
-            lease: LeaseHold {
-                node: self.lease.node.clone(),
-                generation: self.lease.generation,
-                expired: AtomicBool::new(false),
-            },
-            table: self.entry.table().clone(),
+            lease: LeaseHold::new(self.lease.generation),
+            table: self.entry.table.clone(),
             shard: self.shard(),
         }
     }
@@ -271,7 +277,7 @@ impl ShardGuard {
             return Err(ProposeError::Lapsed);
         }
         let guard = Some((self.shard(), self.epoch()));
-        let node = &self.lease.node;
+        let node = self.node();
         let propose = proposals::propose(node, guard, bytes.into());
         node.environment.scope(propose).await
     }

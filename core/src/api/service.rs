@@ -11,16 +11,10 @@ use super::guard::ShardGuard;
 use super::handle::Cluster;
 use crate::transport::BoxFuture;
 use crate::types::context::{Caller, Metadata};
-use crate::types::ids::{Epoch, NodeId, ShardId};
+use crate::types::ids::{NodeId, ShardId};
+use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard};
 
-/// A shard together with the fencing token under which this node owns it, or owned it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct OwnedShard {
-    /// The shard.
-    pub shard: ShardId,
-    /// The fencing token.
-    pub epoch: Epoch,
-}
+pub use crate::types::moves::OwnedShard;
 
 /// A request, as the service on the owner of its shard receives it.
 #[derive(Debug)]
@@ -117,6 +111,20 @@ impl<T: Into<String>> From<T> for AcquireError {
 /// - Or keep the state in entities (the crate `funk-state`), which lock and store each key for you.
 /// - The fencing token does not help here: all requests on one owner have the same token.
 /// - A request can be [cancelled](Self::call) at any `.await`, so keep the state consistent at each of them.
+///
+/// # Planned moves
+///
+/// When a node joins or leaves, the next owner of a shard can get ready while the present one still serves it:
+///
+/// | On the next owner | On the present owner | The shard is |
+/// | --- | --- | --- |
+/// | | [`export`](Self::export) of the bulk | served |
+/// | [`prepare`](Self::prepare) | | served |
+/// | | final [`export`](Self::export), then [`release`](Self::release) | paused |
+/// | [`acquire_with`](Self::acquire_with) | | paused |
+///
+/// Switch that on with [`prepares`](Self::prepares), and the exports with [`transfers`](Self::transfers). Any step before the last may
+/// be skipped, and after a crash all are. [`Typed`](crate::typed::Typed) implements these hooks for a [`Keeper`](crate::typed::Keeper).
 ///
 /// # Example
 ///
@@ -222,6 +230,88 @@ pub trait Service: Send + Sync + 'static {
     fn ready(&self) -> impl Future<Output = bool> + Send {
         async { true }
     }
+
+    /// Whether [planned moves](Service#planned-moves) to this node wait for [`prepare`](Self::prepare). Read once, when the node starts.
+    fn prepares(&self) -> bool {
+        false
+    }
+
+    /// Whether the state of shards moves with them, through [`export`](Self::export). Implies [`prepares`](Self::prepares). Read once,
+    /// when the node starts.
+    fn transfers(&self) -> bool {
+        false
+    }
+
+    /// Gets ready for shards that another node still serves, for example by filling a cache. Does nothing by default.
+    ///
+    /// This node does not own them: it must not write on their behalf, and what it reads may be stale by the time it does. Each shard
+    /// is later passed to [`acquire_with`](Self::acquire_with) or to [`cancel_prepare`](Self::cancel_prepare), also after an error.
+    ///
+    /// # Errors
+    ///
+    /// An error or a panic is logged, and the shards move anyway.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future is dropped if the move is called off, or goes ahead after [`prepare_timeout`](crate::Builder::prepare_timeout).
+    fn prepare(
+        &self,
+        cluster: Cluster,
+        shards: Vec<IncomingShard>,
+    ) -> impl Future<Output = Result<(), AcquireError>> + Send {
+        let _ = (cluster, shards);
+        async { Ok(()) }
+    }
+
+    /// Discards what [`prepare`](Self::prepare) has made for shards that will not come after all. Does nothing by default.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future is dropped after [`acquire_timeout`](crate::Timing::acquire_timeout), or if the node gains one of the shards.
+    fn cancel_prepare(
+        &self,
+        cluster: Cluster,
+        shards: Vec<ShardId>,
+    ) -> impl Future<Output = ()> + Send {
+        let _ = (cluster, shards);
+        async {}
+    }
+
+    /// Returns a shard's state for its next owner, or `None` to send nothing. Called only if the service [`transfers`](Self::transfers).
+    ///
+    /// It must leave the state as it is: the move may be called off, and the export repeated. The next owner may run another
+    /// version of the program, so choose a format that both can read.
+    ///
+    /// # Errors
+    ///
+    /// An error or a panic is logged, and the shard moves without its state.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future is dropped if it would delay the hand-over for too long.
+    fn export(
+        &self,
+        request: ExportRequest,
+    ) -> impl Future<Output = Result<Option<Exported>, ServiceError>> + Send {
+        let _ = request;
+        async { Ok(None) }
+    }
+
+    /// [`acquire`](Self::acquire) for a service that [`transfers`](Self::transfers) state. The library calls only this hook, which by
+    /// default ignores the state and calls `acquire`.
+    ///
+    /// If the hook runs again after an error, it gets the same state. Do not apply that twice for one epoch.
+    ///
+    /// # Errors
+    ///
+    /// As for [`acquire`](Self::acquire).
+    fn acquire_with(
+        &self,
+        cluster: Cluster,
+        shards: Vec<GainedShard>,
+    ) -> impl Future<Output = Result<(), AcquireError>> + Send {
+        self.acquire(cluster, shards.iter().map(|gained| gained.owned).collect())
+    }
 }
 
 /// [`Service`] as a trait object.
@@ -233,7 +323,7 @@ pub(crate) trait ErasedService: Send + Sync {
     fn acquire(
         self: Arc<Self>,
         cluster: Cluster,
-        shards: Vec<OwnedShard>,
+        shards: Vec<GainedShard>,
     ) -> BoxFuture<'static, Result<(), AcquireError>>;
     fn release(
         self: Arc<Self>,
@@ -254,9 +344,9 @@ impl<S: Service> ErasedService for S {
     fn acquire(
         self: Arc<Self>,
         cluster: Cluster,
-        shards: Vec<OwnedShard>,
+        shards: Vec<GainedShard>,
     ) -> BoxFuture<'static, Result<(), AcquireError>> {
-        Box::pin(async move { Service::acquire(&*self, cluster, shards).await })
+        Box::pin(async move { Service::acquire_with(&*self, cluster, shards).await })
     }
 
     fn release(
@@ -269,5 +359,41 @@ impl<S: Service> ErasedService for S {
 
     fn ready(self: Arc<Self>) -> BoxFuture<'static, bool> {
         Box::pin(async move { Service::ready(&*self).await })
+    }
+}
+
+/// The hooks of a [`Service`] for planned moves, as a trait object.
+pub(crate) trait MoveHooks: Send + Sync {
+    fn prepare(
+        &self,
+        cluster: Cluster,
+        shards: Vec<IncomingShard>,
+    ) -> BoxFuture<'_, Result<(), AcquireError>>;
+    fn cancel_prepare(&self, cluster: Cluster, shards: Vec<ShardId>) -> BoxFuture<'_, ()>;
+    fn export(
+        &self,
+        request: ExportRequest,
+    ) -> BoxFuture<'_, Result<Option<Exported>, ServiceError>>;
+}
+
+/// The hooks are called inside the futures, so that catching a future's panics catches all.
+impl<S: Service> MoveHooks for S {
+    fn prepare(
+        &self,
+        cluster: Cluster,
+        shards: Vec<IncomingShard>,
+    ) -> BoxFuture<'_, Result<(), AcquireError>> {
+        Box::pin(async move { Service::prepare(self, cluster, shards).await })
+    }
+
+    fn cancel_prepare(&self, cluster: Cluster, shards: Vec<ShardId>) -> BoxFuture<'_, ()> {
+        Box::pin(async move { Service::cancel_prepare(self, cluster, shards).await })
+    }
+
+    fn export(
+        &self,
+        request: ExportRequest,
+    ) -> BoxFuture<'_, Result<Option<Exported>, ServiceError>> {
+        Box::pin(async move { Service::export(self, request).await })
     }
 }

@@ -121,6 +121,11 @@ impl Engine {
         }
     }
 
+    /// Whether the node has given up all its shards without a hand-over (rule S7).
+    pub(crate) fn has_released(&self) -> bool {
+        self.serving.is_released()
+    }
+
     /// Whether the node left cleanly, with the cluster no longer needing it. Otherwise its peers treat it as failed and wait
     /// for its lease to expire.
     pub fn is_dismissed(&self) -> bool {

@@ -84,6 +84,13 @@ pub enum Input {
         /// The tags; `None` if the pull failed, in which case the engine retries.
         tags: Option<Tags>,
     },
+    /// Completes [`Output::Prepare`]: the node has prepared its shards, has failed to, or cannot be reached.
+    Prepared {
+        /// The node.
+        by: Instance,
+        /// The list that it was sent.
+        round: Round,
+    },
     /// The current latency of making entries durable on this node's disk.
     DiskLatency(Duration),
     /// This node's address has changed.
@@ -153,6 +160,9 @@ pub enum Input {
     /// Stops the node immediately.
     Stop,
 }
+
+/// Orders the lists of [`Output::Prepare`]: the leader's term, and a count within it.
+pub type Round = (Term, u64);
 
 /// Leadership as raft sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -313,6 +323,15 @@ pub enum Output {
     ChangeMembers(MemberChange),
     /// Transfer leadership to this member.
     TransferLeadership(RaftId),
+    /// Tell a node, which may be this one, which shards it is about to get; complete with [`Input::Prepared`] (rule D1).
+    Prepare {
+        /// The node.
+        to: Instance,
+        /// Identifies this list, which replaces earlier ones.
+        round: Round,
+        /// The shards, with their present epochs. An empty list calls the moves off.
+        shards: Vec<(ShardId, Epoch)>,
+    },
     /// Run the `acquire` hooks; complete each with [`Input::Acquired`].
     Acquire(Vec<(ShardId, Epoch)>),
     /// Start serving these shards.

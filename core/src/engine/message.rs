@@ -23,7 +23,8 @@ pub enum Message {
     /// A ping with the leader's heartbeat interval, from which a receiver with adaptive timing derives its timeout scale
     /// (rule L7). Since version 2.
     PacedPing(Ping, Duration),
-    /// A pong with the sender's response latency (rule L7). Since version 2.
+    /// A pong with the sender's response latency (rule L7). Since version 2. Since version 4 its lowest bit says whether the
+    /// sender is idle (rule L9).
     PacedPong(Pong, Duration),
 }
 

@@ -36,6 +36,7 @@ mod accessors;
 mod admin;
 pub mod bootstrap;
 mod counters;
+mod idle;
 pub mod io;
 mod leader;
 mod lifecycle;
@@ -74,6 +75,7 @@ use crate::types::ids::{
 use crate::types::peer::Peer;
 use crate::types::settings::Settings;
 use crate::types::shard_map::ShardMap;
+use crate::types::tags::PREPARES_TAG;
 use crate::types::time::Time;
 use crate::types::versions;
 use bootstrap::Bootstrap;
@@ -173,6 +175,8 @@ pub struct Engine {
     published_lease: LeaseView,
     stall_detector: stall::StallDetector,
     scaler: TimeoutScaler,
+    /// Since when the application has not used this node (rule L9).
+    unused_since: Option<Time>,
     /// The addresses to which the seed hostnames resolve.
     resolved_seeds: Vec<SocketAddr>,
 }
@@ -227,6 +231,7 @@ impl Engine {
             published_revision: 0,
             published_lease: LeaseView::default(),
             stall_detector: stall::StallDetector::new(now),
+            unused_since: None,
             scaler: TimeoutScaler::new(&config.settings.timing, now),
             resolved_seeds: Vec::new(),
             config,
@@ -369,6 +374,11 @@ impl Engine {
                 version,
                 tags,
             } => self.membership.tags_pulled(self.now, from, version, tags),
+            Input::Prepared { by, round } => {
+                if let Some(leader) = &mut self.leader_state {
+                    leader.handle_prepared(&by, round);
+                }
+            }
             Input::DiskLatency(latency) => self.handle_disk(latency),
             Input::Moved(addr) => self.handle_moved(addr),
             Input::SeedsResolved(addresses) => {
@@ -563,7 +573,9 @@ impl Engine {
     /// Rule M10: gossips that the services are not ready after `unready_after`, and that they are ready again immediately.
     fn publish_readiness(&mut self) {
         let ready = !self.never_ready && self.unready_at().is_none_or(|at| self.now < at);
-        self.membership.set_ready(self.now, ready);
+        // Rule D2: its shards are not served any more, so they must not wait for a preparation.
+        let is_urgent = self.has_released() && self.config.tags.get(PREPARES_TAG).is_some();
+        self.membership.set_ready(self.now, ready && !is_urgent);
     }
 
     fn drive_leader(&mut self) {

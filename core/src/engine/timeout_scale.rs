@@ -37,6 +37,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 pub(super) struct TimeoutScaler {
     configured: Timing,
     scale: TimeoutScale,
+    /// The scale was raised because the cluster was idle, so it falls without a delay (rule L9).
+    was_idle: bool,
     /// The leader's scale, derived from its pings.
     leader_scale: Option<TimeoutScale>,
     /// Since when a majority has been present at this scale without electing a leader.
@@ -65,6 +67,7 @@ impl TimeoutScaler {
         Self {
             configured: configured.clone(),
             scale: TimeoutScale::GIVEN,
+            was_idle: false,
             leader_scale: None,
             leaderless_since: None,
             disk: Duration::ZERO,
@@ -80,8 +83,8 @@ impl TimeoutScaler {
     }
 
     /// The scale to use now, given that `wanted` would suffice. A larger scale applies immediately, a smaller one after it
-    /// has sufficed for a while. A node that `follows` need not wait, because its leader has.
-    fn next(&mut self, now: Time, wanted: TimeoutScale, follows: bool) -> TimeoutScale {
+    /// has sufficed for a while. With `at_once` it does not wait.
+    fn next(&mut self, now: Time, wanted: TimeoutScale, at_once: bool) -> TimeoutScale {
         self.unscaled_since = self
             .unscaled_since
             .or(Some(now))
@@ -101,7 +104,7 @@ impl TimeoutScaler {
             .is_some_and(|since| now >= since + FAST_RECOVERY_DELAY);
         let target = if now >= since + SPEED_UP_DELAY_BELOW_ONE {
             slowest
-        } else if follows || has_recovered && now >= self.no_fast_recovery_until {
+        } else if at_once || has_recovered && now >= self.no_fast_recovery_until {
             wanted.max(TimeoutScale::GIVEN)
         } else if now >= since + SPEED_UP_DELAY {
             slowest.max(TimeoutScale::GIVEN)
@@ -185,7 +188,8 @@ impl Engine {
         let others = match &self.leader_state {
             Some(leader) => {
                 let dead_after = self.config.settings.timing.dead_after;
-                TimeoutScale::holding(leader.slowest(self.now, dead_after), heartbeat)
+                let slowest = leader.latencies(self.now, dead_after).max();
+                TimeoutScale::holding(slowest.unwrap_or_default(), heartbeat)
             }
             None if self.leader.is_some() => self.scaler.leader_scale.unwrap_or(self.scaler.scale),
             None => self.scale_without_leader(),
@@ -193,8 +197,22 @@ impl Engine {
         if self.leader.is_some() {
             self.scaler.leaderless_since = None;
         }
+        // A follower need not wait before it speeds up, because its leader has.
         let follows = self.leader_state.is_none() && self.leader.is_some();
-        let next = self.scaler.next(self.now, own.max(others), follows);
+        let mut wanted = own.max(others);
+        if self.leads_idle_cluster() {
+            wanted = wanted.max(TimeoutScale::IDLE);
+        }
+        // Followers remember it too, in case they are elected.
+        if self.is_idle() && wanted == TimeoutScale::IDLE && own < wanted {
+            self.scaler.was_idle = true;
+        } else if self.scaler.scale <= wanted.max(TimeoutScale::GIVEN) && !follows
+            || self.scaler.scale <= TimeoutScale::GIVEN
+        {
+            self.scaler.was_idle = false;
+        }
+        let wakes = self.scaler.was_idle && self.leader_state.is_some();
+        let next = self.scaler.next(self.now, wanted, follows || wakes);
         self.apply_scale(next);
         self.publish_scale();
     }

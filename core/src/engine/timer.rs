@@ -50,6 +50,10 @@ pub enum Timer {
     HandOverTimeout,
     /// A pin, a bench or an avoidance expires.
     PinExpiry,
+    /// The leader stops waiting for nodes to prepare shards.
+    PrepareTimeout,
+    /// The leader stops waiting for the next step of a rollout.
+    RolloutTimeout,
 }
 
 /// Collects the earliest timer while the leader evaluates conditions that depend on time.

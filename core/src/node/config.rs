@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use super::moves::Mover;
 use crate::api::service::ErasedService;
 use crate::storage::{Storage, StorageError};
 use crate::testing::observer::Observer;
@@ -58,6 +59,8 @@ fn list(errors: &[ConfigError]) -> String {
 /// The parts of a node's configuration that are not plain values.
 pub(crate) struct Parts {
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
+    /// Those of the services that prepare or transfer shards.
+    pub(crate) movers: BTreeMap<String, Mover>,
     pub(crate) state: Option<Box<dyn ReplicatedState>>,
     pub(crate) extension_state: Option<Box<dyn ReplicatedState>>,
     pub(crate) storage: Storage,
@@ -69,6 +72,7 @@ impl Default for Parts {
     fn default() -> Self {
         Self {
             services: BTreeMap::new(),
+            movers: BTreeMap::new(),
             state: None,
             extension_state: None,
             storage: Storage::memory(),

@@ -12,6 +12,7 @@ use super::Node;
 use crate::api::handle::Cluster;
 use crate::api::service::{AcquireError, ErasedService, OwnedShard, ServiceError, ServiceRequest};
 use crate::transport::{BoxFuture, Stream};
+use crate::types::moves::GainedShard;
 
 pub use crate::types::work::Worked;
 
@@ -78,7 +79,7 @@ impl ErasedService for AsService {
     fn acquire(
         self: Arc<Self>,
         _: Cluster,
-        _: Vec<OwnedShard>,
+        _: Vec<GainedShard>,
     ) -> BoxFuture<'static, Result<(), AcquireError>> {
         Box::pin(async { Ok(()) })
     }

@@ -7,9 +7,11 @@ pub(crate) mod config;
 mod counters;
 pub(crate) mod driver;
 pub mod extension;
+pub(crate) mod moves;
 pub(crate) mod routing;
 pub(crate) mod rpc;
 mod unacquired;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -45,13 +47,13 @@ pub(crate) use command::Command;
 pub use command::Ending;
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
-use routing::{CallIds, ClockReading, Clocks, DedupTable, LeaseCell, ServingTable};
+use routing::{CallIds, ClockReading, Clocks, DedupTable, Handles, LeaseCell, ServingTable};
 use rpc::proposals::OpenWrites;
 pub(crate) use unacquired::Unacquired;
 
 /// The state of a node that more than one task needs.
 ///
-/// Invariant: only the driver writes it, except for the counters and the bookkeeping of calls and proposals.
+/// Invariant: only the driver writes it, except for the counters and the bookkeeping of calls, proposals and moves.
 pub(crate) struct Node {
     pub(crate) cluster: ClusterName,
     pub(crate) instance: Instance,
@@ -67,11 +69,17 @@ pub(crate) struct Node {
     pub(crate) calls: StreamPool,
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) extensions: Extensions,
+    /// The shards that are about to move here, and their state.
+    pub(crate) moves: moves::Moves,
 
     /// The committed shard map, the leader and the peers' addresses.
     pub(crate) routes: Arc<ArcSwap<Routes>>,
     /// The shards that this node serves.
     pub(crate) table: ArcSwap<ServingTable>,
+    /// How guards refer to this node and that table.
+    pub(crate) handles: Handles,
+    /// Whether the application uses the node.
+    pub(crate) usage: usage::Usage,
     /// Until when it may serve them.
     pub(crate) lease: LeaseCell,
     /// The snapshot that handles and status requests read.

@@ -29,7 +29,7 @@ pub struct MapChange {
     /// Time from the proposal to the commit, in milliseconds. In that time the former owners release the shards that they lose.
     /// `None` if the map is still pending or was superseded.
     pub took_ms: Option<u64>,
-    /// How long the hand-over of shards took on this node.
+    /// How long the hand-over of shards took on this node, or on a slower one that its console has queried.
     pub phases: PhaseTimes,
     /// The later map that replaced this one before it was committed.
     pub superseded_by: Option<LogIndex>,
@@ -49,6 +49,12 @@ pub struct PhaseTimes {
     pub release_us: u64,
     /// Running the services' `acquire` hooks for the shards that the node gains.
     pub acquire_us: u64,
+    /// Fetching state and running the services' `prepare` hooks for those shards, while their former owners still served them.
+    #[serde(default)]
+    pub prepare_us: u64,
+    /// Sending the final state of the shards that the node loses, between their drain and their release.
+    #[serde(default)]
+    pub transfer_us: u64,
 }
 
 /// A phase of a hand-over.
@@ -60,6 +66,10 @@ pub(crate) enum Phase {
     Release,
     /// The `acquire` hooks run.
     Acquire,
+    /// The `prepare` hooks run.
+    Prepare,
+    /// The final state is sent.
+    Transfer,
 }
 
 impl PhaseTimes {
@@ -69,6 +79,8 @@ impl PhaseTimes {
             drain_us: self.drain_us.max(other.drain_us),
             release_us: self.release_us.max(other.release_us),
             acquire_us: self.acquire_us.max(other.acquire_us),
+            prepare_us: self.prepare_us.max(other.prepare_us),
+            transfer_us: self.transfer_us.max(other.transfer_us),
         }
     }
 }
@@ -147,11 +159,11 @@ impl History {
         }
     }
 
-    /// Records the duration of a phase for the latest change or, for [`Phase::Acquire`], the latest committed one.
+    /// Records the duration of a phase for the latest change or, for the phases of a new owner, the latest committed one.
     pub(crate) fn record_phase(&self, phase: Phase, took: Duration) {
         let mut changes = self.changes();
-        let is_meant =
-            |change: &&mut MapChange| phase != Phase::Acquire || change.took_ms.is_some();
+        let is_gain = matches!(phase, Phase::Prepare | Phase::Acquire);
+        let is_meant = |change: &&mut MapChange| !is_gain || change.took_ms.is_some();
         let Some(change) = changes.iter_mut().rev().find(is_meant) else {
             return;
         };
@@ -159,13 +171,27 @@ impl History {
             Phase::Drain => &mut change.phases.drain_us,
             Phase::Release => &mut change.phases.release_us,
             Phase::Acquire => &mut change.phases.acquire_us,
+            Phase::Prepare => &mut change.phases.prepare_us,
+            Phase::Transfer => &mut change.phases.transfer_us,
         };
         *longest = (*longest).max(took.as_micros() as u64);
     }
 
-    /// All recorded changes, oldest first.
-    pub(crate) fn all(&self) -> Vec<MapChange> {
-        self.changes().iter().cloned().collect()
+    /// Takes over another node's phase times where they are longer, so that they outlast that node's restart.
+    pub(crate) fn add_phases(&self, theirs: &[MapChange]) {
+        let mut changes = self.changes();
+        for theirs in theirs {
+            if let Some(change) = find(&mut changes, theirs.map) {
+                change.phases = change.phases.longest(theirs.phases);
+            }
+        }
+    }
+
+    /// The latest changes, at most `count`, oldest first.
+    pub(crate) fn latest(&self, count: usize) -> Vec<MapChange> {
+        let changes = self.changes();
+        let first = changes.len().saturating_sub(count);
+        changes.range(first..).cloned().collect()
     }
 
     fn changes(&self) -> MutexGuard<'_, VecDeque<MapChange>> {
@@ -278,7 +304,7 @@ mod tests {
         for (phase, took) in [(Phase::Acquire, 3), (Phase::Drain, 5), (Phase::Drain, 4)] {
             history.record_phase(phase, ms(took));
         }
-        let all = history.all();
+        let all = history.latest(usize::MAX);
         let phases: Vec<_> = all
             .iter()
             .map(|c| (c.phases.drain_us, c.phases.release_us, c.phases.acquire_us))
@@ -319,7 +345,7 @@ mod tests {
             before = after;
             if index == 5 {
                 let lists: Vec<_> = history
-                    .all()
+                    .latest(usize::MAX)
                     .iter()
                     .map(|c| (c.moved, c.moves.len()))
                     .collect();
@@ -327,7 +353,7 @@ mod tests {
                 before = ShardMap::empty();
             }
         }
-        let all = history.all();
+        let all = history.latest(usize::MAX);
         assert_eq!((all.len(), all[0].map), (MAX_CHANGES, LogIndex(4)));
     }
 }

@@ -88,6 +88,9 @@ pub struct NodeStatus {
     /// Why the program behind this node cannot handle requests, if the node is a `funk proxy`.
     #[serde(default)]
     pub unhealthy: Option<String>,
+    /// The [application's version](crate::Builder::app_version) on each member that states one.
+    #[serde(default)]
+    pub app_versions: BTreeMap<NodeId, String>,
 }
 
 /// Figures about the entities of one node, updated every second.
@@ -209,6 +212,7 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     status.quorum_risk = None;
     status.entities = None;
     status.unhealthy = None;
+    status.app_versions.clear();
     if version >= 2 {
         return BYTES_SINCE_VERSION_4;
     }
@@ -230,7 +234,7 @@ pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
 
 /// Size of the empty fields from [`NodeStatus::waits_for`] on, and from [`NodeStatus::fault_tolerance`] on.
 const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
-const BYTES_SINCE_VERSION_4: usize = 4;
+const BYTES_SINCE_VERSION_4: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -265,6 +269,7 @@ mod tests {
             quorum_risk: Some("n2 is missing".to_owned()),
             entities: Some(EntityCounts::default()),
             unhealthy: Some("the program is down".to_owned()),
+            app_versions: [(NodeId::new("n1").unwrap(), "v2".to_owned())].into(),
         };
         status.orders.frozen = true;
         status.traffic.local = 7;
@@ -273,6 +278,7 @@ mod tests {
         let newer = encode_for(status.clone(), 3);
         (status.fault_tolerance, status.quorum_risk, status.entities) = (None, None, None);
         status.unhealthy = None;
+        status.app_versions.clear();
         assert_eq!(read(&newer).as_ref(), Some(&status));
         let older = encode_for(status.clone(), 1);
         clear_fields_after(1, &mut status);

@@ -245,6 +245,34 @@ mutants! {
     FiredTimerStays = "fired-timer-stays",
     /// Entities that call each other wait until their deadline (rule E8).
     CyclesUndetected = "cycles-undetected",
+    /// An entity moves to the next owner although its last change is not durable (rule E9).
+    TransfersUnsaved = "transfers-unsaved",
+    /// The leader proposes planned moves without waiting for their preparation (rule D1).
+    MovesUnprepared = "moves-unprepared",
+    /// The leader waits for a preparation for ever (rule D1).
+    PreparationWithoutTimeout = "preparation-without-timeout",
+    /// A service is not told that a prepared move is called off (rule D1).
+    PreparationNeverCancelled = "preparation-never-cancelled",
+    /// The shards of a dead owner wait for the preparation of other moves (rule D2).
+    UrgentMovesWait = "urgent-moves-wait",
+    /// A slow final transfer continues although a dead owner's shards wait for it (rule D2).
+    TransferDelaysFailover = "transfer-delays-failover",
+    /// State counts as current although its sender was not the preceding owner (rule D3).
+    StateOfAnyOwner = "state-of-any-owner",
+    /// State counts as current although a later proposal gave the shard back to its sender (rule D3).
+    StateOfVoidProposal = "state-of-void-proposal",
+    /// Changes are exported against a bulk from before the shard was released and acquired again (rule D3).
+    ChangesAcrossRelease = "changes-across-release",
+    /// Shards are placed without regard to the application's versions (rule D4).
+    RolloutIgnored = "rollout-ignored",
+    /// The nodes of the incoming version get any number of shards (rule D4).
+    RolloutWithoutBound = "rollout-without-bound",
+    /// Rebalancing waits for as long as versions differ (rule D5).
+    RolloutWithoutTimeout = "rollout-without-timeout",
+    /// A node counts as idle although it is used (rule L9).
+    IdleDespiteUse = "idle-despite-use",
+    /// An idle leader lengthens the timeouts although a follower is used (rule L9).
+    IdleLeaderDecidesAlone = "idle-leader-decides-alone",
 }
 
 /// Whether this fault is switched on: never, in this build.

@@ -83,3 +83,13 @@ pub const MAX_UNAPPLIED_BYTES: usize = 256 << 20;
 pub const MAX_UNACQUIRED: usize = 4_096;
 /// Maximum length of such a reason, in bytes; the rest is cut off.
 pub const MAX_REASON_BYTES: usize = 512;
+/// Maximum number of shards that a node prepares for one change of the map, or hands to one peer with their state. Further shards
+/// move without that.
+pub const MAX_PREPARED_SHARDS: usize = 1 << 16;
+/// Maximum size of one service's exported state of one shard, in bytes. Larger state is not transferred.
+pub const MAX_EXPORT_BYTES: usize = 256 << 20;
+/// Maximum size of the [mark](crate::moves::Exported::with_mark) of an export, in bytes. A larger mark is ignored.
+pub const MAX_MARK_BYTES: usize = 1 << 20;
+/// Maximum size of the transferred state that a node has received and holds for its services' hooks, in bytes. Further state is
+/// rejected.
+pub const MAX_TRANSFER_BYTES: usize = 1 << 30;

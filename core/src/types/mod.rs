@@ -1,6 +1,7 @@
 //! Plain values that all layers share. Nothing here does IO, reads a clock or knows a running node.
 
 pub mod call;
+pub(crate) mod chunks;
 pub(crate) mod combined_state;
 pub(crate) mod context;
 pub mod cordons;
@@ -8,6 +9,7 @@ pub mod events;
 pub mod ids;
 pub mod key;
 pub mod limits;
+pub mod moves;
 pub(crate) mod names;
 pub mod orders;
 pub(crate) mod peer;

@@ -1,6 +1,7 @@
 //! A node's options as plain values. A new option needs a field here, a default, and a method of the builder.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use super::ids::MemberKind;
 use super::timing::Timing;
@@ -12,6 +13,11 @@ pub const DEFAULT_SHARDS: u32 = 1_024;
 pub const DEFAULT_VOTERS: usize = 5;
 /// Default number of log entries after which a snapshot is taken.
 pub const SNAPSHOT_EVERY: u64 = 10_000;
+/// Default time for which a planned move waits for its preparation. It fits into a shutdown timeout of 8 s.
+pub const DEFAULT_PREPARE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Default time for which rebalancing waits for the next step of a rollout.
+pub const DEFAULT_ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// What the leader balances: see [`Builder::balance`](crate::Builder::balance).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
@@ -43,6 +49,10 @@ pub struct Settings {
     pub capacity: u32,
     /// How many shards are rebalanced at a time, at least 1; `None`: unlimited (rule M8).
     pub max_moves: Option<u32>,
+    /// How long a planned move waits for its preparation (rule D1).
+    pub prepare_timeout: Duration,
+    /// How long rebalancing waits for the next step of a rollout (rule D5).
+    pub rollout_timeout: Duration,
     /// What the leader balances by.
     pub balance: Balance,
     /// Whether any node with a certificate may join, without admission by an operator.
@@ -75,6 +85,8 @@ impl Default for Settings {
             voters: DEFAULT_VOTERS,
             capacity: 1,
             max_moves: None,
+            prepare_timeout: DEFAULT_PREPARE_TIMEOUT,
+            rollout_timeout: DEFAULT_ROLLOUT_TIMEOUT,
             balance: Balance::default(),
             admits_all: true,
             starts_unready: false,

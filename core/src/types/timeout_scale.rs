@@ -30,6 +30,8 @@ impl TimeoutScale {
     pub const GIVEN: Self = Self(100);
     /// The upper limit: slower networks and disks are not adapted to.
     pub const SLOWEST: Self = Self(3_200);
+    /// The scale of a cluster that is not used (rule L9).
+    pub(crate) const IDLE: Self = Self(800);
 
     /// The smallest scale at which a heartbeat is acknowledged before the next is due, given the response time `slowness` and
     /// the configured `heartbeat` interval. [`FASTEST`](Self::FASTEST) requires a much larger margin.

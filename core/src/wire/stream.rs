@@ -52,6 +52,8 @@ pub enum StreamKind {
     Relay = 18,
     /// A stream that the peer relays for a third node. Since version 4.
     Relayed = 19,
+    /// The preparation of a move, or the transfer of shards' state. Since version 4.
+    Move = 20,
 }
 
 impl StreamKind {
@@ -91,6 +93,7 @@ impl StreamKind {
             17 => Some(Self::Load),
             18 => Some(Self::Relay),
             19 => Some(Self::Relayed),
+            20 => Some(Self::Move),
             _ => None,
         }
     }
@@ -216,6 +219,7 @@ pub(super) mod tests {
             StreamKind::Load,
             StreamKind::Relay,
             StreamKind::Relayed,
+            StreamKind::Move,
         ];
         for (byte, kind) in (1..).zip(kinds) {
             assert_eq!(accept_bytes(&[byte, 1]).await, Ok(kind));

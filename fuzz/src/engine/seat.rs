@@ -294,6 +294,7 @@ impl Seat {
             }
             Output::Left => self.has_left = true,
             Output::PullTags { .. }
+            | Output::Prepare { .. }
             | Output::Accept(_)
             | Output::Lease(_)
             | Output::TimeoutScale { .. }

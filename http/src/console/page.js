@@ -65,6 +65,16 @@ function rate(of, nodes = view.nodes) {
 
 const rounded = (rate) => (rate < 10 ? rate.toFixed(1) : Math.round(rate));
 
+/** How many running nodes have each version of the application, if they differ. */
+function rollout() {
+  const counts = new Map();
+  for (const node of view.nodes.filter((node) => !is_gone(node) && node.kind !== 'NonMember')) {
+    counts.set(node.version, (counts.get(node.version) ?? 0) + 1);
+  }
+  const parts = [...counts].map(([version, count]) => (version === null ? `${count} without a version` : `${count} on ${version}`));
+  return counts.size > 1 ? parts.join(', ') : null;
+}
+
 function summary() {
   const silent = view.nodes.filter((node) => is_gone(node) && node.shards > 0);
   if (!view.leader) return ['bad', 'There is no leader.'];
@@ -74,6 +84,7 @@ function summary() {
   }
   if (silent.length) return ['bad', `${silent.map((node) => node.name).join(', ')} does not answer.`];
   if (!view.map.shards) return ['busy', 'The cluster is forming.'];
+  if (rollout()) return ['busy', `All shards are served during a rollout: ${rollout()}.`];
   if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.`];
   if (view.frozen) return ['busy', 'All shards are served. An operator has frozen them.'];
   return ['', 'All shards are served.'];
@@ -103,7 +114,8 @@ function draw_cards() {
   for (const node of view.nodes) {
     const card = cards.get(node.name) ?? add_card(node.name);
     card.worker = node.worker ?? 0;
-    text(card.role, node.role === 'unknown' ? 'not a member' : node.role);
+    const role = node.role === 'unknown' ? 'not a member' : node.role;
+    text(card.role, node.version === null ? role : `${role} · ${node.version.slice(0, 12)}`);
     text(card.said, condition(node));
     const load = is_gone(node) ? null : rate('served', [node]);
     text(card.load, load === null ? '' : `${rounded(load)}/s`);
@@ -171,6 +183,7 @@ function draw_details() {
   const facts = [
     ['State', is_gone(node) ? condition(node) : node.said],
     ['Role', node.role],
+    ...(node.version === null ? [] : [['Version', node.version]]),
     ['Address', node.addr],
     ['Incarnation', node.boot],
     ['Shards', node.shards],
@@ -202,6 +215,14 @@ function entity_facts(entities) {
   ];
 }
 
+/** How long the slowest node took for each phase of a hand-over. */
+function phases(micros) {
+  const names = { prepare: 'prepared', drain: 'drained', transfer: 'transferred', release: 'released', acquire: 'acquired' };
+  const measured = Object.keys(names).filter((phase) => micros[`${phase}_us`] > 0);
+  const parts = measured.map((phase) => `${names[phase]} in ${Math.ceil(micros[`${phase}_us`] / 1000)} ms`);
+  return parts.length ? ` (${parts.join(', ')})` : '';
+}
+
 function draw_history() {
   const list = byId('history');
   byId('calm').hidden = view.history.length > 0;
@@ -216,7 +237,7 @@ function draw_history() {
     const took = change.took_ms === null ? became : `committed after ${change.took_ms} ms`;
     const moved = change.moved === 1 ? '1 shard' : `${change.moved} shards`;
     text(item.firstChild, change.reason);
-    text(item.lastChild, `${ago(change.at_ms)}: ${moved}, ${took}`);
+    text(item.lastChild, `${ago(change.at_ms)}: ${moved}, ${took}${phases(change.phases)}`);
   });
 }
 

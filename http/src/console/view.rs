@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use funk::ids::{LogIndex, MemberKind, Term};
 use funk::status::{EntityCounts, MemberStatus};
 use funk::{
-    Cluster, Cordon, MapChange, MemberState, NodeId, NodeState, NodeStatus, Role, ShardId,
-    ShardMap, ShardMove, TrafficCounts,
+    Cluster, Cordon, MapChange, MemberState, NodeId, NodeState, NodeStatus, PhaseTimes, Role,
+    ShardId, ShardMap, ShardMove, TrafficCounts,
 };
 use serde::Serialize;
 
@@ -58,6 +58,7 @@ struct Change {
     took_ms: Option<u64>,
     moved: usize,
     superseded: bool,
+    phases: PhaseTimes,
 }
 
 #[derive(Serialize)]
@@ -74,6 +75,7 @@ struct Node {
     worker: Option<u16>,
     shards: usize,
     capacity: u32,
+    version: Option<String>,
     cordon: Option<Cordon>,
     ready: bool,
     lease_left_ms: u64,
@@ -86,7 +88,8 @@ struct Node {
 
 pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static str>>) -> View {
     // First, because it waits up to a second for a dead node, and the map may change meanwhile.
-    let mut statuses = cluster.statuses().await;
+    let (mut statuses, _) =
+        tokio::join!(biased; cluster.statuses(), cluster.collect_phase_times(CHANGES));
     // The cards' counts come from the status and the squares from the map, so both must describe the same map.
     let (status, map) = loop {
         let (status, map) = (cluster.status(), cluster.shard_map());
@@ -98,7 +101,10 @@ pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static st
     let consoles = status.endpoints.get(ENDPOINT);
     let node = |member: &MemberStatus| {
         let console = consoles.and_then(|consoles| consoles.get(&member.node));
-        describe(member, statuses.remove(&member.node), console.cloned())
+        Node {
+            version: status.app_versions.get(&member.node).cloned(),
+            ..describe(member, statuses.remove(&member.node), console.cloned())
+        }
     };
     let nodes: Vec<Node> = status.members.iter().map(node).collect();
     let latest = history.last().filter(|_| status.pending.is_some());
@@ -146,6 +152,7 @@ fn describe(member: &MemberStatus, said: Option<NodeStatus>, console: Option<Str
         worker: member.worker.map(|worker| worker.0),
         shards: member.shards,
         capacity: member.capacity,
+        version: None,
         cordon: member.cordon,
         ready: member.ready,
         lease_left_ms: said.map_or(0, |said| said.lease_left_ms),
@@ -178,6 +185,7 @@ impl From<&MapChange> for Change {
             took_ms: change.took_ms,
             moved: change.moved,
             superseded: change.superseded_by.is_some(),
+            phases: change.phases,
         }
     }
 }

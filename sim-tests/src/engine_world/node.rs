@@ -511,6 +511,7 @@ impl World {
             Output::Lease(lease) => self.set_lease(at, lease),
             Output::Routes(_) | Output::TimeoutScale { .. } => {}
             Output::Event(event) => self.observe_event(at, &event),
+            Output::Prepare { .. } => unreachable!("no node of this simulator prepares"),
             Output::Left => self.left(at),
         }
     }

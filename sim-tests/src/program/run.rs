@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use funk_sim_tests::scenarios::{self, Scenario};
 use funk_sim_tests::stack::sweep::{self, Kind, Ran, Report};
 use funk_sim_tests::stack::sweep_reached::{self, Expected};
 use funk_sim_tests::sweep::{Seeds, Sweep};
@@ -26,7 +27,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     seeds: Option<Seeds>,
     /// Run the pinned seeds of both simulators instead; each must pass all checks and reach its rare situation
-    #[arg(long, conflicts_with_all = ["seeds", "minutes", "transport", "brief", "require_reached", "stop", "mutant"])]
+    #[arg(long, conflicts_with_all = ["seeds", "minutes", "transport", "brief", "scenario", "require_reached", "stop", "mutant"])]
     pinned: bool,
     /// Number of threads; each runs one seed at a time
     #[arg(long, default_value = "2")]
@@ -37,6 +38,9 @@ pub(crate) struct Arguments {
     /// Run only the first 12 seconds of each seed, always with a load of idempotent puts: three times as fast
     #[arg(long)]
     brief: bool,
+    /// Play this scenario with each seed; `sim replay --scenario list` prints the names
+    #[arg(long, value_name = "NAME", value_parser = scenario, conflicts_with_all = ["brief", "require_reached"])]
+    scenario: Option<&'static Scenario>,
     /// Run new seeds, counting up from the first, until this many minutes have passed
     #[arg(long)]
     minutes: Option<f64>,
@@ -55,6 +59,13 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
+    /// The swarm's situations that were not reached. A scenario is not meant to reach them.
+    fn missing(&self, report: &Report) -> Vec<Expected> {
+        let mut missing = sweep_reached::missing(&report.tally);
+        missing.retain(|_| self.scenario.is_none());
+        missing
+    }
+
     /// The command that runs one of these seeds again.
     fn replay(&self, seed: u64) -> String {
         let mut command = format!("{} replay {seed}", me());
@@ -64,11 +75,19 @@ impl Arguments {
         if self.brief {
             command += " --brief";
         }
+        if let Some(scenario) = self.scenario {
+            command += &format!(" --scenario {}", scenario.name);
+        }
         if let Some(mutant) = &self.mutant {
             command += &format!(" --mutant {mutant}");
         }
         command
     }
+}
+
+fn scenario(name: &str) -> Result<&'static Scenario, &'static str> {
+    scenarios::find(name)
+        .ok_or("there is no such scenario; `sim replay --scenario list` prints the names")
 }
 
 const EXAMPLES: &str = "\
@@ -78,6 +97,7 @@ Examples:
   sim run --seeds 0..2000 --brief               short runs that mainly test calls
   sim run --minutes 10 --jobs 2                 new seeds for ten minutes
   sim run --seeds 0..200 --transport quic       over the transport that ships
+  sim run --seeds 0..1000 --scenario rollouts   rollouts with bad hooks and faults
   sim run --pinned                              the seeds that CI always runs
   sim run --seeds 0..300 --json | jq .failures";
 
@@ -103,6 +123,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
     let kind = Kind {
         transport: arguments.transport.into(),
         is_brief: arguments.brief,
+        scenario: arguments.scenario,
     };
     let after = |ran: &Ran| {
         let span = match &ran.result {
@@ -129,7 +150,8 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
     };
     let report = sweep::sweep(&seeds, kind, prepare, after);
     bar.finish_and_clear();
-    let overdue = sweep_reached::overdue(&report.tally, report.ran());
+    let mut overdue = sweep_reached::overdue(&report.tally, report.ran());
+    overdue.retain(|_| arguments.scenario.is_none());
     if arguments.json {
         print_json(arguments, &seeds, &report, &overdue);
     } else {
@@ -195,8 +217,8 @@ fn bar(sweep: &Sweep) -> ProgressBar {
 
 fn print_text(arguments: &Arguments, report: &Report, overdue: &[Expected]) {
     print!("{}", report.tally);
-    let missing = sweep_reached::missing(&report.tally);
-    if missing.is_empty() {
+    let missing = arguments.missing(report);
+    if missing.is_empty() && arguments.scenario.is_none() {
         println!("every situation that should be reached was reached");
     }
     for situation in &missing {
@@ -269,7 +291,7 @@ fn print_json(arguments: &Arguments, sweep: &Sweep, report: &Report, overdue: &[
         "slowest_recovery_s": report.slowest.map(|(span, _)| span.as_secs_f64()),
         "slowest_recovery_seed": report.slowest.map(|(_, seed)| seed),
         "reached": tally,
-        "never_reached": names(&sweep_reached::missing(&report.tally)),
+        "never_reached": names(&arguments.missing(report)),
         "overdue": names(overdue),
         "fingerprint": format!("{:016x}", report.fingerprint),
     });

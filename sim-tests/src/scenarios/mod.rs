@@ -38,6 +38,7 @@ mod paused_leader;
 mod resharding_storm;
 mod rolling_restart;
 mod rolling_upgrade;
+mod rollouts;
 mod scale;
 mod simultaneous_start;
 mod slept_machine;
@@ -98,6 +99,7 @@ pub const ALL: &[Scenario] = &[
     ordinary_operations::STOPPED_IN_TURN,
     ordinary_operations::CUT_FROM_LEADER,
     rolling_upgrade::SCENARIO,
+    rollouts::SCENARIO,
     different_timings::SCENARIO,
     flapping_link::SCENARIO,
     paused_leader::SCENARIO,

@@ -99,6 +99,16 @@ impl World {
         self.restart(at, Disk::Kept);
     }
 
+    /// Expects a node to be there again that was asked to leave, whatever has become of it.
+    pub fn expect_back(&mut self, at: usize) {
+        self.absent.remove(&at);
+    }
+
+    /// Counts a situation.
+    pub fn reach(&self, situation: &'static str) {
+        self.shared.lock().tally.add(situation);
+    }
+
     /// Asks a node to leave for good (until [`start`](Self::start)).
     pub fn leave(&mut self, at: usize) {
         self.absent.insert(at);

@@ -20,6 +20,7 @@ pub mod trace;
 pub mod trace_chrome;
 pub mod trace_messages;
 pub mod trace_spans;
+pub mod travellers;
 pub mod workload;
 pub mod world;
 

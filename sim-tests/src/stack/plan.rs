@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::carts::Carts;
 use super::operations::Operation;
+use super::travellers::PlannedMoves;
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -437,6 +438,9 @@ pub struct Plan {
     /// Whether the leader balances by the work that shards make.
     #[serde(default)]
     pub measures_load: bool,
+    /// Whether nodes state a version, and have a service that prepares shards and transfers their state.
+    #[serde(default)]
+    pub planned_moves: Option<PlannedMoves>,
     /// The faults, by time.
     pub strikes: Vec<Strike>,
     /// When all faults end.
@@ -483,6 +487,7 @@ impl Plan {
             moves: false,
             carts_over_http: false,
             measures_load: false,
+            planned_moves: None,
             strikes: Vec::new(),
             calm_at: Duration::ZERO,
             operations: Vec::new(),

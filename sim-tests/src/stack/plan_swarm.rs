@@ -59,6 +59,7 @@ impl Plan {
             forms_in_peace: random.chance(0.8),
             moves: Random::new(seed ^ 0x0add_4e55).chance(0.25),
             carts_over_http: Random::new(seed ^ 0x0047_7470).chance(0.3),
+            planned_moves: None,
             measures_load: Random::new(seed ^ 0x6c6f_6164).chance(0.1),
             strikes: Vec::new(),
             calm_at: random.span(ms(42_000), ms(48_000)),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::plan::{Plan, Transport};
 use super::{Failure, Outcome, run};
+use crate::scenarios::Scenario;
 use crate::sweep::Sweep;
 use crate::tally::Tally;
 
@@ -23,6 +24,8 @@ pub struct Kind {
     pub transport: Transport,
     /// Only the first seconds of each plan: see [`Plan::brief`].
     pub is_brief: bool,
+    /// Play this scenario with each seed, in place of the swarm's plans.
+    pub scenario: Option<&'static Scenario>,
 }
 
 impl Kind {
@@ -44,7 +47,10 @@ pub fn sweep(
     after: impl Fn(&Ran) + Sync,
 ) -> Report {
     let one = |report: &mut Report, seed| {
-        let result = run(&kind.plan(seed));
+        let result = match kind.scenario {
+            Some(scenario) => scenario.run(seed, kind.transport),
+            None => run(&kind.plan(seed)),
+        };
         let held = result.is_ok();
         let ran = Ran { seed, result };
         after(&ran);

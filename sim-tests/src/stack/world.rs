@@ -23,6 +23,7 @@ use super::plan::{NodePlan, Plan, Transport};
 use super::record::Shared;
 use super::service::{Registers, Replica};
 use super::trace::{Mark, Trace};
+use super::travellers::Journeys;
 use super::workload::{self, Caller, History};
 use crate::invariants::{Verdict, Violation, i9_nothing_lost};
 use crate::tally::Tally;
@@ -78,6 +79,7 @@ impl fmt::Display for Failure {
 pub(super) struct Installed {
     versions: VersionRange,
     timing: Timing,
+    app_version: &'static str,
     /// It joins the existing cluster and never forms one.
     pub(super) only_joins: bool,
     /// A new cluster is recovered from this disk, the node's own, before its next start.
@@ -95,6 +97,8 @@ pub struct World {
     pub(super) shared: Shared,
     /// The calls so far.
     pub history: History,
+    /// What the service that transfers state has done so far.
+    pub journeys: Journeys,
     replicas: Arc<Mutex<Vec<Replica>>>,
     /// What each node is made of from its next start on.
     pub(super) installed: Arc<Mutex<Vec<Installed>>>,
@@ -128,6 +132,7 @@ impl World {
         let installed = Installed {
             versions: VersionRange::SPOKEN,
             timing: plan.timing.clone(),
+            app_version: "v1",
             only_joins: false,
             recovers: None,
         };
@@ -147,10 +152,11 @@ impl World {
             },
             ..SimulationConfig::new(plan.seed)
         };
+        let journeys = Journeys::default();
         let describe = {
             let (plan, names) = (plan.clone(), names.clone());
             let (shared, replicas) = (shared.clone(), replicas.clone());
-            let installed = installed.clone();
+            let (installed, journeys) = (installed.clone(), journeys.clone());
             move |builder: Builder, node: &funk_sim::SimNode| {
                 let at = names.iter().position(|name| *name == node.name);
                 let at = at.expect("only nodes of the plan are described");
@@ -169,6 +175,13 @@ impl World {
                     node.environment.pace_state(pace);
                 }
                 let builder = describe(builder, &plan, at, replica, &shared);
+                let builder = match plan.planned_moves {
+                    Some(moves) => {
+                        let builder = builder.app_version(installed.app_version);
+                        journeys.install(builder, moves, at, &shared)
+                    }
+                    None => builder,
+                };
                 match installed.only_joins {
                     true => builder.bootstrap_expect(0),
                     false => builder,
@@ -209,6 +222,7 @@ impl World {
             names,
             shared,
             history,
+            journeys,
             replicas,
             installed,
             loaded: vec![None; count],
@@ -406,6 +420,8 @@ impl World {
             return Err(self.failure(Violation::new("I8", what)));
         }
         self.check_replicas()?;
+        let settled = self.journeys.check_nothing_is_prepared(&self.there());
+        settled.map_err(|violation| self.failure(violation))?;
         match self.history.judge() {
             Ok(keys) => {
                 let (calls, answered) = self.history.count();
@@ -478,6 +494,11 @@ impl World {
     /// From its next start on the node at this place is configured with this timing.
     pub fn configure(&self, at: usize, timing: Timing) {
         lock(&self.installed)[at].timing = timing;
+    }
+
+    /// From its next start on the node at this place states this version of the application.
+    pub fn install_version(&self, at: usize, version: &'static str) {
+        lock(&self.installed)[at].app_version = version;
     }
 
     /// The place of the node that leads the newest term.
@@ -554,6 +575,11 @@ impl World {
             self.sim.spawn(name, |cluster| {
                 operations::probe_settled(cluster, at, shared, detection)
             });
+            if self.plan.planned_moves.is_some() {
+                let journeys = self.journeys.clone();
+                self.sim
+                    .spawn(name, |cluster| journeys.write_on_and_on(cluster, at));
+            }
             let (load, history) = (self.plan.load, self.history.clone());
             let registers = self.plan.carts_over_http.then(|| Registers {
                 node: at,

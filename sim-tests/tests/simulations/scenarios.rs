@@ -53,3 +53,27 @@ fn c7_calls_to_nodes_that_leave_are_not_ambiguous() {
     let storm = scenarios::find("resharding-storm").unwrap();
     storm.run(20, Transport::Tcp).unwrap();
 }
+
+/// `sim run --scenario rollouts` plays more seeds.
+#[test]
+fn rollouts_transfer_state_and_meet_bad_hooks() {
+    let rollouts = scenarios::find("rollouts").unwrap();
+    let mut tally = funk_sim_tests::tally::Tally::default();
+    for seed in 2..=10 {
+        let outcome = rollouts.run(seed, Transport::Tcp);
+        tally.merge(
+            &outcome
+                .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"))
+                .tally,
+        );
+    }
+    for situation in [
+        "states that arrived whole",
+        "states that arrived as changes",
+        "states that were missing",
+        "hooks for moves that hung",
+        "preparations called off",
+    ] {
+        assert!(tally.count(situation) > 0, "{situation}");
+    }
+}

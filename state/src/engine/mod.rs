@@ -5,7 +5,7 @@
 //! | [`shard`] | the loaded records of one shard, and its changes that are not durable yet |
 //! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
 //! | [`pipeline`] | the tasks that claim, commit and load in batches |
-//! | [`timers`], [`eviction`], [`cycles`] | rules E7, E1 and E8 |
+//! | [`timers`], [`eviction`], [`cycles`], [`transfer`] | rules E7, E1, E8 and E9 |
 //! | [`service`] | the calls that other nodes and clients make |
 
 mod cycles;
@@ -19,12 +19,14 @@ pub(crate) mod service;
 mod shard;
 mod timers;
 pub(crate) mod transaction;
+mod transfer;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use funk::extension::Watched;
+use funk::moves::{GainedShard, Transferred};
 use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
@@ -69,6 +71,8 @@ pub(crate) struct Engine {
     node: OnceLock<Node>,
     /// Indexed by shard.
     shards: RwLock<Vec<Option<Arc<Shard>>>>,
+    /// How many shards the node had when it last acquired some.
+    held_shards: AtomicUsize,
     /// Above the sequence number of every batch that a closed shard may have sent (rule E5).
     next_claim: AtomicU64,
     claims: Queue<Arc<Shard>>,
@@ -94,6 +98,7 @@ impl Engine {
             settings,
             node: OnceLock::new(),
             shards: RwLock::default(),
+            held_shards: AtomicUsize::new(0),
             next_claim: AtomicU64::new(0),
             claims: Queue::default(),
             commits: Queue::default(),
@@ -181,9 +186,10 @@ impl Engine {
     }
 
     /// Takes shards over. The claim follows in the background, so a store that is down does not make shards move.
-    fn acquire(&self, acquired: &[OwnedShard]) {
+    fn acquire(&self, acquired: &[GainedShard]) {
         let mut shards = self.shards.write().unwrap_or_else(PoisonError::into_inner);
-        for &OwnedShard { shard: id, epoch } in acquired {
+        for gained in acquired {
+            let OwnedShard { shard: id, epoch } = gained.owned;
             let index = id.0 as usize;
             if shards.len() <= index {
                 shards.resize(index + 1, None);
@@ -198,9 +204,14 @@ impl Engine {
                 Fence::new(epoch, self.next_claim.load(Ordering::Relaxed)),
                 false,
             );
+            if let Transferred::Whole(records) = &gained.state {
+                self.import_hot_records(&shard, records);
+            }
             shards[index] = Some(shard.clone());
             self.claims.push(shard);
         }
+        let held = shards.iter().flatten().count();
+        self.held_shards.store(held, Ordering::Relaxed);
     }
 
     fn release(&self, released: &[OwnedShard]) {

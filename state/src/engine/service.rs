@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use funk::moves::{ExportRequest, Exported, GainedShard};
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, Serializer};
@@ -88,7 +89,23 @@ impl Service for EntityService {
         Ok(encode(&self.0.serve(&request).await))
     }
 
-    async fn acquire(&self, cluster: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
+    fn transfers(&self) -> bool {
+        true
+    }
+
+    /// There is no bulk: the hot records are few, and are the ones that change.
+    async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
+        let records = request
+            .is_final
+            .then(|| self.0.export_hot_records(request.owned));
+        Ok(records.flatten().map(Exported::whole))
+    }
+
+    async fn acquire_with(
+        &self,
+        cluster: Cluster,
+        shards: Vec<GainedShard>,
+    ) -> Result<(), AcquireError> {
         self.0.attach(&cluster);
         self.0.acquire(&shards);
         Ok(())

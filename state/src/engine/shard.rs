@@ -189,6 +189,10 @@ impl Shard {
         lock(&self.slots).get(key).cloned()
     }
 
+    pub(super) fn slots(&self) -> Vec<Arc<Slot>> {
+        lock(&self.slots).values().cloned().collect()
+    }
+
     /// Offers each slot that may be evicted (rule E1) to `evicts`, and removes those that it chooses.
     pub(super) fn evict(&self, mut evicts: impl FnMut(&Slot) -> bool) {
         let durable = self.durable().unwrap_or(0);

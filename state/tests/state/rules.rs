@@ -361,3 +361,42 @@ fn e8_requests_that_wait_for_each_other_do_not_deadlock() {
         world.run("a", &[Ask("b".to_owned(), vec![Add])]).await;
     });
 }
+
+#[test]
+fn e9_hot_entities_are_warm_on_their_next_owner_and_not_after_a_crash() {
+    simulate(async {
+        let (mut world, tap) = World::tapped().await;
+        let keys: Vec<String> = (0..30).map(|key| key.to_string()).collect();
+        for key in &keys {
+            world.run(key, &[Add]).await;
+        }
+        let loads = tap.store.loads();
+        let leaver = world.nodes.remove(&world.owner("0")).unwrap();
+        leaver.cluster.leave().await;
+        for key in &keys {
+            assert_eq!(world.get(key).await.value, 1);
+        }
+        assert_eq!(tap.store.loads(), loads);
+
+        world.start(4).await;
+        world.settle().await;
+        world.stop(world.owner("0")).await;
+        assert_eq!(world.get("0").await.value, 1);
+        assert_eq!(tap.store.loads(), loads + 1);
+    });
+}
+
+#[test]
+fn e9_a_change_that_is_not_durable_does_not_move() {
+    simulate(async {
+        let (mut world, tap) = World::tapped().await;
+        world.run("k", &[Add]).await;
+        tap.plan(Mishap::Delayed);
+        let write = world.spawn("k", &[Add], TIMEOUT / 300);
+        assert!(write.await.unwrap().is_err());
+        let leaver = world.nodes.remove(&world.owner("k")).unwrap();
+        leaver.cluster.leave().await;
+        assert_eq!(world.get("k").await.value, 1);
+        assert!(!tap.deliver().await);
+    });
+}

@@ -33,7 +33,7 @@ pub(in crate::proxy) fn parse_path(text: &str) -> Result<String, String> {
         .ok_or_else(|| allowed.to_owned())
 }
 
-/// `--acquire` and `--release`: a path of the program, or `grpc:` and the path of a method.
+/// `--prepare`, `--acquire` and `--release`: a path of the program, or `grpc:` and the path of a method.
 pub(in crate::proxy) fn parse_hook(text: &str) -> Result<String, String> {
     let is_path = parse_path(hook_path(text)).is_ok();
     let allowed = "expected a path of the program, for example /acquire, or a gRPC method, for example grpc:/shop.Shards/Acquire";
@@ -178,7 +178,8 @@ impl HookConnection {
         &mut self,
         content: Option<String>,
     ) -> Result<Reply, String> {
-        let exchanged = self.exchange(content).await;
+        let request = request(&self.hook, content).map_err(|error| error.to_string())?;
+        let exchanged = self.exchange(request, MAX_KEPT_BYTES).await;
         let (response, trailers) = exchanged.map_err(|error| describe(&*error))?;
         let closes = response.headers().get(CONNECTION);
         let closes = closes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
@@ -189,12 +190,31 @@ impl HookConnection {
         })
     }
 
+    /// Posts any bytes to a hook that is a path. Returns a successful response, with at most `max_kept` bytes of its body.
+    pub(in crate::proxy) async fn post(
+        &mut self,
+        headers: HeaderMap,
+        body: Bytes,
+        max_kept: usize,
+    ) -> Result<Response<Vec<u8>>, String> {
+        let request = Request::post(&self.hook).header(CONTENT_LENGTH, body.len());
+        let mut request = request
+            .body(full(body))
+            .map_err(|error| error.to_string())?;
+        request.headers_mut().extend(headers);
+        let exchanged = self.exchange(request, max_kept).await;
+        let (response, trailers) = exchanged.map_err(|error| describe(&*error))?;
+        let result = judge(&self.hook, &response, &trailers);
+        result.map_err(|what| format!("{} responded with {what}", self.hook))?;
+        Ok(response)
+    }
+
     /// The response with the beginning of its body, and the trailers.
     async fn exchange(
         &mut self,
-        content: Option<String>,
+        mut request: Request<Body>,
+        max_kept: usize,
     ) -> Result<(Response<Vec<u8>>, HeaderMap), BoxError> {
-        let mut request = request(&self.hook, content)?;
         let response = match &mut self.sender {
             Sender::Http1(sender) => {
                 http1::prepare(&mut request, &self.client);
@@ -210,7 +230,7 @@ impl HookConnection {
         let (mut kept, mut trailers) = (Vec::new(), HeaderMap::new());
         while let Some(frame) = body.frame().await {
             match frame?.into_data() {
-                Ok(data) => kept.put(data.take(MAX_KEPT_BYTES - kept.len())),
+                Ok(data) => kept.put(data.take(max_kept - kept.len())),
                 Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
             }
         }

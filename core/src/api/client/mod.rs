@@ -287,7 +287,7 @@ impl Client {
     pub async fn history(&self, addr: SocketAddr) -> Result<Vec<MapChange>, CallError> {
         let shared = self.0.clone();
         let environment = shared.environment.clone();
-        let read = |answer: &[u8]| decode(answer);
+        let read = crate::node::rpc::history::read;
         let ask = async move { shared.ask(addr, StreamKind::History, &(), read).await };
         environment.scope(ask).await
     }

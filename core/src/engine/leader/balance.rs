@@ -12,6 +12,7 @@ use crate::engine::log::entry::LogMessage;
 use crate::engine::map::encoding::encode_assignment_in;
 use crate::engine::map::placement::avoid::avoid_nodes;
 use crate::engine::map::placement::relief::is_worth_rebalancing;
+use crate::engine::map::placement::rollout::place_in_rollout;
 use crate::engine::map::placement::{Candidate, limit_moves, place_by};
 use crate::engine::timer::Timer;
 use crate::testing::mutants::{Mutant, mutated};
@@ -64,9 +65,18 @@ impl LeaderState {
         self.reconsider = true;
     }
 
-    pub(super) fn drive_idle(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+    pub(super) fn drive_idle(
+        &mut self,
+        cx: &Context<'_>,
+        out: &mut VecDeque<Output>,
+        counters: &mut Counters,
+    ) {
         let nodes = self.nodes(cx);
+        self.track_rollout(cx, &nodes);
         if nodes.wanted.is_empty() && !self.all_are_leaving(cx) {
+            return self.call_off_preparation(out);
+        }
+        if self.drive_preparation(cx, &nodes, out, counters) {
             return;
         }
         let keepers = nodes
@@ -107,8 +117,9 @@ impl LeaderState {
         let assignment = self.next_assignment(cx, &nodes, max_moves);
         if changes(&assignment, cx.committed) {
             let reason = self.reason(cx, &held, &instances, &nodes.wanted);
-            self.propose_assignment(cx, &assignment, &reason, out);
+            self.prepare_or_propose(cx, nodes, assignment, reason, out);
         } else {
+            self.call_off_preparation(out);
             let until_served = cx.settings.max_moves.is_some() && self.is_handing_over(cx);
             self.settled_for = Some(SettledFor {
                 nodes,
@@ -190,7 +201,12 @@ impl LeaderState {
     }
 
     /// Computes the next assignment, with at most `max_moves` voluntary moves.
-    fn next_assignment(&self, cx: &Context<'_>, nodes: &Nodes, max_moves: usize) -> Assignment {
+    pub(super) fn next_assignment(
+        &self,
+        cx: &Context<'_>,
+        nodes: &Nodes,
+        max_moves: usize,
+    ) -> Assignment {
         let shards = if cx.committed.shards() == 0 {
             cx.settings.shards
         } else {
@@ -219,7 +235,11 @@ impl LeaderState {
         };
         let loads = self.loads.as_ref().filter(|_| self.uses_measured_loads(cx));
         let weights = loads.or(manual);
-        let mut assignment = place_by(weights, cx.committed, shards, wanted, &pinned);
+        let in_rollout = self.incoming(cx, nodes).and_then(|incoming| {
+            place_in_rollout(weights, cx.committed, wanted, &incoming, &pinned)
+        });
+        let mut assignment =
+            in_rollout.unwrap_or_else(|| place_by(weights, cx.committed, shards, wanted, &pinned));
         limit_moves(&mut assignment, cx.committed, wanted, max_moves);
         for (shard, node) in ordered {
             if let Some(worker) = assignment.worker_of(node) {
@@ -287,12 +307,13 @@ impl LeaderState {
             };
             nodes.keepers.extend(here.filter(keeps).cloned());
         }
+        self.track_rollout(cx, &nodes);
         let max_moves = self.budget(cx);
         let assignment = self.next_assignment(cx, &nodes, max_moves);
         self.propose_assignment(cx, &assignment, reason, out);
     }
 
-    fn propose_assignment(
+    pub(super) fn propose_assignment(
         &mut self,
         cx: &Context<'_>,
         assignment: &Assignment,
@@ -342,7 +363,7 @@ impl LeaderState {
 }
 
 /// Whether the assignment differs from the map in members, weights or owners.
-fn changes(assignment: &Assignment, map: &ShardMap) -> bool {
+pub(super) fn changes(assignment: &Assignment, map: &ShardMap) -> bool {
     assignment.members != map.members()
         || assignment.weights.as_ref() != map.weights()
         || (0..map.shards())

@@ -71,9 +71,7 @@ impl LeaderState {
 
     /// Rules M9 to M11.
     fn eligibility(&self, cx: &Context<'_>, instance: &Instance) -> Eligibility {
-        let gossip = cx.members.get(&instance.node);
-        let reported = gossip.filter(|member| member.instance == *instance);
-        let ready = reported.is_none_or(|member| member.ready);
+        let ready = cx.member(instance).is_none_or(|member| member.ready);
         match cx.cordons.get(&instance.node) {
             Some(Cordon::Cordoned) if ready => Eligibility::Keeps,
             Some(_) => Eligibility::Nothing,
@@ -125,10 +123,8 @@ pub(super) fn is_in_committed_map(cx: &Context<'_>, instance: &Instance) -> bool
 
 /// The capacity that this incarnation gossips or, until that is known, the one that the map records for the node.
 fn capacity(cx: &Context<'_>, instance: &Instance) -> u32 {
-    let gossip = cx.members.get(&instance.node);
-    let reported = gossip.filter(|member| member.instance == *instance);
     let map = cx.committed.member(&instance.node);
-    let capacity = reported.map(|member| member.capacity);
+    let capacity = cx.member(instance).map(|member| member.capacity);
     let capacity = capacity.or(map.map(|member| member.capacity));
     capacity.unwrap_or(1).clamp(1, MAX_CAPACITY)
 }

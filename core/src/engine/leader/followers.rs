@@ -58,12 +58,16 @@ impl LeaderState {
             .is_some_and(|heard| now < heard + timing.dead_after)
     }
 
-    /// The highest latency reported by a responsive follower.
-    pub(in crate::engine) fn slowest(&self, now: Time, dead_after: Duration) -> Duration {
-        let answers = |follower: &&Follower| follower.heard.is_some_and(|at| now < at + dead_after);
+    /// The latencies that the responsive followers report.
+    pub(in crate::engine) fn latencies(
+        &self,
+        now: Time,
+        dead_after: Duration,
+    ) -> impl Iterator<Item = Duration> {
+        let answers =
+            move |follower: &&Follower| follower.heard.is_some_and(|at| now < at + dead_after);
         let followers = self.followers.values().filter(answers);
-        let slowness = followers.map(|follower| follower.slowness);
-        slowness.max().unwrap_or_default()
+        followers.map(|follower| follower.slowness)
     }
 
     pub(in crate::engine) fn handle_pong(

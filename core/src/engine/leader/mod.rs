@@ -7,6 +7,7 @@
 //!
 //! - `grants`, `followers`: pings with lease grants, and the pongs that respond to them.
 //! - `eligible`, `flaps`, `balance`, `reason`: which nodes may own shards, and the next map.
+//! - `rollout`, `preparation`: planned moves.
 //! - `pending`: bringing a proposal to its commit.
 //! - `members`, `raft_members`: the raft configuration.
 //! - `shutdown`: the shutdown of a whole cluster.
@@ -45,8 +46,10 @@ mod followers;
 mod grants;
 mod members;
 mod pending;
+mod preparation;
 pub(super) mod raft_members;
 mod reason;
+mod rollout;
 mod shutdown;
 
 use followers::Follower;
@@ -89,6 +92,18 @@ pub(super) struct Context<'a> {
     pub(super) raft: &'a RaftMembers,
     /// Collects the earliest time at which a decision could change without any input.
     pub(super) alarm: Alarm,
+}
+
+impl Context<'_> {
+    /// What gossip knows about this incarnation.
+    fn member(&self, instance: &Instance) -> Option<&Member> {
+        let member = self.members.get(&instance.node);
+        member.filter(|member| member.instance == *instance)
+    }
+
+    fn tag(&self, instance: &Instance, name: &str) -> Option<&str> {
+        self.member(instance)?.tags.get(name)
+    }
 }
 
 /// An entry that this leader has proposed and that has not been applied yet.
@@ -156,6 +171,12 @@ pub(super) struct LeaderState {
     settled_for: Option<balance::SettledFor>,
     /// `settled_for` may be stale, so the placement must run again.
     reconsider: bool,
+    /// The next map, while nodes prepare for it (rule D1).
+    preparation: Option<preparation::Preparation>,
+    /// How many rounds of lists it has sent to nodes that prepare.
+    preparation_rounds: u64,
+    /// Set while the eligible nodes have different versions (rule D4).
+    rollout: Option<rollout::Rollout>,
     pins: BTreeMap<ShardId, Pin>,
     /// Incarnations that gain no shards for a while, because they have not drained shards lost earlier (rule P4a).
     benched: BTreeMap<Instance, Pin>,
@@ -212,6 +233,9 @@ impl LeaderState {
             settle_at: None,
             settled_for: None,
             reconsider: false,
+            preparation: None,
+            preparation_rounds: 0,
+            rollout: None,
             pins: BTreeMap::new(),
             benched: BTreeMap::new(),
             avoid: BTreeMap::new(),
@@ -472,7 +496,7 @@ impl LeaderState {
             // P5: acknowledgements given to another leader do not count here.
             Some(pending) if pending.term != self.term => self.propose(cx, "a new leader", out),
             Some(pending) => self.drive_pending(cx, pending, out, counters),
-            None => self.drive_idle(cx, out),
+            None => self.drive_idle(cx, out, counters),
         }
     }
 

@@ -1,14 +1,17 @@
 //! The human-readable reason that accompanies a proposed map.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Context, LeaderState};
 use crate::engine::map::placement::Candidate;
 use crate::engine::membership::Member;
 use crate::types::ids::{Instance, NodeId};
+use crate::types::tags::VERSION_TAG;
 
 /// Maximum number of nodes or shards named in one list. There may be thousands.
 const MAX_NAMED: usize = 5;
+/// How much of a version is quoted. Enough for a git commit.
+const MAX_VERSION_CHARS: usize = 40;
 
 impl LeaderState {
     /// Describes why shards move: which nodes went and why, which came, and which pins apply.
@@ -50,13 +53,33 @@ impl LeaderState {
         let pinned = pinned.map(|(shard, node)| format!("shard {shard} is pinned to {node}"));
         let causes = [summarise(went), came, summarise(pinned)];
         let causes: Vec<String> = causes.into_iter().flatten().collect();
-        match (&causes[..], &self.weights) {
+        let cause = match (&causes[..], &self.weights) {
             ([], Some(_)) => "new weights".to_owned(),
             ([], None) if self.uses_measured_loads(cx) => "measured load".to_owned(),
             ([], None) => "balance".to_owned(),
             _ => causes.join(", "),
+        };
+        match versions(cx, held.union(next)) {
+            Some(versions) => format!("{cause} (rollout: {versions})"),
+            None => cause,
         }
     }
+}
+
+/// How many of these nodes have each version of the application; `None` if all have the same.
+fn versions<'a>(cx: &Context<'_>, nodes: impl Iterator<Item = &'a Instance>) -> Option<String> {
+    let mut counts: BTreeMap<Option<&str>, usize> = BTreeMap::new();
+    for member in nodes.filter_map(|instance| cx.member(instance)) {
+        *counts.entry(member.tags.get(VERSION_TAG)).or_default() += 1;
+    }
+    let described = counts.iter().map(|(version, count)| match version {
+        Some(version) => {
+            let start: String = version.chars().take(MAX_VERSION_CHARS).collect();
+            format!("{count} on {start:?}")
+        }
+        None => format!("{count} without a version"),
+    });
+    summarise(described).filter(|_| counts.len() > 1)
 }
 
 /// Joins the items, abbreviating a long list with "and N more"; `None` if it is empty.

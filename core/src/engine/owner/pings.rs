@@ -82,7 +82,7 @@ impl Engine {
         };
         self.outputs.push_back(Output::Send {
             to,
-            message: Message::pong(pong, self.slowness()),
+            message: Message::pong(pong, self.reported_latency()),
         });
     }
 

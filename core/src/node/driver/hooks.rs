@@ -11,6 +11,7 @@ use crate::api::handle::Cluster;
 use crate::api::service::OwnedShard;
 use crate::engine::Input;
 use crate::node::Node;
+use crate::node::moves::{Arrivals, deliver};
 use crate::telemetry::map_history::Phase;
 use crate::transport::BoxFuture;
 use crate::types::ids::{Epoch, ShardId};
@@ -58,6 +59,8 @@ pub(super) struct Hooks {
     acquired: Vec<(ShardId, Epoch)>,
     failed: Vec<(ShardId, Epoch)>,
     acquire_timeout: Duration,
+    /// Until when the state of the shards that were closed last may be sent.
+    transfer_deadline: Time,
 }
 
 impl Hooks {
@@ -71,6 +74,7 @@ impl Hooks {
             acquired: Vec::new(),
             failed: Vec::new(),
             acquire_timeout,
+            transfer_deadline: Time::default(),
         }
     }
 
@@ -99,6 +103,8 @@ impl Hooks {
     /// Closes the shards and starts to drain them. Requests that still run at `deadline` are cancelled.
     pub(super) fn close(&mut self, node: &Node, shards: Vec<(ShardId, Epoch)>, deadline: Time) {
         let (table, now) = (node.table.load_full(), node.environment.now());
+        // Late enough for a shard whose requests had to be cancelled, and before the leader gives the drain up.
+        self.transfer_deadline = deadline + deadline.since(now) / 5;
         for (shard, epoch) in shards {
             match self.stages.get_mut(&shard) {
                 Some((_, stage @ Stage::Acquiring)) => *stage = Stage::ClosedWhileAcquiring,
@@ -241,10 +247,22 @@ impl Hooks {
     }
 
     /// The next batch of hooks to run. Releases come first, since other nodes wait for those shards.
-    pub(super) fn poll_job(&mut self, node: &Arc<Node>) -> Option<BoxFuture<'static, HookOutcome>> {
+    ///
+    /// `lease` is the current lease duration, or `None` if no state is to be transferred.
+    pub(super) fn poll_job(
+        &mut self,
+        node: &Arc<Node>,
+        lease: Option<Duration>,
+    ) -> Option<BoxFuture<'static, HookOutcome>> {
         if !self.to_release.is_empty() {
             let shards = std::mem::take(&mut self.to_release);
-            return Some(Box::pin(release(node.clone(), shards)));
+            let (node, deadline) = (node.clone(), self.transfer_deadline);
+            return Some(Box::pin(async move {
+                if let Some(lease) = lease {
+                    deliver::send(&node, &shards, deadline, lease).await;
+                }
+                release(node, shards).await
+            }));
         }
         if !self.to_acquire.is_empty() {
             let shards = std::mem::take(&mut self.to_acquire);
@@ -282,10 +300,12 @@ async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookOutcome 
 async fn acquire(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>, timeout: Duration) -> HookOutcome {
     let started_at = node.environment.now();
     let mut ready = owned(&shards);
+    let arrivals = node.moves.arrivals(&node, &ready).await;
     for name in node.services.keys() {
-        ready = make_ready(&node, name, ready, timeout).await;
+        ready = make_ready(&node, name, ready, &arrivals, timeout).await;
     }
     let ready: BTreeSet<ShardId> = ready.iter().map(|owned| owned.shard).collect();
+    node.moves.acquired(&ready);
     node.unacquired.forget(&ready);
     let failed = shards.iter().map(|(shard, _)| *shard);
     let failed = failed.filter(|shard| !ready.contains(shard)).collect();
@@ -302,6 +322,7 @@ async fn make_ready(
     node: &Arc<Node>,
     service: &str,
     mut shards: Vec<OwnedShard>,
+    arrivals: &Arrivals,
     timeout: Duration,
 ) -> Vec<OwnedShard> {
     for attempt in 1.. {
@@ -309,7 +330,8 @@ async fn make_ready(
             break;
         }
         let hook = node.services[service].clone();
-        let hook = hook.acquire(Cluster::for_service(node), shards.clone());
+        let gained = shards.iter().map(|&owned| arrivals.gained(service, owned));
+        let hook = hook.acquire(Cluster::for_service(node), gained.collect());
         let hook = AssertUnwindSafe(hook).catch_unwind();
         let (named, reason) = match node.environment.timeout(timeout, hook).await {
             Some(Ok(Ok(()))) => break,

@@ -23,9 +23,9 @@ use tokio::task::JoinSet;
 
 pub(crate) use start::start;
 
-use super::routing::ServingTable;
+use super::routing::{Handles, Installed, ServingTable};
 use super::rpc::{pull_tags, status};
-use super::{Command, Ending, Node, Status};
+use super::{Command, Ending, Node, Status, moves};
 use crate::engine::{Engine, Input, LeaseView, Output};
 use crate::runtime::Timer;
 use crate::telemetry::metrics::Sample;
@@ -54,6 +54,7 @@ struct Driver {
     hooks: Hooks,
     jobs: JoinSet<Done>,
     drained_sender: mpsc::UnboundedSender<ShardId>,
+    handles: Option<Installed>,
     /// Callers that wait for the node to leave, and to stop.
     leaving: Vec<oneshot::Sender<Ending>>,
     stopping: Vec<oneshot::Sender<()>>,
@@ -119,6 +120,7 @@ impl Driver {
             hooks,
             jobs: JoinSet::new(),
             drained_sender,
+            handles: None,
             leaving: Vec::new(),
             stopping: Vec::new(),
             has_left: false,
@@ -181,6 +183,8 @@ impl Driver {
                     self.detect_address_change();
                     tracing::trace!(node = %self.node.instance, timer = ?self.engine.next_timer(), "woke");
                     self.hooks.handle_timeout(&self.node);
+                    let is_used = self.node.usage.take() || self.node.handles.is_any_held();
+                    self.engine.observe_usage(self.now(), is_used);
                     self.handle(Input::Tick);
                     self.node.counters.set_all(self.engine.counters().iter());
                     self.sample();
@@ -262,6 +266,7 @@ impl Driver {
             let before = self.node.routes.load();
             self.node.history.record(&before.map, change, now_ms);
         }
+        self.node.moves.observe(&input);
         self.engine.handle_input(now, input);
         if let Some(observer) = &self.observer {
             observer.handled(&self.engine, now);
@@ -339,7 +344,10 @@ impl Driver {
             self.handle(input);
             had_input = true;
         }
-        while let Some(job) = self.hooks.poll_job(&self.node) {
+        // After a release without a hand-over (rule S7), no node could use the state.
+        let lease = self.engine.config().settings.timing.lease;
+        let transfer = (!self.engine.has_released()).then_some(lease);
+        while let Some(job) = self.hooks.poll_job(&self.node, transfer) {
             let job = async move { Done::Hook(job.await) };
             self.spawn(job);
         }
@@ -423,7 +431,18 @@ impl Driver {
                     raft.handle.transfer_leadership(to);
                 }
             }
-            Output::Acquire(shards) => self.hooks.acquire(shards),
+            Output::Prepare { to, round, shards } => {
+                let node = self.node.clone();
+                let timeout = self.engine.config().settings.prepare_timeout;
+                self.spawn(async move {
+                    moves::prepare::request(&node, &to, round, shards, timeout).await;
+                    Done::Input(Input::Prepared { by: to, round })
+                });
+            }
+            Output::Acquire(shards) => {
+                self.node.moves.hold(&shards);
+                self.hooks.acquire(shards);
+            }
             Output::Open(shards) => {
                 let table = self.table();
                 self.hooks.opened(&shards);
@@ -461,6 +480,7 @@ impl Driver {
             }
             Output::Event(event) => {
                 log(&self.node, &event);
+                self.node.usage.record();
                 if matches!(event, Event::Superseded { .. }) {
                     self.is_superseded = true;
                     self.node.lease.revoke();
@@ -493,6 +513,8 @@ impl Driver {
         }
         let table = Arc::new(ServingTable::new(shards, self.drained_sender.clone()));
         self.node.table.store(table.clone());
+        drop(self.handles.take());
+        self.handles = Some(Handles::install(&self.node));
         table
     }
 

@@ -14,6 +14,7 @@ use crate::api::handle::Cluster;
 use crate::engine::{Engine, EngineConfig, Input, Routes};
 use crate::node::config::{Checked, StartError};
 use crate::node::extension::Extensions;
+use crate::node::moves::{self, Moves};
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
 use crate::node::rpc::{load, observe};
@@ -137,6 +138,7 @@ async fn start_node(
     let (commands_sender, commands) = mpsc::unbounded_channel();
     let (drained_sender, drained) = mpsc::unbounded_channel();
     let metrics = Metrics::new(&instance.node);
+    let moves = Moves::new(instance.clone(), parts.movers, &settings.timing);
     let node = Arc::new(Node {
         versions: settings.versions,
         cluster,
@@ -147,11 +149,14 @@ async fn start_node(
         rpc,
         services: parts.services,
         extensions: Extensions::default(),
+        moves,
         entities: ArcSwapOption::empty(),
         unhealthy: ArcSwapOption::empty(),
         is_durable,
         routes,
         table: ArcSwap::from_pointee(ServingTable::new(0, drained_sender.clone())),
+        handles: Default::default(),
+        usage: Default::default(),
         lease: LeaseCell::default(),
         status: ArcSwap::from_pointee(Status {
             tags: Arc::new(tags),
@@ -188,6 +193,12 @@ async fn start_node(
     if !node.services.is_empty() {
         let watch = ready::watch(node.clone(), settings.starts_unready);
         node.spawn_supervised("the readiness check", watch);
+    }
+    if is_member && node.moves.is_used() {
+        node.spawn_supervised(
+            "the preparation of shards",
+            moves::prepare::run(node.clone()),
+        );
     }
     if is_member && settings.balance == Balance::Measured {
         node.spawn_supervised("the measurement of load", load::measure(node.clone()));

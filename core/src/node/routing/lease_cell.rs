@@ -1,10 +1,9 @@
 //! The lease as requests see it: two atomic words that only the driver writes.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::atomic::Word;
-use super::serving_table::{Entry, ServingTable};
+use super::serving_table::{Entry, TableRef};
 use crate::engine::LeaseView;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::ShardId;
@@ -49,12 +48,12 @@ impl<W: Word> LeaseCell<W> {
     /// Rule S4: enters the shard for one request, if it is in the serving set and the lease is valid. Also returns the lease's
     /// generation.
     #[inline]
-    pub(crate) fn enter(
+    pub(crate) fn enter<T: TableRef<Word = W>>(
         &self,
-        table: &Arc<ServingTable<W>>,
+        table: &T,
         shard: ShardId,
         now: impl FnOnce() -> Time,
-    ) -> Option<(Entry<W>, u64)> {
+    ) -> Option<(Entry<T>, u64)> {
         // Read the generation first. After entering, this thread may be suspended while the lease expires, another node gets
         // the shard, and this node gets a new lease. The new lease must not validate the entry.
         let generation = self.generation.load(Ordering::Acquire);
@@ -66,9 +65,12 @@ impl<W: Word> LeaseCell<W> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::node::routing::ServingTable;
     use crate::types::ids::Epoch;
 
     const SHARD: ShardId = ShardId(0);

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::atomic::Word;
 use super::lease_cell::LeaseCell;
-use super::serving_table::{Entry, ServingTable};
+use super::serving_table::{Entry, ServingTable, TableRef};
 use crate::engine::LeaseView;
 use crate::types::ids::{Epoch, ShardId};
 use crate::types::time::Time;
@@ -165,8 +165,8 @@ fn a_lease_cell_without_order_is_seen() {
     renew::<Wrong<UNORDERED>>();
 }
 
-type Enter =
-    fn(&LeaseCell<AtomicU64>, &Arc<ServingTable<AtomicU64>>) -> Option<(Entry<AtomicU64>, u64)>;
+type Table = Arc<ServingTable<AtomicU64>>;
+type Enter = fn(&LeaseCell<AtomicU64>, &Table) -> Option<(Entry<Table>, u64)>;
 
 /// Rules S4 and S6: the lease expires at 100, the shard is closed because another node owns it, and a new lease arrives. A
 /// request that entered earlier must not keep the shard under the new lease.

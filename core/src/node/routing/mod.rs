@@ -1,7 +1,7 @@
 //! Routes a call to the node that owns its shard, and to the service there.
 //!
 //! - `serving_table` and `lease_cell` hold the state that the driver publishes and every request reads, without locks. They are
-//!   generic over `atomic`, so that `loom_tests` can check their thread interleavings.
+//!   generic over `atomic`, so that `loom_tests` can check their thread interleavings. Guards reach both through `handles`.
 //! - `outgoing` sends a call to the owner, `incoming` executes it there, and `messages` defines their wire format. `clients`
 //!   forwards the calls of clients, which are not cluster members.
 //! - Calls are *exact*: a call that has returned can no longer execute. Each call has an id (`call_ids`), the owner
@@ -19,6 +19,7 @@ mod clocks;
 mod dedup;
 mod extension_streams;
 pub(crate) mod fuzzing;
+mod handles;
 mod incoming;
 mod lease_cell;
 mod links;
@@ -35,6 +36,7 @@ pub(crate) use clients::serve as serve_client;
 pub(crate) use clocks::{ClockReading, Clocks, query_clock};
 pub(crate) use dedup::DedupTable;
 pub(crate) use extension_streams::open as open_extension_stream;
+pub(crate) use handles::{Handle, Handles, Installed};
 pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;
 pub(crate) use messages::EXACT_CALLS_VERSION;

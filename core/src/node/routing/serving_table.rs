@@ -1,6 +1,6 @@
 //! The shards that this node serves, as requests see them: one atomic word per shard, and no lock.
 
-use std::sync::Arc;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -17,39 +17,58 @@ const CANCELLED: u64 = 1 << 62;
 /// The other bits count the guards in flight.
 const GUARDS: u64 = CANCELLED - 1;
 
+/// Up to this number of shards, each has [`SPACING`] cells. With more, two threads rarely work on neighbours.
+const MAX_SPACED_SHARDS: u32 = 16_384;
+/// Cells in a pair of cache lines, which processors fetch together.
+const SPACING: usize = 128 / size_of::<Cell<AtomicU64>>();
+
 #[derive(Default)]
 struct Cell<W> {
     /// [`OPEN`], [`CANCELLED`], and how many guards are in flight.
     word: W,
     /// Written while closed and free of guards, read by guards only.
     epoch: W,
+    /// The cost of the shard's requests.
+    work: ShardLoad,
 }
 
 /// The serving set with the guards in flight. Written by the driver, read by every request.
 pub(crate) struct ServingTable<W = AtomicU64> {
     cells: Box<[Cell<W>]>,
-    /// The cost of each shard's requests.
-    work: Box<[ShardLoad]>,
+    /// Distance between the cells of two shards, so that their requests do not share a cache line.
+    stride: usize,
     /// Notified when the last guard of a closed shard is dropped.
     drained: mpsc::UnboundedSender<ShardId>,
 }
 
 impl<W: Word> ServingTable<W> {
     pub(crate) fn new(shards: u32, drained: mpsc::UnboundedSender<ShardId>) -> Self {
+        let stride = if (2..=MAX_SPACED_SHARDS).contains(&shards) {
+            SPACING
+        } else {
+            1
+        };
         Self {
-            cells: (0..shards).map(|_| Cell::default()).collect(),
-            work: (0..shards).map(|_| ShardLoad::default()).collect(),
+            cells: (0..shards as usize * stride)
+                .map(|_| Cell::default())
+                .collect(),
+            stride,
             drained,
         }
     }
 
     pub(crate) fn shards(&self) -> u32 {
-        self.cells.len() as u32
+        (self.cells.len() / self.stride) as u32
+    }
+
+    #[inline]
+    fn cell(&self, shard: ShardId) -> Option<&Cell<W>> {
+        self.cells.get((shard.0 as usize).checked_mul(self.stride)?)
     }
 
     /// Starts to serve. The shard must be closed and drained.
     pub(crate) fn open(&self, shard: ShardId, epoch: Epoch) {
-        let Some(cell) = self.cells.get(shard.0 as usize) else {
+        let Some(cell) = self.cell(shard) else {
             return;
         };
         debug_assert_eq!(
@@ -64,7 +83,7 @@ impl<W: Word> ServingTable<W> {
 
     /// Stops handing out guards. When the last one is dropped, `drained` is notified, possibly more than once.
     pub(crate) fn close(&self, shard: ShardId) {
-        if let Some(cell) = self.cells.get(shard.0 as usize)
+        if let Some(cell) = self.cell(shard)
             && cell.word.fetch_and(!OPEN, Ordering::AcqRel) & GUARDS == 0
         {
             self.notify_drained(shard);
@@ -73,50 +92,70 @@ impl<W: Word> ServingTable<W> {
 
     /// Cancels the futures that the library runs on a closed shard.
     pub(crate) fn cancel(&self, shard: ShardId) {
-        if let Some(cell) = self.cells.get(shard.0 as usize) {
+        if let Some(cell) = self.cell(shard) {
             cell.word.fetch_or(CANCELLED, Ordering::AcqRel);
         }
     }
 
     /// Whether the drain of a closed shard has timed out.
     pub(crate) fn is_cancelled(&self, shard: ShardId) -> bool {
-        let cell = self.cells.get(shard.0 as usize);
+        let cell = self.cell(shard);
         cell.is_some_and(|cell| cell.word.load(Ordering::Acquire) & CANCELLED != 0)
     }
 
     /// Whether the shard is closed and no guard is in flight on it.
     pub(crate) fn is_drained(&self, shard: ShardId) -> bool {
-        self.cells
-            .get(shard.0 as usize)
+        self.cell(shard)
             .is_none_or(|cell| cell.word.load(Ordering::Acquire) & (OPEN | GUARDS) == 0)
     }
 
     /// Whether guards are handed out for the shard.
     pub(crate) fn is_open(&self, shard: ShardId) -> bool {
-        let cell = self.cells.get(shard.0 as usize);
+        let cell = self.cell(shard);
         cell.is_some_and(|cell| cell.word.load(Ordering::Acquire) & OPEN != 0)
     }
 
     /// Records a completed request and the time that the service spent on it.
     pub(crate) fn record_work(&self, shard: ShardId, busy: Duration) {
-        if let Some(work) = self.work.get(shard.0 as usize) {
-            work.add(busy);
+        if let Some(cell) = self.cell(shard) {
+            cell.work.add(busy);
         }
     }
 
     /// The request count and busy time of each shard.
     pub(crate) fn work(&self) -> impl Iterator<Item = (ShardId, u64, Duration)> {
-        let shards = (0..).map(ShardId).zip(&self.work);
-        shards.map(|(shard, work)| {
-            let (requests, busy) = work.totals();
+        let shards = (0..)
+            .map(ShardId)
+            .zip(self.cells.iter().step_by(self.stride));
+        shards.map(|(shard, cell)| {
+            let (requests, busy) = cell.work.totals();
             (shard, requests, busy)
         })
     }
 
+    fn exit(&self, shard: ShardId) {
+        let before = self.cells[shard.0 as usize * self.stride]
+            .word
+            .fetch_sub(1, Ordering::AcqRel);
+        if before & OPEN == 0 && before & GUARDS == 1 {
+            self.notify_drained(shard);
+        }
+    }
+
+    fn notify_drained(&self, shard: ShardId) {
+        // The receiver is gone once the node has stopped, and then nothing waits for a drain.
+        let _ = self.drained.send(shard);
+    }
+}
+
+/// A shared pointer to a table.
+pub(crate) trait TableRef: Clone + Deref<Target = ServingTable<Self::Word>> {
+    type Word: Word;
+
     /// Enters the shard for one request, if it is served here. The caller checks the lease afterwards.
     #[inline]
-    pub(crate) fn enter(self: &Arc<Self>, shard: ShardId) -> Option<Entry<W>> {
-        let cell = self.cells.get(shard.0 as usize)?;
+    fn enter(&self, shard: ShardId) -> Option<Entry<Self>> {
+        let cell = self.cell(shard)?;
         if cell.word.load(Ordering::Relaxed) & OPEN == 0 {
             return None;
         }
@@ -132,36 +171,21 @@ impl<W: Word> ServingTable<W> {
             epoch,
         })
     }
+}
 
-    fn exit(&self, shard: ShardId) {
-        let before = self.cells[shard.0 as usize]
-            .word
-            .fetch_sub(1, Ordering::AcqRel);
-        if before & OPEN == 0 && before & GUARDS == 1 {
-            self.notify_drained(shard);
-        }
-    }
-
-    fn notify_drained(&self, shard: ShardId) {
-        // The receiver is gone once the node has stopped, and then nothing waits for a drain.
-        let _ = self.drained.send(shard);
-    }
+impl<W: Word, T: Clone + Deref<Target = ServingTable<W>>> TableRef for T {
+    type Word = W;
 }
 
 /// One request in flight on a shard. The shard cannot drain until it is dropped.
-pub(crate) struct Entry<W: Word = AtomicU64> {
-    table: Arc<ServingTable<W>>,
+pub(crate) struct Entry<T: TableRef> {
+    pub(crate) table: T,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
 }
 
-impl<W: Word> Entry<W> {
-    pub(crate) fn table(&self) -> &Arc<ServingTable<W>> {
-        &self.table
-    }
-}
-
-impl<W: Word> Drop for Entry<W> {
+impl<T: TableRef> Drop for Entry<T> {
+    #[inline]
     fn drop(&mut self) {
         self.table.exit(self.shard);
     }
@@ -169,6 +193,8 @@ impl<W: Word> Drop for Entry<W> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     fn table() -> (Arc<ServingTable>, mpsc::UnboundedReceiver<ShardId>) {

@@ -4,6 +4,7 @@
 
 pub mod cordon;
 mod events;
+pub(crate) mod history;
 pub(crate) mod load;
 pub(crate) mod observe;
 pub mod orders;
@@ -20,8 +21,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
-use super::Node;
 use super::routing::{self, EXACT_CALLS_VERSION, relay};
+use super::{Node, moves};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::wire::{self, FrameError, StreamKind, decode, encode};
@@ -85,6 +86,7 @@ async fn try_serve(node: &Arc<Node>, from: &Peer, stream: Stream) -> Result<(), 
     match kind {
         StreamKind::Relay => Ok(Box::pin(relay::forward(node, from, &request, stream)).await?),
         StreamKind::Relayed => Box::pin(serve_relayed(node, from, &request, stream)).await,
+        StreamKind::Move => Box::pin(moves::serve(node, &request, stream)).await,
         _ => serve_requests(node, from, kind, request, stream).await,
     }
 }
@@ -153,9 +155,11 @@ async fn respond(
     // Boxed individually. Otherwise every request would move a future as large as the largest handler.
     let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
         // These long-lived streams are served above.
-        StreamKind::Raft | StreamKind::Extension | StreamKind::Relay | StreamKind::Relayed => {
-            Box::pin(ready(None))
-        }
+        StreamKind::Raft
+        | StreamKind::Extension
+        | StreamKind::Relay
+        | StreamKind::Relayed
+        | StreamKind::Move => Box::pin(ready(None)),
         StreamKind::Call => Box::pin(routing::serve(node, from, request)),
         StreamKind::Propose => Box::pin(proposals::serve(node, from.version, request)),
         StreamKind::Tags => Box::pin(ready(Some(tags::serve(node)))),
@@ -166,7 +170,7 @@ async fn respond(
         StreamKind::Status => Box::pin(ready(Some(status::serve(node, from.version)))),
         StreamKind::Clock => Box::pin(ready(Some(encode(&node.clock_reading())))),
         StreamKind::Map => Box::pin(ready(observe::serve_map(node, request))),
-        StreamKind::History => Box::pin(ready(Some(encode(&node.history.all())))),
+        StreamKind::History => Box::pin(ready(Some(history::serve(node, request, from.version)))),
         StreamKind::Order => Box::pin(orders::serve(node, from, request)),
         StreamKind::Leave => Box::pin(ready(Some(orders::leave(node)))),
         StreamKind::Events => Box::pin(events::serve(node, request)),

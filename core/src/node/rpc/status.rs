@@ -13,6 +13,7 @@ use crate::telemetry::status::{MemberStatus, NodeStatus, encode_for, read};
 use crate::types::events::Role;
 use crate::types::ids::{Instance, MemberKind, NodeId, PeerAddr};
 use crate::types::orders::Orders;
+use crate::types::tags::VERSION_TAG;
 use crate::wire::StreamKind;
 
 /// Timeout for another node's status.
@@ -95,6 +96,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         traffic: node.traffic.counts(),
         entities: node.entities.load().as_deref().cloned(),
         unhealthy: node.unhealthy.load().as_deref().cloned(),
+        app_versions: app_versions(&status),
         fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
         quorum_risk: status
             .quorum
@@ -111,6 +113,13 @@ pub(crate) fn counters(node: &Node) -> BTreeMap<&'static str, u64> {
     all.insert("datagrams dropped", transport.datagrams_dropped);
     all.insert("malformed packets", transport.malformed);
     all
+}
+
+fn app_versions(status: &Status) -> BTreeMap<NodeId, String> {
+    let members = status.members.iter();
+    let versions = members.filter_map(|(node, member)| Some((node, member.tags.get(VERSION_TAG)?)));
+    let versions = versions.map(|(node, version)| (node.clone(), version.to_owned()));
+    versions.collect()
 }
 
 fn endpoints(status: &Status) -> BTreeMap<String, BTreeMap<NodeId, String>> {

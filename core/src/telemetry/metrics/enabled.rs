@@ -57,7 +57,7 @@ pub(crate) struct Metrics {
     requests: [Counter; 3],
     request_seconds: Histogram,
     wait_seconds: Histogram,
-    phases: [Histogram; 3],
+    phases: [Histogram; 5],
     /// When the gauges were last sampled, in nanoseconds on the monotonic clock.
     sampled: AtomicU64,
 }
@@ -94,7 +94,7 @@ impl Metrics {
         let requests = ["done", "panicked", "cut_off"].map(
             |outcome| counter!("funk_requests_total", "node" => node.clone(), "outcome" => outcome),
         );
-        let phases = ["drain", "release", "acquire"].map(
+        let phases = ["drain", "release", "acquire", "prepare", "transfer"].map(
             |phase| histogram!("funk_hand_over_duration_seconds", "node" => node.clone(), "phase" => phase),
         );
         Self {

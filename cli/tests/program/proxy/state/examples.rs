@@ -93,6 +93,71 @@ fn the_javascript_example_keeps_carts_across_a_restart_until_they_expire() {
     );
 }
 
+#[test]
+fn the_python_example_keeps_its_memory_through_a_rollout() {
+    let scratch = Scratch::new("rollout-python");
+    let addrs: [String; 2] = free();
+    let start = |at: usize, version: &str| {
+        let example = Example::start("python3", "python/rooms.py", &["100000", "0.05"])?;
+        let arguments = format!(
+            "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 4 --failover 3 --app-version {version} \
+             --acquire /acquire --release /release --prepare /prepare --export /export --import /import",
+            addrs[at],
+            addrs[0],
+            1 - at
+        );
+        Some((example.proxy(&scratch, &[], &arguments), example))
+    };
+    let visit_all = |http: &str, expected: &str| {
+        for room in 0..20 {
+            let response = send(http, &format!("POST /rooms/{room}"), "", b"").read();
+            assert_eq!(response.text(), expected, "room {room}");
+        }
+    };
+    let Some(((mut old, old_http), _old_program)) = start(0, "v1") else {
+        return;
+    };
+    old.event("shards_gained");
+    visit_all(&old_http, "1");
+    for hook in ["prepare", "export", "import"] {
+        assert_eq!(
+            send(&old_http, &format!("POST /{hook}"), "", b"")
+                .read()
+                .status(),
+            403
+        );
+    }
+    let ((mut new, new_http), _new_program) = start(1, "v2").unwrap();
+    let status = || {
+        scratch
+            .funk(&["status", "--json", "--connect", &addrs[0]])
+            .json()
+            .remove(0)
+    };
+    let status = until(status, |status| status["members"][1]["worker"].is_number());
+    assert_eq!(
+        (
+            &status["members"][1]["shards"],
+            &status["app_versions"]["n1"]
+        ),
+        (&0.into(), &"v2".into())
+    );
+    visit_all(&new_http, "2");
+
+    old.signal("TERM");
+    new.event("shards_gained");
+    visit_all(&new_http, "3");
+    let history = scratch
+        .funk(&["ctl", "history", "--connect", &addrs[1]])
+        .succeeds();
+    for part in [
+        r#"n0 leaves (rollout: 1 on "v1", 1 on "v2")"#,
+        "prepared in ",
+    ] {
+        assert!(history.contains(part), "{history}");
+    }
+}
+
 /// Retries through one node after another until the status is 200.
 fn retry(addresses: &Mutex<[String; 3]>, first: u64, request: &str, headers: &str) -> Message {
     let (mut attempt, mut response) = (first as usize, None);

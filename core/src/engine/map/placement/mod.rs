@@ -23,6 +23,7 @@ pub(crate) mod avoid;
 mod even;
 mod exact;
 pub(crate) mod relief;
+pub(crate) mod rollout;
 mod shares;
 mod steps;
 #[cfg(test)]

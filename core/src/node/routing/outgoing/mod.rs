@@ -207,6 +207,7 @@ pub(super) async fn call_for(
     request: Request,
     caller: Caller,
 ) -> (Result<Answer, CallError>, CallStats) {
+    node.usage.record();
     let now = node.environment.now();
     let mut progress = Progress::new(now);
     if let Err(error) = request.check_size() {

@@ -73,6 +73,7 @@ pub(crate) async fn propose(
             max: MAX_APP_ENTRY_BYTES,
         });
     }
+    node.usage.record();
     let Ok(_permit) = node.proposals.try_acquire() else {
         return Err(ProposeError::Overloaded);
     };

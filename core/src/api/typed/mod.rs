@@ -39,26 +39,28 @@
 //!
 //! Errors of your own are typed, too: let the reply be a `Result`.
 
+mod ask;
+mod moves;
+
 use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::IntoFuture;
-use std::marker::PhantomData;
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::Client;
 use super::cluster::Cluster;
 use super::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 use crate::transport::BoxFuture;
-use crate::types::call::{CallError, Request};
 use crate::types::ids::{Epoch, ShardId};
+use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard};
 use crate::wire::decode;
+
+pub use ask::{Ask, AskError};
+pub use moves::Arrival;
 
 /// How many shards are opened or closed concurrently. Requests wait for all shards that move together, and each shard usually
 /// waits for a disk or a database.
@@ -92,7 +94,12 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
 /// the state a `tokio::sync::Mutex` and lock it for the whole handler. See also [`Service`](Service#concurrency).
 /// Entities (the crate `funk-state`) handle one message at a time for each key, and are durable.
 ///
-/// Up to 32 shards that move together are opened or closed concurrently.
+/// Up to 32 shards that move together are prepared, opened or closed concurrently.
+///
+/// # Planned moves
+///
+/// When a node joins or leaves, the next owner can [`prepare`](Self::prepare) a shard while it is still served, and
+/// [`Typed::transfers_state`] sends the state along. [`open_with`](Self::open_with) gets the results.
 #[doc(alias("actor", "entity"))]
 pub trait Keeper: Send + Sync + 'static {
     /// The state of one shard.
@@ -117,6 +124,54 @@ pub trait Keeper: Send + Sync + 'static {
     /// Whether this node should have shards: see [`Service::ready`].
     fn ready(&self) -> impl Future<Output = bool> + Send {
         async { true }
+    }
+
+    /// Whether planned moves to this node wait for [`prepare`](Self::prepare).
+    fn prepares(&self) -> bool {
+        false
+    }
+
+    /// Gets ready for a shard that another node still serves: see [`Service::prepare`]. It may build a state in advance, which
+    /// [`open_with`](Self::open_with) has to bring up to date.
+    ///
+    /// # Errors
+    ///
+    /// An error is logged, and the shard moves anyway.
+    fn prepare(
+        &self,
+        shard: ShardId,
+    ) -> impl Future<Output = Result<Option<Self::State>, AcquireError>> + Send {
+        let _ = shard;
+        async { Ok(None) }
+    }
+
+    /// Takes back what [`prepare`](Self::prepare) has returned, because the shard will not come. Drops it by default.
+    fn cancel_prepare(
+        &self,
+        shard: ShardId,
+        prepared: Option<Self::State>,
+    ) -> impl Future<Output = ()> + Send {
+        let _ = (shard, prepared);
+        async {}
+    }
+
+    /// Makes the state of a shard from what was prepared or transferred. By default it takes the [current](Arrival::current)
+    /// state if there is one, and otherwise calls [`open`](Self::open). Override it to use a state that may be stale.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Self::open).
+    fn open_with(
+        &self,
+        shard: OwnedShard,
+        arrival: Arrival<Self::State>,
+    ) -> impl Future<Output = Result<Self::State, AcquireError>> + Send {
+        async move {
+            match arrival.current {
+                Some(state) => Ok(state),
+                None => self.open(shard).await,
+            }
+        }
     }
 }
 
@@ -153,6 +208,9 @@ pub struct Typed<K: Keeper> {
     handlers: BTreeMap<&'static str, Handler<K>>,
     /// Each with the epoch for which it was opened: a state left over from an earlier epoch is stale.
     states: RwLock<BTreeMap<ShardId, (Epoch, SharedState<K>)>>,
+    /// Set if the state is transferred.
+    codec: Option<moves::Codec<K::State>>,
+    prepared: Mutex<BTreeMap<ShardId, moves::Prepared<K::State>>>,
 }
 
 impl<K: Keeper> fmt::Debug for Typed<K> {
@@ -169,6 +227,8 @@ impl<K: Keeper> Typed<K> {
             keeper: Arc::new(keeper),
             handlers: BTreeMap::new(),
             states: RwLock::default(),
+            codec: None,
+            prepared: Mutex::default(),
         }
     }
 
@@ -215,11 +275,14 @@ impl<K: Keeper> Typed<K> {
         self
     }
 
-    async fn open(&self, owned: OwnedShard) -> Result<(), AcquireError> {
+    async fn open(&self, gained: GainedShard) -> Result<(), AcquireError> {
+        let owned = gained.owned;
         // The hook runs again for shards that it has made ready, if others failed.
         if self.state(owned.shard, owned.epoch).is_none() {
-            let state = Arc::new(self.keeper.open(owned).await?);
+            let arrival = self.arrival(gained).await;
+            let state = Arc::new(self.keeper.open_with(owned, arrival).await?);
             self.states().insert(owned.shard, (owned.epoch, state));
+            self.prepared().remove(&owned.shard);
         }
         Ok(())
     }
@@ -259,18 +322,15 @@ impl<K: Keeper> Service for Typed<K> {
         (handler.run)(self.keeper.clone(), state, request).await
     }
 
-    async fn acquire(&self, _: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
-        let mut opened = stream::iter(shards)
-            .map(|owned| async move { (owned.shard, self.open(owned).await) })
-            .buffer_unordered(MAX_CONCURRENT_SHARDS);
-        let mut failed: Option<AcquireError> = None;
-        while let Some((shard, outcome)) = opened.next().await {
-            if let Err(error) = outcome {
-                let failed = failed.get_or_insert(AcquireError::from(error.reason));
-                failed.shards.push(shard);
-            }
-        }
-        failed.map_or(Ok(()), Err)
+    async fn acquire(&self, cluster: Cluster, shards: Vec<OwnedShard>) -> Result<(), AcquireError> {
+        let shards = shards.into_iter().map(GainedShard::from).collect();
+        self.acquire_with(cluster, shards).await
+    }
+
+    async fn acquire_with(&self, _: Cluster, shards: Vec<GainedShard>) -> Result<(), AcquireError> {
+        let open =
+            |gained: GainedShard| async move { (gained.owned.shard, self.open(gained).await) };
+        for_all(shards.into_iter().map(open)).await
     }
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
@@ -282,156 +342,52 @@ impl<K: Keeper> Service for Typed<K> {
     async fn ready(&self) -> bool {
         self.keeper.ready().await
     }
+
+    fn prepares(&self) -> bool {
+        self.keeper.prepares()
+    }
+
+    fn transfers(&self) -> bool {
+        self.codec.is_some()
+    }
+
+    async fn prepare(&self, _: Cluster, shards: Vec<IncomingShard>) -> Result<(), AcquireError> {
+        let prepare = |incoming: IncomingShard| async move {
+            (incoming.shard, self.prepare_shard(incoming).await)
+        };
+        for_all(shards.into_iter().map(prepare)).await
+    }
+
+    async fn cancel_prepare(&self, _: Cluster, shards: Vec<ShardId>) {
+        stream::iter(shards)
+            .for_each_concurrent(MAX_CONCURRENT_SHARDS, |shard| self.cancel_shard(shard))
+            .await;
+    }
+
+    async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
+        self.export_shard(request)
+    }
 }
 
-/// Why a message has no reply.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum AskError {
-    /// The call failed.
-    #[error(transparent)]
-    Call(CallError),
-    /// The message failed to serialize. Nothing was sent.
-    #[error("the message cannot be sent: {0}")]
-    Unsendable(String),
-    /// The owner does not know this message type, or encodes it differently. Check that all nodes run the same program.
-    #[error("the owner and this program disagree on the message type: {0}")]
-    NotUnderstood(String),
-}
-
-impl AskError {
-    /// Whether the message may have been handled: see [`CallError::may_be_executed`].
-    pub fn may_be_executed(&self) -> bool {
-        match self {
-            Self::Call(error) => error.may_be_executed(),
-            Self::Unsendable(_) => false,
-            Self::NotUnderstood(_) => true,
+/// Runs a step for each shard. The error names all that failed, and has the first one's reason.
+async fn for_all<F>(steps: impl Iterator<Item = F>) -> Result<(), AcquireError>
+where
+    F: Future<Output = (ShardId, Result<(), AcquireError>)>,
+{
+    let mut outcomes = stream::iter(steps).buffer_unordered(MAX_CONCURRENT_SHARDS);
+    let mut failed: Option<AcquireError> = None;
+    while let Some((shard, outcome)) = outcomes.next().await {
+        if let Err(error) = outcome {
+            let failed = failed.get_or_insert(AcquireError::from(error.reason));
+            failed.shards.push(shard);
         }
     }
-
-    /// Whether the message was certainly not handled, and may succeed later: see [`CallError::is_retryable`].
-    pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Call(error) if error.is_retryable())
-    }
-
-    /// The same as [`is_retryable`](Self::is_retryable): see [`CallError::is_not_executed`].
-    pub fn is_not_executed(&self) -> bool {
-        self.is_retryable()
-    }
+    failed.map_or(Ok(()), Err)
 }
 
 /// A user's `Serialize` implementation may fail.
 fn encoded(content: &impl Serialize) -> postcard::Result<Bytes> {
     postcard::to_stdvec(content).map(Bytes::from)
-}
-
-enum Sender {
-    Cluster(Cluster),
-    Client(Client),
-}
-
-/// A message that is sent when this is awaited. Created by [`Cluster::ask`] and [`Client::ask`].
-///
-/// # Errors
-///
-/// Awaiting it fails with an [`AskError`]; [`AskError::may_be_executed`] tells whether the message may have been handled.
-///
-/// # Cancel safety
-///
-/// Not cancel safe, like [`Cluster::call`]: if the future is dropped, the message may still be handled until its deadline.
-#[must_use = "nothing is sent before this is awaited"]
-pub struct Ask<M> {
-    sender: Sender,
-    request: Request,
-    /// Why it cannot be sent.
-    unsendable: Option<String>,
-    message: PhantomData<fn(M)>,
-}
-
-impl<M> fmt::Debug for Ask<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ask({:?})", self.request)
-    }
-}
-
-impl<M: Message> Ask<M> {
-    fn new(sender: Sender, key: Bytes, message: &M) -> Self {
-        let (body, unsendable) = match encoded(&(M::name(), message)) {
-            Ok(body) => (body, None),
-            Err(error) => (Bytes::new(), Some(error.to_string())),
-        };
-        Self {
-            sender,
-            request: Request::key(key, body),
-            unsendable,
-            message: PhantomData,
-        }
-    }
-
-    /// Sets which service is called: see [`Request::service`].
-    pub fn service(mut self, name: &str) -> Self {
-        self.request = self.request.service(name);
-        self
-    }
-
-    /// Sets how long to wait for the reply: see [`Request::deadline`].
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.request = self.request.deadline(deadline);
-        self
-    }
-
-    /// Declares that handling the message twice does no harm: see [`Request::idempotent`].
-    pub fn idempotent(mut self) -> Self {
-        self.request = self.request.idempotent();
-        self
-    }
-
-    /// Attaches a name and a value: see [`Request::metadata`].
-    pub fn metadata(mut self, name: &str, value: impl Into<Bytes>) -> Self {
-        self.request = self.request.metadata(name, value);
-        self
-    }
-}
-
-impl<M: Message> IntoFuture for Ask<M> {
-    type Output = Result<M::Reply, AskError>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            if let Some(reason) = self.unsendable {
-                return Err(AskError::Unsendable(reason));
-            }
-            let request = self.request;
-            let answer = match self.sender {
-                Sender::Cluster(cluster) => cluster.call(request).await,
-                Sender::Client(client) => client.call(request).await,
-            };
-            let answer = answer.map_err(|error| match error {
-                CallError::Service(reason) => {
-                    AskError::NotUnderstood(String::from_utf8_lossy(&reason).into_owned())
-                }
-                error => AskError::Call(error),
-            })?;
-            decode(&answer.body).ok_or_else(|| {
-                AskError::NotUnderstood(format!("the reply to {} cannot be read", M::name()))
-            })
-        })
-    }
-}
-
-impl Cluster {
-    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed), and [`Ask`] for errors and cancel safety.
-    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        Ask::new(Sender::Cluster(self.clone()), key.into(), &message)
-    }
-}
-
-impl Client {
-    /// Sends a typed message to the owner of a key. See [`typed`](crate::typed), and [`Ask`] for errors and cancel safety.
-    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        Ask::new(Sender::Client(self.clone()), key.into(), &message)
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,272 @@
+//! The program's hooks for planned moves: `--prepare`, `--export` and `--import`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::{Buf, BufMut, Bytes};
+use clap::Args;
+use funk::limits::MAX_EXPORT_BYTES;
+use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
+use funk::{Epoch, OwnedShard, ShardId};
+use funk_http::{EPOCH, SHARD};
+use futures_util::{StreamExt, stream};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use serde_json::json;
+
+use super::acquired::list;
+use super::client::{parse_hook, parse_path};
+use super::upstream::Upstream;
+
+/// Says what a body of state is: `bulk`, `changes` or `whole`.
+const PART: HeaderName = HeaderName::from_static("funk-part");
+/// Identifies a bulk to the process that exported it.
+const MARK: HeaderName = HeaderName::from_static("funk-mark");
+/// Below the five connections that Python's servers let wait by default.
+const MAX_CONCURRENT_IMPORTS: usize = 4;
+/// What `--prepare` gets in place of a token. Every store that checks tokens rejects it.
+const NO_TOKEN: Epoch = Epoch(0);
+
+/// How the program takes part in planned moves.
+#[derive(Args, Clone, Debug)]
+pub(super) struct MoveArgs {
+    /// Path of the program to which shards are posted while another node still serves them, or grpc:/SERVICE/METHOD. Their move
+    /// waits for the response, up to --prepare-timeout
+    #[arg(long, value_name = "PATH", value_parser = parse_hook)]
+    pub(super) prepare: Option<String>,
+    /// Path of the program that responds with a shard's state, which goes to its next owner
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires_all = ["import", "acquire"])]
+    pub(super) export: Option<String>,
+    /// Path of the program to which that state is posted
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "export")]
+    pub(super) import: Option<String>,
+}
+
+pub(super) struct Moves {
+    pub(super) hooks: MoveArgs,
+    program: Upstream,
+    /// Which process has imported the bulk of each shard.
+    bulks: Mutex<BTreeMap<ShardId, u64>>,
+    /// Which process has imported the final state of each shard, for which epoch. `--acquire` may be repeated, but an import must not.
+    imported: Mutex<BTreeMap<ShardId, (Epoch, u64)>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn without_token(shard: ShardId) -> OwnedShard {
+    OwnedShard {
+        shard,
+        epoch: NO_TOKEN,
+    }
+}
+
+impl Moves {
+    pub(super) fn new(hooks: MoveArgs, program: Upstream) -> Self {
+        Self {
+            hooks,
+            program,
+            bulks: Mutex::default(),
+            imported: Mutex::default(),
+        }
+    }
+
+    /// Imports the bulks, and then posts the shards to `--prepare`.
+    pub(super) async fn prepare(&self, shards: Vec<IncomingShard>) -> Result<(), String> {
+        let listed: Vec<_> = shards
+            .iter()
+            .map(|incoming| without_token(incoming.shard))
+            .collect();
+        let import = |incoming: IncomingShard| async move {
+            let Some(bulk) = incoming.bulk else {
+                return Ok(());
+            };
+            let process = self
+                .import(without_token(incoming.shard), "bulk", bulk)
+                .await?;
+            lock(&self.bulks).insert(incoming.shard, process);
+            Ok(())
+        };
+        let imports = stream::iter(shards)
+            .map(import)
+            .buffer_unordered(MAX_CONCURRENT_IMPORTS);
+        let imported: Vec<Result<(), String>> = imports.collect().await;
+        if let Some(hook) = &self.hooks.prepare {
+            self.program.ask(hook, Some(list(&listed))).await?;
+        }
+        imported.into_iter().collect()
+    }
+
+    /// A program that does not know of cancellations sees an empty list.
+    pub(super) async fn cancel(&self, shards: &[ShardId]) -> Result<(), String> {
+        self.forget(shards.iter().copied());
+        let Some(hook) = &self.hooks.prepare else {
+            return Ok(());
+        };
+        let cancelled: Vec<_> = shards
+            .iter()
+            .map(|shard| json!({"shard": shard.0}))
+            .collect();
+        let body = json!({"shards": [], "cancelled": cancelled});
+        self.program.ask(hook, Some(body.to_string())).await
+    }
+
+    pub(super) fn forget(&self, shards: impl Iterator<Item = ShardId>) {
+        for shard in shards {
+            lock(&self.bulks).remove(&shard);
+            lock(&self.imported).remove(&shard);
+        }
+    }
+
+    pub(super) async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, String> {
+        let Some(hook) = &self.hooks.export else {
+            return Ok(None);
+        };
+        let process = self.process()?;
+        // A mark means nothing to a later process.
+        let since = request
+            .since
+            .and_then(|mut mark| (mark.try_get_u64() == Ok(process)).then_some(mark));
+        let body = json!({
+            "shard": request.owned.shard.0,
+            "epoch": request.owned.epoch.0,
+            "final": request.is_final,
+            "since": since.as_deref().map(String::from_utf8_lossy),
+        });
+        let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+        // One byte more, so that the library sees and reports a state that is too large.
+        let posted = self.post(
+            hook,
+            process,
+            HeaderMap::from_iter(headers),
+            body.to_string().into(),
+            MAX_EXPORT_BYTES + 1,
+        );
+        let (head, state) = posted.await?.into_parts();
+        let exported = match head.headers.get(PART).is_some_and(|part| part == "changes") {
+            _ if head.status == StatusCode::NO_CONTENT => return Ok(None),
+            true if since.is_none() => {
+                return Err(format!(
+                    "{hook} responded with changes, but `since` was null"
+                ));
+            }
+            true => Exported::changes(state),
+            false => Exported::whole(state),
+        };
+        Ok(Some(match head.headers.get(MARK) {
+            Some(own) => {
+                let mut mark = process.to_be_bytes().to_vec();
+                mark.put_slice(own.as_bytes());
+                exported.with_mark(mark)
+            }
+            None => exported,
+        }))
+    }
+
+    /// Imports the final states. Returns the shards whose current state the running process has.
+    pub(super) async fn import_final(&self, shards: &[GainedShard]) -> BTreeSet<ShardId> {
+        let imports = stream::iter(shards.to_vec()).map(|gained| self.import_once(gained));
+        let results: Vec<_> = imports
+            .buffer_unordered(MAX_CONCURRENT_IMPORTS)
+            .collect()
+            .await;
+        let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+        if let Some(error) = failures.first() {
+            tracing::warn!(
+                error,
+                shards = failures.len(),
+                "the program gets shards without their state"
+            );
+        }
+        let process = self.process().ok();
+        let owned = shards.iter().map(|gained| gained.owned);
+        let current =
+            owned.filter(|owned| process.is_some_and(|process| self.has_imported(*owned, process)));
+        current.map(|owned| owned.shard).collect()
+    }
+
+    fn has_imported(&self, owned: OwnedShard, process: u64) -> bool {
+        lock(&self.imported).get(&owned.shard) == Some(&(owned.epoch, process))
+    }
+
+    async fn import_once(
+        &self,
+        GainedShard { owned, state, .. }: GainedShard,
+    ) -> Result<(), String> {
+        let (part, state) = match state {
+            Transferred::Whole(state) => ("whole", state),
+            Transferred::Changes(state) => ("changes", state),
+            _ => return Ok(()),
+        };
+        let process = self.process()?;
+        if self.has_imported(owned, process) {
+            return Ok(());
+        }
+        // Removed first: after an import that fails, the bulk may hold some of the changes.
+        if lock(&self.bulks).remove(&owned.shard) != Some(process) && part == "changes" {
+            return Err("it has lost the bulk that the changes refer to".to_owned());
+        }
+        if self.import(owned, part, state).await? == process {
+            lock(&self.imported).insert(owned.shard, (owned.epoch, process));
+        }
+        Ok(())
+    }
+
+    /// Returns the process that has accepted the state.
+    async fn import(
+        &self,
+        owned: OwnedShard,
+        part: &'static str,
+        state: Bytes,
+    ) -> Result<u64, String> {
+        let hook = self.hooks.import.as_ref().ok_or("there is no --import")?;
+        let headers = HeaderMap::from_iter([
+            (
+                CONTENT_TYPE,
+                HeaderValue::from_static("application/octet-stream"),
+            ),
+            (SHARD, owned.shard.0.into()),
+            (EPOCH, owned.epoch.0.into()),
+            (PART, HeaderValue::from_static(part)),
+        ]);
+        let process = self.process()?;
+        self.post(hook, process, headers, state, 0).await?;
+        Ok(process)
+    }
+
+    fn process(&self) -> Result<u64, String> {
+        let generation = self.program.acquired.generation();
+        generation.ok_or_else(|| "the program has restarted".to_owned())
+    }
+
+    /// Fails unless `process` has responded. A program that hangs must not delay the move of its shards.
+    async fn post(
+        &self,
+        hook: &str,
+        process: u64,
+        headers: HeaderMap,
+        body: Bytes,
+        max_kept: usize,
+    ) -> Result<Response<Vec<u8>>, String> {
+        let post = async {
+            let mut connection = self
+                .program
+                .open(hook)
+                .await
+                .map_err(|error| error.to_string())?;
+            connection.post(headers, body, max_kept).await
+        };
+        let response = tokio::select! {
+            biased;
+            () = self.program.health.hangs() => Err("it hangs".to_owned()),
+            response = post => response,
+        };
+        let response =
+            response.map_err(|reason| format!("the program at {}: {reason}", self.program))?;
+        match self.process()? == process {
+            true => Ok(response),
+            false => Err("the program has restarted".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Planned moves of a [`Keeper`]'s state. The final export holds only the chunks that differ from the bulk.
+
+use std::collections::BTreeMap;
+use std::sync::{MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Keeper, Typed};
+use crate::api::service::{AcquireError, ServiceError};
+use crate::runtime::Environment;
+use crate::types::chunks;
+use crate::types::ids::ShardId;
+use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
+
+/// What a node has of a shard's state when it gains the shard: see [`Keeper::open_with`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Arrival<S> {
+    /// The state as the immediately preceding owner left it after its last message. Needs [`Typed::transfers_state`].
+    pub current: Option<S>,
+    /// Without a current state: an older copy, if one was transferred. It lacks any later change.
+    pub stale: Option<S>,
+    /// What [`Keeper::prepare`] has returned. It lacks any later change.
+    pub prepared: Option<S>,
+}
+
+pub(super) struct Codec<S> {
+    encode: fn(&S) -> Result<Vec<u8>, rmp_serde::encode::Error>,
+    decode: fn(&[u8]) -> Result<S, rmp_serde::decode::Error>,
+}
+
+/// A shard between `prepare` and its opening.
+pub(super) struct Prepared<S> {
+    bulk: Option<Bytes>,
+    state: Option<S>,
+}
+
+impl<K: Keeper> Typed<K> {
+    /// Sends each shard's state straight to its next owner when a node joins or leaves, so that [`Keeper::open`] is needed only after
+    /// a failure. Most of it is sent while the shard is still served.
+    ///
+    /// The format is MessagePack with field names, so a new version of the program can drop fields, and add some with
+    /// `#[serde(default)]`. State that cannot be decoded is logged and counts as missing.
+    pub fn transfers_state(mut self) -> Self
+    where
+        K::State: Serialize + DeserializeOwned,
+    {
+        self.codec = Some(Codec {
+            encode: |state| rmp_serde::to_vec_named(state),
+            decode: |bytes| rmp_serde::from_slice(bytes),
+        });
+        self
+    }
+
+    pub(super) fn prepared(&self) -> MutexGuard<'_, BTreeMap<ShardId, Prepared<K::State>>> {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn prepare_shard(&self, incoming: IncomingShard) -> Result<(), AcquireError> {
+        let IncomingShard { shard, bulk, .. } = incoming;
+        let prepared = Prepared { bulk, state: None };
+        self.prepared().insert(shard, prepared);
+        if self.keeper.prepares() {
+            let state = self.keeper.prepare(shard).await?;
+            self.prepared().entry(shard).and_modify(|p| p.state = state);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn cancel_shard(&self, shard: ShardId) {
+        let prepared = self.prepared().remove(&shard);
+        if let Some(prepared) = prepared.filter(|_| self.keeper.prepares()) {
+            self.keeper.cancel_prepare(shard, prepared.state).await;
+        }
+    }
+
+    pub(super) fn export_shard(
+        &self,
+        request: ExportRequest,
+    ) -> Result<Option<Exported>, ServiceError> {
+        let state = self.state(request.owned.shard, request.owned.epoch);
+        let Some((codec, state)) = self.codec.as_ref().zip(state) else {
+            return Ok(None);
+        };
+        let bytes = (codec.encode)(&state).map_err(|error| error.to_string())?;
+        if !request.is_final {
+            let signature = chunks::signature(&bytes, Environment::current().next_seed());
+            return Ok(Some(Exported::whole(bytes).with_mark(signature)));
+        }
+        let changes = request
+            .since
+            .and_then(|mark| chunks::difference(&mark, &bytes));
+        Ok(Some(
+            changes.map_or_else(|| Exported::whole(bytes), Exported::changes),
+        ))
+    }
+
+    /// The bulk stays, in case the opening fails and is repeated.
+    pub(super) async fn arrival(&self, gained: GainedShard) -> Arrival<K::State> {
+        let shard = gained.owned.shard;
+        let (bulk, prepared) = match self.prepared().get_mut(&shard) {
+            Some(prepared) => (prepared.bulk.clone(), prepared.state.take()),
+            None => (None, None),
+        };
+        if gained.state != Transferred::Missing {
+            // Decoding many shards must not keep this thread from requests.
+            tokio::task::yield_now().await;
+        }
+        let decode = |bytes: &[u8]| {
+            let state = (self.codec.as_ref()?.decode)(bytes);
+            let log = |error| tracing::warn!(%shard, %error, "the transferred state of a shard cannot be decoded");
+            state.map_err(log).ok()
+        };
+        let current = match (gained.state, &bulk) {
+            (Transferred::Whole(bytes), _) => decode(&bytes),
+            (Transferred::Changes(changes), Some(bulk)) => {
+                chunks::patch(bulk, &changes).and_then(|bytes| decode(&bytes))
+            }
+            _ => None,
+        };
+        let stale = bulk.filter(|_| current.is_none());
+        Arrival {
+            current,
+            stale: stale.and_then(|bulk| decode(&bulk)),
+            prepared,
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Rule L9: a cluster that is not used lengthens its timeouts.
+
+use std::time::Duration;
+
+use super::Engine;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::time::Time;
+
+/// How long a node must have been unused.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
+/// From this protocol version on, the lowest bit of the latency in a pong says whether its sender is idle.
+const IDLE_SINCE_VERSION: u8 = 4;
+
+pub(super) fn reports_idle(latency: Duration) -> bool {
+    latency.subsec_nanos() & 1 == 1
+}
+
+impl Engine {
+    /// Tells the engine whether the node has been used since the last call. Without these calls it is never idle.
+    pub(crate) fn observe_usage(&mut self, now: Time, is_used: bool) {
+        let is_used = is_used && !mutated(Mutant::IdleDespiteUse);
+        self.unused_since = self.unused_since.or(Some(now)).filter(|_| !is_used);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.config.settings.timing.adaptive
+            && self.cluster_version() >= IDLE_SINCE_VERSION
+            && self
+                .unused_since
+                .is_some_and(|since| self.now >= since + IDLE_AFTER)
+    }
+
+    /// Whether this node leads, and it and all followers are idle.
+    pub(super) fn leads_idle_cluster(&self) -> bool {
+        let dead_after = self.config.settings.timing.dead_after;
+        let leader = self.leader_state.as_ref().filter(|_| self.is_idle());
+        leader.is_some_and(|leader| {
+            leader.latencies(self.now, dead_after).all(reports_idle)
+                || mutated(Mutant::IdleLeaderDecidesAlone)
+        })
+    }
+
+    /// The latency for a pong.
+    pub(super) fn reported_latency(&self) -> Duration {
+        let latency = self.slowness();
+        Duration::new(
+            latency.as_secs(),
+            latency.subsec_nanos() & !1 | u32::from(self.is_idle()),
+        )
+    }
+}
