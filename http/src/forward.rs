@@ -25,6 +25,7 @@ use crate::layer::Shared;
 use crate::outcome::{Failure, is_grpc, sign};
 use crate::proxy::Interim;
 use crate::signal::{self, Signal};
+use crate::streams::Protocol;
 use crate::trace::trace_of;
 use crate::tunnel::{BodySender, accept_bodies, accept_upgrade};
 
@@ -346,8 +347,16 @@ impl Forward<'_> {
                 if inner.status() == StatusCode::SWITCHING_PROTOCOLS
                     && let Some(outer) = outer
                 {
+                    let streams = &self.shared.streams;
+                    let is_websocket = Protocol::of(&inner, false) == Some(Protocol::WebSocket);
                     let inner = hyper::upgrade::on(&mut inner);
-                    environment.spawn(splice(outer, inner));
+                    // The owner closes its own when the shard moves.
+                    if is_websocket && streams.is_managed && answer.owner != *self.cluster.node_id()
+                    {
+                        environment.spawn(streams.clone().forward_websocket(outer, inner));
+                    } else {
+                        environment.spawn(splice(outer, inner));
+                    }
                 }
                 response = inner.map(boxed);
             }

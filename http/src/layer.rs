@@ -205,7 +205,7 @@ pub(crate) struct Shared {
     deadline: Duration,
     identify: Option<Arc<Identify>>,
     pub(crate) exchanges: Arc<Exchanges>,
-    streams: Arc<Streams>,
+    pub(crate) streams: Arc<Streams>,
     pub(crate) tries_next_owner: bool,
     pub(crate) buffers: Buffers,
     pub(crate) lasting: Lasting,

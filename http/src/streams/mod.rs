@@ -2,6 +2,7 @@
 
 mod alarm;
 pub(crate) mod credit;
+mod forwarded;
 mod gate;
 mod guarded_work;
 mod response;
@@ -15,7 +16,8 @@ use std::time::Duration;
 use funk::extension::Watched;
 use funk::runtime::Environment;
 use funk::time::Time;
-use funk::{Cluster, NodeId};
+use funk::{Cluster, NodeId, NodeState};
+use futures_util::future::{BoxFuture, FutureExt, Shared};
 use http::HeaderMap;
 use http::header::ACCEPT;
 
@@ -46,7 +48,9 @@ pub(crate) struct Streams {
     node: Watched,
     pub(crate) environment: Environment,
     /// See [`ShardLayer::manage_streams`](crate::ShardLayer::manage_streams).
-    is_managed: bool,
+    pub(crate) is_managed: bool,
+    /// Completes when the node begins to leave, or has stopped.
+    leaving: Shared<BoxFuture<'static, ()>>,
     alarm: Mutex<Alarm>,
     /// When the next client may learn that its stream has ended.
     next_close: Mutex<Time>,
@@ -57,7 +61,16 @@ pub(crate) struct Streams {
 
 impl Streams {
     pub(crate) fn new(cluster: &Cluster, is_managed: bool) -> Arc<Self> {
+        let (node, mut events) = (cluster.watch(), cluster.events());
+        let leaving = async move {
+            let stays = || {
+                node.upgrade()
+                    .is_some_and(|cluster| cluster.state() != NodeState::Stopping)
+            };
+            while stays() && events.next().await.is_some() {}
+        };
         Arc::new(Self {
+            leaving: leaving.boxed().shared(),
             node: cluster.watch(),
             environment: cluster.environment().clone(),
             is_managed,

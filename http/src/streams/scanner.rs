@@ -127,6 +127,11 @@ impl Scanner {
         Self::new(Format::Head(0))
     }
 
+    /// For one direction of a WebSocket, from its first frame on.
+    pub(crate) fn frames_of_websocket() -> Self {
+        Self::new(Format::WebSocket(Prefixed::default()))
+    }
+
     /// For the body of a gRPC request or response.
     pub fn grpc() -> Self {
         Self::new(Format::Grpc(Prefixed::default()))

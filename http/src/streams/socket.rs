@@ -1,5 +1,5 @@
 //! The owner's end of a connection that changes its protocol. It holds the shard. If it is a managed WebSocket, both sides get a
-//! close frame when the shard moves.
+//! close frame when the shard moves, and [likewise](super::forwarded) when the node that forwards it leaves.
 
 use std::io;
 use std::pin::Pin;
@@ -49,8 +49,9 @@ impl Protocol {
     }
 }
 
-struct Connection {
-    /// Always there until this is dropped.
+/// The stream to the client, with the position of each direction.
+pub(super) struct Connection {
+    /// Always there until this is closed.
     stream: Option<Stream>,
     streams: Arc<Streams>,
     protocol: Arc<OnceLock<Protocol>>,
@@ -64,15 +65,33 @@ struct Connection {
 }
 
 impl Connection {
-    fn stream(&mut self) -> &mut Stream {
-        self.stream.as_mut().expect("only `drop` takes it")
+    /// `scanner` is the position at which both directions start.
+    pub(super) fn new(
+        stream: Stream,
+        protocol: Arc<OnceLock<Protocol>>,
+        scanner: Scanner,
+        streams: &Arc<Streams>,
+    ) -> Self {
+        Self {
+            stream: Some(stream),
+            streams: streams.clone(),
+            protocol,
+            from_client: scanner,
+            to_client: scanner,
+            unread_close: CLOSE_TO_APPLICATION,
+            is_interrupted: false,
+        }
+    }
+
+    pub(super) fn stream(&mut self) -> &mut Stream {
+        self.stream.as_mut().expect("only closing takes it")
     }
 
     fn has_frames(&self) -> bool {
         self.protocol.get() == Some(&Protocol::WebSocket) && self.to_client.is_past_head()
     }
 
-    fn poll_read(
+    pub(super) fn poll_read(
         &mut self,
         is_closing: bool,
         cx: &mut Context<'_>,
@@ -109,7 +128,7 @@ impl Connection {
         stops
     }
 
-    fn poll_write(
+    pub(super) fn poll_write(
         &mut self,
         is_closing: bool,
         cx: &mut Context<'_>,
@@ -131,6 +150,34 @@ impl Connection {
         }
         Poll::Ready(Ok(written))
     }
+
+    pub(super) fn poll_shutdown(
+        &mut self,
+        is_closing: bool,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.stops_writing(is_closing) {
+            true => Poll::Ready(Ok(())),
+            false => Pin::new(&mut self.stream().send).poll_shutdown(cx),
+        }
+    }
+
+    /// Returns the task that sends the client its close frame, if it is to get one.
+    pub(super) fn close(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        let can_close =
+            self.has_frames() && self.to_client.is_at_boundary() && !self.to_client.has_closed();
+        let mut stream = self.stream.take_if(|_| self.is_interrupted && can_close)?;
+        let (environment, delay) = (self.streams.environment.clone(), self.streams.close_delay());
+        Some(async move {
+            environment.sleep(delay).await;
+            let close = async {
+                stream.send.write_all(CLOSE_TO_CLIENT).await?;
+                stream.send.shutdown().await?;
+                tokio::io::copy(&mut stream.recv, &mut tokio::io::sink()).await
+            };
+            environment.timeout(LINGER, close).await;
+        })
+    }
 }
 
 impl Work for Connection {
@@ -146,29 +193,17 @@ impl Work for Connection {
 /// Finishes the stream, so that written data still arrives, as with a TCP socket.
 impl Drop for Connection {
     fn drop(&mut self) {
-        let can_spawn = tokio::runtime::Handle::try_current().is_ok();
-        let Some(mut stream) = self.stream.take().filter(|_| can_spawn) else {
+        if tokio::runtime::Handle::try_current().is_err() {
             return;
-        };
-        let environment = self.streams.environment.clone();
-        let can_close = self.has_frames() && self.to_client.is_at_boundary();
-        if !self.is_interrupted || !can_close || self.to_client.has_closed() {
-            environment.spawn(async move {
+        }
+        if let Some(closing) = self.close() {
+            self.streams.spawn_closing(closing);
+        } else if let Some(mut stream) = self.stream.take() {
+            self.streams.environment.spawn(async move {
                 let _ = stream.send.shutdown().await;
                 drop(stream);
             });
-            return;
         }
-        let delay = self.streams.close_delay();
-        self.streams.spawn_closing(async move {
-            environment.sleep(delay).await;
-            let close = async {
-                stream.send.write_all(CLOSE_TO_CLIENT).await?;
-                stream.send.shutdown().await?;
-                tokio::io::copy(&mut stream.recv, &mut tokio::io::sink()).await
-            };
-            environment.timeout(LINGER, close).await;
-        });
     }
 }
 
@@ -183,15 +218,7 @@ impl GuardedSocket {
         shard: Shard,
         streams: &Arc<Streams>,
     ) -> Self {
-        let connection = Connection {
-            stream: Some(stream),
-            streams: streams.clone(),
-            protocol,
-            from_client: Scanner::websocket(),
-            to_client: Scanner::websocket(),
-            unread_close: CLOSE_TO_APPLICATION,
-            is_interrupted: false,
-        };
+        let connection = Connection::new(stream, protocol, Scanner::websocket(), streams);
         Self(GuardedWork::new(connection, None, shard, streams))
     }
 
@@ -236,13 +263,6 @@ impl AsyncWrite for GuardedSocket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(
-            Side::Writer,
-            cx,
-            |connection, is_closing, cx| match connection.stops_writing(is_closing) {
-                true => Poll::Ready(Ok(())),
-                false => Pin::new(&mut connection.stream().send).poll_shutdown(cx),
-            },
-        )
+        self.poll(Side::Writer, cx, Connection::poll_shutdown)
     }
 }

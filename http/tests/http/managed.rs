@@ -302,6 +302,20 @@ fn a_node_that_leaves_waits_until_its_close_frames_are_sent() {
 }
 
 #[test]
+fn a_node_that_leaves_closes_the_websockets_that_it_forwards() {
+    simulate(async {
+        let (world, key, received) = start(ShardLayer::manage_streams).await;
+        let mut sockets = join_all((0..100).map(|_| connect(&world.nodes[1], &key))).await;
+        let (_, codes) = tokio::join!(
+            world.nodes[1].cluster.shutdown(SECOND * 10),
+            join_all(sockets.iter_mut().map(close_code))
+        );
+        assert_eq!(codes, [Some(1012); 100]);
+        assert_eq!(*received.lock().unwrap(), ["close 1012"; 100]);
+    });
+}
+
+#[test]
 fn a_frame_that_has_begun_is_completed_before_the_close() {
     simulate(async {
         let (world, key, received) = start(ShardLayer::manage_streams).await;
