@@ -110,6 +110,18 @@ impl AsyncWrite for SendHalf {
         Poll::Ready(written.map_err(io::Error::from))
     }
 
+    /// Quinn queues a stream with the priority of its first unsent byte. If the header of a large message counted as small, its body
+    /// would overtake, and other large messages could wait without end.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.is_large |= parts.iter().any(|part| part.len() >= LARGE);
+        let first = parts.iter().find(|part| !part.is_empty());
+        self.poll_write(cx, first.map_or(&[], |part| part))
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // What quinn still holds of the message keeps its priority until the next one begins.
         self.is_large = false;

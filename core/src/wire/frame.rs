@@ -1,6 +1,6 @@
 //! Frames: a length (four bytes, little-endian) and that many bytes.
 
-use std::io;
+use std::io::{self, IoSlice};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -116,7 +116,16 @@ where
     first.extend_from_slice(ahead);
     first.extend_from_slice(&len.to_le_bytes());
     first.extend_from_slice(&content[..together]);
-    send.write_all(&first).await?;
+    // Vectored, so that the transport sees from the header on that the message is large.
+    let written = match together == content.len() {
+        true => 0,
+        false => {
+            send.write_vectored(&[IoSlice::new(&first), IoSlice::new(content)])
+                .await?
+        }
+    };
+    let together = together + written.saturating_sub(first.len());
+    send.write_all(&first[written.min(first.len())..]).await?;
     send.write_all(&content[together..]).await?;
     Ok(send.flush().await?)
 }
