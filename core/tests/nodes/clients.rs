@@ -189,6 +189,31 @@ fn a_node_that_dies_or_falls_silent_is_passed_over() {
 
 /// As after a night in which all nodes but one have got other addresses.
 #[test]
+fn a_node_that_has_handed_over_its_shards_is_not_waited_for() {
+    // One of them is the node that the client prefers.
+    for n in 1..=3 {
+        simulate(async move {
+            let world = three(1).await;
+            let client = client(&world, &[1, 2, 3]);
+            client.go_through_any_node();
+            let call_all = async || {
+                for key in 0..20 {
+                    client.call(get(&key.to_string())).await.unwrap();
+                }
+            };
+            call_all().await;
+            let leaving = &world.node(n).cluster;
+            leaving.drain(leaving.node_id()).await.unwrap();
+            call_all().await;
+            world.network.isolate(addr(n));
+            let started = tokio::time::Instant::now();
+            call_all().await;
+            assert!(started.elapsed() < Duration::from_millis(100));
+        });
+    }
+}
+
+#[test]
 fn many_addresses_at_which_nobody_answers_do_not_take_up_the_time_of_a_call() {
     simulate(async {
         let world = three(5).await;

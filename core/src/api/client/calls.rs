@@ -497,13 +497,17 @@ impl Shared {
             return Err(without("a shard map"));
         }
         let updated = Arc::new(updated);
-        self.map.rcu(|ours| {
+        let before = self.map.rcu(|ours| {
             let is_newer = ours.map.index() > updated.map.index();
             match ours.cluster == updated.cluster && is_newer {
                 true => ours.clone(),
                 false => updated.clone(),
             }
         });
+        let now = self.map.load();
+        if before.map.index() != now.map.index() {
+            self.servers().follow_map(&before.map, &now.map);
+        }
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::types::ids::NodeId;
+use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 
 /// How long other nodes are preferred to one that failed; doubles up to the maximum.
@@ -56,6 +57,8 @@ struct Server {
     is_configured: bool,
     /// Assumed to be reachable: it was configured or resolved, or has responded.
     is_proven: bool,
+    /// It has lost all its shards, so it is probably about to exit, however promptly it still responds.
+    is_leaving: bool,
     responded_at: Option<Time>,
     failures: u32,
     /// Until when other nodes are preferred.
@@ -81,6 +84,7 @@ impl Server {
             addr,
             is_configured,
             is_proven: is_configured,
+            is_leaving: false,
             responded_at: None,
             failures: 0,
             backoff_until: Time::default(),
@@ -153,8 +157,13 @@ impl Servers {
     fn choose(&self, from: usize, now: Time) -> SocketAddr {
         let count = self.list.len();
         let in_turn = (0..count).map(|step| &self.list[(from + step) % count]);
-        let chosen =
-            in_turn.min_by_key(|server| (server.backoff_until.max(now), !server.is_proven));
+        let chosen = in_turn.min_by_key(|server| {
+            (
+                server.backoff_until.max(now),
+                server.is_leaving,
+                !server.is_proven,
+            )
+        });
         chosen.map_or(self.preferred, |server| server.addr)
     }
 
@@ -173,8 +182,21 @@ impl Servers {
 
     pub(super) fn has_responded_recently(&self, addr: SocketAddr, now: Time) -> bool {
         let server = self.list.iter().find(|server| server.addr == addr);
-        let responded_at = server.and_then(|server| server.responded_at);
+        let responded_at = server
+            .filter(|server| !server.is_leaving)
+            .and_then(|server| server.responded_at);
         responded_at.is_some_and(|responded_at| now < responded_at + RESPONSE_TTL)
+    }
+
+    /// Notes the nodes that a new shard map drops, and those that it takes back.
+    pub(super) fn follow_map(&mut self, old: &ShardMap, new: &ShardMap) {
+        for member in old.members().iter().chain(new.members()) {
+            let node = &member.instance.node;
+            let addr = self.nodes.get(node).copied();
+            if let Some(server) = addr.and_then(|addr| self.find(addr)) {
+                server.is_leaving = new.member(node).is_none();
+            }
+        }
     }
 
     /// Returns whether a search for a responsive node may begin: only one runs at a time.
