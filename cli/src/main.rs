@@ -43,9 +43,6 @@ use tracing_subscriber::EnvFilter;
 use failure::{BAD_ARGUMENTS, Failure, finish};
 use output::errln;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
 const LOG_VARIABLE: &str = "FUNK_LOG";
 /// Without a filter: only what means that something is broken.

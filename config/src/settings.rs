@@ -83,8 +83,8 @@ pub struct Config {
     /// Time for which rebalancing waits for the next node of a rollout, in seconds (default: 60); use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
     pub rollout_timeout: Option<f64>,
-    /// Time for which a planned move waits until the next owner has prepared its shards, in seconds (default: 4). Must be less than
-    /// three quarters of --shutdown-timeout; use the same value on all nodes
+    /// Time for which a planned move waits until the next owner has prepared its shards, in seconds (default: 4, and at most half
+    /// of --shutdown-timeout). Must be less than three quarters of --shutdown-timeout; use the same value on all nodes
     #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
     pub prepare_timeout: Option<f64>,
     /// What the leader balances: weights (the default: the number of shards, unless they were given weights) or measured (the

@@ -158,7 +158,7 @@ impl Loaded {
         let seconds = config.failover.map(|seconds| seconds.to_string());
         let with_failover = |seconds: &str| failover(&preset, seconds);
         let timing = errors.read("failover", seconds.as_ref(), with_failover);
-        let checked = Validated {
+        let mut checked = Validated {
             name: errors.read("name", config.name.as_ref(), NodeId::new),
             cluster: errors
                 .read("cluster", config.cluster.as_ref(), ClusterName::new)
@@ -201,6 +201,9 @@ impl Loaded {
                 DEFAULT_PREPARE_TIMEOUT,
             ),
         };
+        if config.prepare_timeout.is_none() {
+            checked.prepare_timeout = checked.prepare_timeout.min(checked.shutdown_timeout / 2);
+        }
         if let Some(seconds) = config.prepare_timeout
             && checked.prepare_timeout * 4 >= checked.shutdown_timeout * 3
         {
@@ -305,6 +308,11 @@ mod tests {
             drain_timeout: shutdown,
             ..Config::default()
         };
+        let unset = Config {
+            prepare_timeout: None,
+            ..with(Some(5.0))
+        };
+        assert_eq!(check(unset).unwrap().prepare_timeout.as_millis(), 2_500);
         let error = check(with(None)).unwrap_err();
         assert!(error.contains("--shutdown-timeout above 40.0"), "{error}");
         assert_eq!(

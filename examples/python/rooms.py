@@ -25,6 +25,7 @@ WEBSOCKET_SUFFIX = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455
 class Shard:
     archive: bytes  # large, and never changes
     visits: dict[str, int] = field(default_factory=dict)  # small, and changes all the time
+    epoch: int = 0
 
 
 lock = threading.Lock()
@@ -44,6 +45,7 @@ def build_indexes(shards: list[dict[str, Any]]) -> None:
 class Rooms(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
+    wbufsize = -1  # head and body in one packet
 
     def respond(self, body: bytes = b"", headers: dict[str, str] | None = None, status: int = 200) -> None:
         self.send_response_only(status)
@@ -82,14 +84,17 @@ class Rooms(BaseHTTPRequestHandler):
         shards = json.loads(body)["shards"]
         build_indexes(shards)
         for entry in shards:
-            imported = arriving.get(entry["shard"]) if entry.get("current") else None
-            owned[entry["shard"]] = imported or Shard(bytes(ARCHIVE_BYTES))
+            number = entry["shard"]
+            if number in owned and owned[number].epoch == entry["epoch"]:
+                continue  # the proxy repeats itself after a broken connection
+            imported = arriving.pop(number, None)
+            owned[number] = imported if imported and entry.get("current") else Shard(bytes(ARCHIVE_BYTES))
+            owned[number].epoch = entry["epoch"]
         self.respond()
 
     def release(self, body: bytes) -> None:
         for entry in json.loads(body)["shards"]:
             owned.pop(entry["shard"], None)
-            arriving.pop(entry["shard"], None)
             indexed.discard(entry["shard"])
         self.respond()
 
@@ -102,6 +107,7 @@ class Rooms(BaseHTTPRequestHandler):
         self.send_header("Sec-WebSocket-Accept", base64.b64encode(accept).decode())
         self.end_headers()
         self.wfile.write(bytes([0x81, len(count)]) + count)
+        self.wfile.flush()
         self.rfile.read(1)
         self.close_connection = True
 

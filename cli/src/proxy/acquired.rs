@@ -71,18 +71,24 @@ impl Acquired {
         }
     }
 
-    /// Has the program make these shards ready. It has just imported the state of the `current` ones.
+    /// Has the program make these shards ready. The `importer` process has the state of the `current` ones.
     pub(super) async fn acquire(
         &self,
         program: &Upstream,
         shards: &[OwnedShard],
-        current: &BTreeSet<ShardId>,
+        (importer, mut current): (Option<u64>, BTreeSet<ShardId>),
     ) -> Result<(), String> {
         let Some(path) = &self.path else {
             return Ok(());
         };
         let acquired = self.shards.read().await;
-        program.ask(path, Some(list_with(shards, current))).await?;
+        let content = || {
+            if self.generation() != importer {
+                current.clear();
+            }
+            Some(list_with(shards, &current))
+        };
+        program.ask_with(path, content).await?;
         let shards = shards.iter().map(|owned| (owned.shard, owned.epoch));
         lock(&acquired).extend(shards);
         Ok(())
@@ -135,6 +141,11 @@ impl Acquired {
             self.generation.fetch_add(1, Ordering::SeqCst);
             self.is_new.send_replace(true);
         }
+    }
+
+    /// Whether the program has been seen to serve several requests on one connection.
+    pub(super) fn keeps_connections(&self) -> bool {
+        lock(&self.kept).is_some()
     }
 
     /// Identifies the process that runs now; `None` if that does not know its shards yet.

@@ -69,7 +69,7 @@ impl Service for Hooks {
         let current = self.moves.import_final(&shards).await;
         let shards: Vec<OwnedShard> = shards.iter().map(|gained| gained.owned).collect();
         let program = &self.upstream;
-        program.acquired.acquire(program, &shards, &current).await?;
+        program.acquired.acquire(program, &shards, current).await?;
         self.moves.forget(shards.iter().map(|owned| owned.shard));
         Ok(())
     }

@@ -12,6 +12,7 @@ mod routing;
 pub(crate) mod settings;
 mod state;
 mod throttle;
+mod transfers;
 mod transport;
 mod upstream;
 
@@ -124,14 +125,14 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let reserved = Reserved::new(reserved.map(|hook| client::hook_path(hook)));
     let routing = Routing::new(arguments.routing, arguments.deadline, reserved.clone());
     let routing = routing.map_err(Failure::bad_arguments)?;
-    let acquired = Acquired::new(arguments.acquire);
+    let acquired = Acquired::new(arguments.acquire.clone());
     let upstream = Upstream::new(client.clone(), acquired, reserved);
     let (state, state_listener) =
         State::new(arguments.state, upstream.clone(), client.host(), files).await?;
     let hooks = Hooks {
         upstream: upstream.clone(),
         release: arguments.release,
-        moves: Moves::new(arguments.moves, upstream.clone()),
+        moves: Moves::new(arguments.moves, arguments.acquire, upstream.clone()),
     };
     let mut server = None;
     let status = node::run_with(

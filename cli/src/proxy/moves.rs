@@ -1,7 +1,8 @@
 //! The program's hooks for planned moves: `--prepare`, `--export` and `--import`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use clap::Args;
@@ -10,12 +11,14 @@ use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferr
 use funk::{Epoch, OwnedShard, ShardId};
 use funk_http::{EPOCH, SHARD};
 use futures_util::{StreamExt, stream};
-use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use serde_json::json;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use super::acquired::list;
 use super::client::{parse_hook, parse_path};
+use super::transfers::TransferHook;
 use super::upstream::Upstream;
 
 /// Says what a body of state is: `bulk`, `changes` or `whole`.
@@ -24,6 +27,8 @@ const PART: HeaderName = HeaderName::from_static("funk-part");
 const MARK: HeaderName = HeaderName::from_static("funk-mark");
 /// Below the five connections that Python's servers let wait by default.
 const MAX_CONCURRENT_IMPORTS: usize = 4;
+/// How long an import or a cancellation waits for the response to an earlier one.
+const EARLIER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// What `--prepare` gets in place of a token. Every store that checks tokens rejects it.
 const NO_TOKEN: Epoch = Epoch(0);
 
@@ -45,6 +50,13 @@ pub(super) struct MoveArgs {
 pub(super) struct Moves {
     pub(super) hooks: MoveArgs,
     program: Upstream,
+    export: Option<Arc<TransferHook>>,
+    import: Option<Arc<TransferHook>>,
+    /// Where cancellations are posted.
+    cancel: Option<String>,
+    /// Locked until the program has responded to an import or a cancellation of the shard. Otherwise the handler of an abandoned
+    /// request could overwrite a later import.
+    turns: Mutex<BTreeMap<ShardId, Arc<AsyncMutex<()>>>>,
     /// Which process has imported the bulk of each shard.
     bulks: Mutex<BTreeMap<ShardId, u64>>,
     /// Which process has imported the final state of each shard, for which epoch. `--acquire` may be repeated, but an import must not.
@@ -63,8 +75,13 @@ fn without_token(shard: ShardId) -> OwnedShard {
 }
 
 impl Moves {
-    pub(super) fn new(hooks: MoveArgs, program: Upstream) -> Self {
+    pub(super) fn new(hooks: MoveArgs, acquire: Option<String>, program: Upstream) -> Self {
+        let hook = |path: &Option<String>| Some(TransferHook::new(path.clone()?, program.clone()));
         Self {
+            export: hook(&hooks.export),
+            import: hook(&hooks.import),
+            cancel: hooks.prepare.clone().or(acquire),
+            turns: Mutex::default(),
             hooks,
             program,
             bulks: Mutex::default(),
@@ -101,15 +118,29 @@ impl Moves {
     /// A program that does not know of cancellations sees an empty list.
     pub(super) async fn cancel(&self, shards: &[ShardId]) -> Result<(), String> {
         self.forget(shards.iter().copied());
-        let Some(hook) = &self.hooks.prepare else {
+        let Some(hook) = self.cancel.clone() else {
             return Ok(());
         };
+        let mut turns = Vec::new();
+        for &shard in BTreeSet::from_iter(shards) {
+            turns.push(self.turn(shard).await?);
+        }
         let cancelled: Vec<_> = shards
             .iter()
             .map(|shard| json!({"shard": shard.0}))
             .collect();
         let body = json!({"shards": [], "cancelled": cancelled});
-        self.program.ask(hook, Some(body.to_string())).await
+        let program = self.program.clone();
+        finish(turns, async move {
+            program.ask(&hook, Some(body.to_string())).await
+        })
+        .await
+    }
+
+    async fn turn(&self, shard: ShardId) -> Result<OwnedMutexGuard<()>, String> {
+        let turn = lock(&self.turns).entry(shard).or_default().clone();
+        let turn = tokio::time::timeout(EARLIER_REQUEST_TIMEOUT, turn.lock_owned()).await;
+        turn.map_err(|_| format!("it has not responded to an earlier request for shard {shard}"))
     }
 
     pub(super) fn forget(&self, shards: impl Iterator<Item = ShardId>) {
@@ -120,7 +151,7 @@ impl Moves {
     }
 
     pub(super) async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, String> {
-        let Some(hook) = &self.hooks.export else {
+        let Some(hook) = &self.export else {
             return Ok(None);
         };
         let process = self.process()?;
@@ -136,16 +167,25 @@ impl Moves {
         });
         let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/json"))];
         // One byte more, so that the library sees and reports a state that is too large.
-        let posted = self.post(
-            hook,
+        let posted = hook.clone().post(
             process,
             HeaderMap::from_iter(headers),
             body.to_string().into(),
             MAX_EXPORT_BYTES + 1,
         );
+        let hook = &hook.path;
         let (head, state) = posted.await?.into_parts();
         let exported = match head.headers.get(PART).is_some_and(|part| part == "changes") {
             _ if head.status == StatusCode::NO_CONTENT => return Ok(None),
+            // A crash would look like the end of the body.
+            _ if head.version < Version::HTTP_2
+                && !head.headers.contains_key(CONTENT_LENGTH)
+                && !head.headers.contains_key(TRANSFER_ENCODING) =>
+            {
+                return Err(format!(
+                    "{hook} must respond with a Content-Length, or in chunks"
+                ));
+            }
             true if since.is_none() => {
                 return Err(format!(
                     "{hook} responded with changes, but `since` was null"
@@ -164,8 +204,11 @@ impl Moves {
         }))
     }
 
-    /// Imports the final states. Returns the shards whose current state the running process has.
-    pub(super) async fn import_final(&self, shards: &[GainedShard]) -> BTreeSet<ShardId> {
+    /// Imports the final states. Returns the running process, and the shards whose current state it has.
+    pub(super) async fn import_final(
+        &self,
+        shards: &[GainedShard],
+    ) -> (Option<u64>, BTreeSet<ShardId>) {
         let imports = stream::iter(shards.to_vec()).map(|gained| self.import_once(gained));
         let results: Vec<_> = imports
             .buffer_unordered(MAX_CONCURRENT_IMPORTS)
@@ -183,7 +226,7 @@ impl Moves {
         let owned = shards.iter().map(|gained| gained.owned);
         let current =
             owned.filter(|owned| process.is_some_and(|process| self.has_imported(*owned, process)));
-        current.map(|owned| owned.shard).collect()
+        (process, current.map(|owned| owned.shard).collect())
     }
 
     fn has_imported(&self, owned: OwnedShard, process: u64) -> bool {
@@ -220,7 +263,7 @@ impl Moves {
         part: &'static str,
         state: Bytes,
     ) -> Result<u64, String> {
-        let hook = self.hooks.import.as_ref().ok_or("there is no --import")?;
+        let hook = self.import.as_ref().ok_or("there is no --import")?;
         let headers = HeaderMap::from_iter([
             (
                 CONTENT_TYPE,
@@ -230,8 +273,9 @@ impl Moves {
             (EPOCH, owned.epoch.0.into()),
             (PART, HeaderValue::from_static(part)),
         ]);
+        let turn = self.turn(owned.shard).await?;
         let process = self.process()?;
-        self.post(hook, process, headers, state, 0).await?;
+        finish(turn, hook.clone().post(process, headers, state, 0)).await?;
         Ok(process)
     }
 
@@ -239,34 +283,16 @@ impl Moves {
         let generation = self.program.acquired.generation();
         generation.ok_or_else(|| "the program has restarted".to_owned())
     }
+}
 
-    /// Fails unless `process` has responded. A program that hangs must not delay the move of its shards.
-    async fn post(
-        &self,
-        hook: &str,
-        process: u64,
-        headers: HeaderMap,
-        body: Bytes,
-        max_kept: usize,
-    ) -> Result<Response<Vec<u8>>, String> {
-        let post = async {
-            let mut connection = self
-                .program
-                .open(hook)
-                .await
-                .map_err(|error| error.to_string())?;
-            connection.post(headers, body, max_kept).await
-        };
-        let response = tokio::select! {
-            biased;
-            () = self.program.health.hangs() => Err("it hangs".to_owned()),
-            response = post => response,
-        };
-        let response =
-            response.map_err(|reason| format!("the program at {}: {reason}", self.program))?;
-        match self.process()? == process {
-            true => Ok(response),
-            false => Err("the program has restarted".to_owned()),
-        }
-    }
+/// Holds `turn` until the request has its response, even if the caller gives up.
+async fn finish<T: Send + 'static>(
+    turn: impl Send + 'static,
+    request: impl Future<Output = Result<T, String>> + Send + 'static,
+) -> Result<T, String> {
+    let task = tokio::spawn(async move {
+        let _turn = turn;
+        request.await
+    });
+    task.await.map_err(|error| error.to_string())?
 }

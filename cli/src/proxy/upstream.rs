@@ -182,9 +182,18 @@ impl Upstream {
 
     /// Calls a hook of the program on a new connection, and checks that it succeeds.
     pub(super) async fn ask(&self, hook: &str, content: Option<String>) -> Result<(), String> {
+        self.ask_with(hook, || content).await
+    }
+
+    /// The same with content that is made once the connection is open, when it is known which process gets it.
+    pub(super) async fn ask_with(
+        &self,
+        hook: &str,
+        content: impl FnOnce() -> Option<String>,
+    ) -> Result<(), String> {
         let called = async {
             let mut connection = self.open(hook).await.map_err(|error| error.to_string())?;
-            connection.call(content).await?.result
+            connection.call(content()).await?.result
         };
         let called = called.await;
         called.map_err(|reason| format!("the program at {}: {reason}", self.client))

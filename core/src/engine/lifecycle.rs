@@ -315,7 +315,14 @@ impl Engine {
     /// Rule S7: a leaving node releases its shards without a hand-over once its lease has expired or its shutdown has timed
     /// out.
     pub(super) fn release_if_leaving(&mut self) {
-        let has_to = self.shutdown_timed_out || !self.lease.is_valid(self.now);
+        // Releasing discards the state that would move, so a node that prepares first waits for a renewal.
+        let is_unleased = match self.config.tags.get(PREPARES_TAG).is_some()
+            && !mutated(Mutant::BriefExpiryDropsState)
+        {
+            true => self.exit_alone_at().is_some_and(|at| at <= self.now),
+            false => !self.lease.is_valid(self.now),
+        };
+        let has_to = self.shutdown_timed_out || is_unleased;
         if self.is_leaving() && !self.departed && has_to && !self.serving.is_released() {
             let steps = self.serving.release_all();
             self.apply_steps(steps);

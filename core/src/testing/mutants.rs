@@ -269,6 +269,8 @@ mutants! {
     RolloutWithoutBound = "rollout-without-bound",
     /// Rebalancing waits for as long as versions differ (rule D5).
     RolloutWithoutTimeout = "rollout-without-timeout",
+    /// A leaving node that prepares releases its shards as soon as its lease expires (rule S7).
+    BriefExpiryDropsState = "brief-expiry-drops-state",
     /// A node counts as idle although it is used (rule L9).
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).

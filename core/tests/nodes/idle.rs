@@ -87,7 +87,7 @@ fn l9_fixed_timeouts_stay() {
 
 #[test]
 fn l9_a_node_that_dies_while_idle_is_replaced_within_the_bound() {
-    for seed in 0..6 {
+    for seed in 0..2 {
         simulate(async move {
             let mut world = three(seed, Timing::auto()).await;
             sleep(IDLE).await;

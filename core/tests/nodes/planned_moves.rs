@@ -518,3 +518,34 @@ fn shards_move_to_and_from_nodes_of_protocol_version_3() {
         assert!(started.elapsed() < SECOND * 2);
     });
 }
+
+#[test]
+fn s7_a_leaving_node_keeps_its_state_through_a_brief_expiry() {
+    simulate(async {
+        let mut world = cluster_of(3, &Memory::default(), |builder| builder).await;
+        for key in 0..100 {
+            add(&world.node(1).cluster, key, 1).await;
+        }
+        let leader = world.nodes.remove(&world.leader()).unwrap();
+        // Longer than the leader's own lease, and too short for an election.
+        let pause = async {
+            sleep(SECOND / 2).await;
+            world
+                .nodes
+                .values()
+                .for_each(|node| node.environment.pause());
+            sleep(Timing::lan().leader_bound * 9 / 8).await;
+            world
+                .nodes
+                .values()
+                .for_each(|node| node.environment.resume());
+        };
+        tokio::join!(leader.cluster.shutdown(PATIENCE), pause);
+        for key in 0..100 {
+            assert_eq!(
+                add(&world.nodes.values().next().unwrap().cluster, key, 0).await,
+                1
+            );
+        }
+    });
+}

@@ -103,6 +103,13 @@ fn request(hook: &str, content: Option<String>) -> http::Result<Request<Body>> {
     }
 }
 
+/// Whether the response allows another request on its connection.
+pub(in crate::proxy) fn stays_open<B>(response: &Response<B>) -> bool {
+    let closes = response.headers().get(CONNECTION);
+    let closes = closes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
+    response.version() != Version::HTTP_10 && !closes
+}
+
 /// How the program responded to a hook.
 pub(in crate::proxy) struct Reply {
     /// Success, or what it responded instead.
@@ -181,12 +188,10 @@ impl HookConnection {
         let request = request(&self.hook, content).map_err(|error| error.to_string())?;
         let exchanged = self.exchange(request, MAX_KEPT_BYTES).await;
         let (response, trailers) = exchanged.map_err(|error| describe(&*error))?;
-        let closes = response.headers().get(CONNECTION);
-        let closes = closes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
         let result = judge(&self.hook, &response, &trailers);
         Ok(Reply {
             result: result.map_err(|what| format!("{} responded with {what}", self.hook)),
-            stays_open: response.version() != Version::HTTP_10 && !closes,
+            stays_open: stays_open(&response),
         })
     }
 

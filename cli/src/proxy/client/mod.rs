@@ -22,7 +22,7 @@ use crate::arguments::seconds;
 use crate::failure::Failure;
 pub(super) use address::Probe;
 use address::{Address, Dialer};
-pub(super) use hook::{HookConnection, hook_path, parse_hook, parse_path, parse_ready};
+pub(super) use hook::{HookConnection, hook_path, parse_hook, parse_path, parse_ready, stays_open};
 
 /// Timeout for a new connection, including the handshakes of TLS and HTTP/2.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

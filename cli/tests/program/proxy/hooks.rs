@@ -4,7 +4,8 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use super::world::{GRPC, World, post};
-use super::{ask, message};
+use super::{Program, ask, message};
+use crate::common::{Scratch, free};
 
 #[test]
 fn clients_do_not_reach_the_hooks() {
@@ -73,5 +74,33 @@ fn no_connection_is_upgraded_to_http2(world: &World) {
                 "{path} {protocol}: {head}"
             );
         }
+    }
+}
+
+#[test]
+fn state_is_not_current_while_an_abandoned_import_could_overwrite_it() {
+    for (name, is_current) in [("quick", true), ("slow", false)] {
+        let scratch = Scratch::new(&format!("proxy-import-{name}"));
+        let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
+        let start = |at: usize| {
+            let arguments = format!(
+                "proxy --json --name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --failover 3 --http 127.0.0.1:0 \
+                 --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import --prepare-timeout 1",
+                addrs[at],
+                addrs[0],
+                1 - at,
+                programs[at].addr
+            );
+            let mut node = scratch.start(&[], &arguments.split_whitespace().collect::<Vec<_>>());
+            node.event("shards_gained");
+            node
+        };
+        let _nodes = [0, 1].map(start);
+        assert_eq!(
+            programs[1].heard("POST /import").len(),
+            1 + usize::from(is_current)
+        );
+        let acquired = programs[1].heard("POST /acquire").concat();
+        assert_eq!(acquired.contains("current"), is_current, "{acquired}");
     }
 }

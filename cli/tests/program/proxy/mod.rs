@@ -102,7 +102,7 @@ impl Drop for Program {
 }
 
 /// Answers one request; whether the connection is kept for more. `p2` keeps none, and `refuses` takes no shards. Once `p5` has
-/// its shards it answers no further empty list, as if it ended right after taking them.
+/// its shards it answers no further empty list, as if it ended right after taking them. `slow` never finishes the import of a bulk.
 fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> bool {
     let Some((head, body)) = message(stream) else {
         return false;
@@ -120,6 +120,10 @@ fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> boo
         heard.iter().filter(|earlier| **earlier == line).count() == 1
     };
     if is_first && line.contains("/breaks") {
+        return false;
+    }
+    if name == "slow" && head.contains("funk-part: bulk") {
+        let _ = stream.read(&mut [0]);
         return false;
     }
     let names_shards = |line: &String| line.contains("\"shard\":");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
 
 use super::ledger::Delivery;
@@ -16,6 +17,9 @@ use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::limits::{MAX_PREPARED_SHARDS, STREAM_DEADLINE};
 use crate::types::moves::{ExportRequest, OwnedShard};
 use crate::types::time::Time;
+
+/// For one peer. The shards are paused meanwhile, and an export may be a round trip to another process.
+const MAX_CONCURRENT_EXPORTS: usize = 4;
 
 /// Sends the state of drained shards to their next owners, following the proposals. Gives up at `deadline`.
 pub(crate) async fn send(
@@ -135,12 +139,18 @@ async fn send_to(
     for _ in 0..shards.len() * services.len() {
         marks.push(stream::read(&mut stream).await?);
     }
-    let mut marks = marks.into_iter();
-    for &shard in shards {
-        for service in &services {
-            let part = export_final(node, service, shard, marks.next().flatten()).await;
-            stream::write_part(&mut stream, part).await?;
-        }
+    let services = &services;
+    let exports = marks.into_iter().enumerate().map(|(at, mark)| {
+        export_final(
+            node,
+            &services[at % services.len()],
+            shards[at / services.len()],
+            mark,
+        )
+    });
+    let mut parts = futures_util::stream::iter(exports).buffered(MAX_CONCURRENT_EXPORTS);
+    while let Some(part) = parts.next().await {
+        stream::write_part(&mut stream, part).await?;
     }
     stream::read(&mut stream).await
 }

@@ -118,7 +118,9 @@ impl Moves {
                 let pending = state.pending.as_ref().map(|pending| &pending.map);
                 ledger.installed(&state.committed, pending);
             }),
-            Input::Drained(shards) => self.update(|ledger| ledger.released(shards)),
+            Input::Drained(shards) | Input::Acquired { failed: shards, .. } => {
+                self.update(|ledger| ledger.released(shards))
+            }
             _ => {}
         }
     }
