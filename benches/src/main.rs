@@ -14,6 +14,7 @@ mod compare;
 mod departure;
 mod echoes;
 mod encrypted;
+mod entities;
 mod failover;
 mod folder;
 mod idle;
@@ -30,6 +31,8 @@ mod processes;
 mod proposals;
 mod rollout;
 mod sidecar;
+#[path = "../../cli/tests/processes/skip.rs"]
+mod skip;
 mod watcher;
 mod world;
 
@@ -77,6 +80,9 @@ enum Part {
     Http,
     Sidecar,
     Proposals,
+    Entities,
+    /// A million entities and 100,000 timers; measured only if it is named
+    ManyEntities,
     Failover,
     Rollout,
     Idle,
@@ -125,6 +131,13 @@ impl Arguments {
         if self.wants(Part::Proposals) {
             let result = proposals::run(&mut bench).await;
             note(Part::Proposals, result);
+        }
+        if self.wants(Part::Entities) {
+            let result = entities::run(&mut bench).await;
+            note(Part::Entities, result);
+        }
+        if self.only.contains(&Part::ManyEntities) {
+            note(Part::ManyEntities, entities::run_at_scale().await);
         }
         if self.wants(Part::Failover) {
             let result = failover::run(&mut bench).await;

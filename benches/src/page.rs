@@ -15,12 +15,12 @@ const ABOUT: &str = "\
 # Benchmarks
 
 This page compares funk with its rivals, and with the least that the same work can cost. [Scale](scale.md) explains what limits these
-figures, and what they mean for larger clusters. [Entities](entities.md#speed) have a benchmark of their own.
+figures, and what they mean for larger clusters.
 
 ## Method
 
 `cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs nginx, wrk, Python,
-and an idle machine for up to twenty minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
+PostgreSQL, and an idle machine for up to twenty minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
 of load.
 
 Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
@@ -37,6 +37,9 @@ a disk unless a row says so.
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
   once as there are in flight, and flush them to the disk.
+- *Entities* get 64 typed calls at a time, on three nodes with data directories. The *transactions* are `BEGIN`, `SELECT FOR UPDATE`,
+  `UPDATE` and `COMMIT` with prepared statements, in a PostgreSQL with its default settings. *Reads by hand* are the floor: a `Keeper`
+  that only locks the key and decodes its JSON. *On any node,* a third of the calls are local.
 ";
 
 /// The current page, split before its last section, the hour of load, which is seldom measured with the rest.

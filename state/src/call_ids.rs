@@ -3,6 +3,7 @@
 //! Slots are counted for each key, and reused. So an entity keeps only as many receipts of a caller as that had calls for it in flight.
 
 use std::collections::hash_map::Entry;
+use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use funk::runtime::Environment;
@@ -27,10 +28,10 @@ struct State {
 }
 
 /// Occupies a slot until it is dropped.
-pub(crate) struct OpenCall {
+pub(crate) struct OpenCall<Ids: Deref<Target = CallIds>> {
     pub(crate) id: CallId,
     key: u64,
-    ids: Arc<CallIds>,
+    ids: Ids,
 }
 
 impl CallIds {
@@ -41,27 +42,28 @@ impl CallIds {
         })
     }
 
-    pub(crate) fn begin(self: &Arc<Self>, key: &[u8]) -> OpenCall {
-        let (key, mut state) = (xxh3_64(key), lock(&self.state));
+    pub(crate) fn begin<Ids: Deref<Target = Self>>(ids: Ids, key: &[u8]) -> OpenCall<Ids> {
+        let (key, mut state) = (xxh3_64(key), lock(&ids.state));
         state.last_number += 1;
         let number = state.last_number;
         let (count, free) = state.slots.entry(key).or_default();
         let slot = free
             .pop()
             .unwrap_or_else(|| std::mem::replace(count, *count + 1));
+        drop(state);
         OpenCall {
             id: CallId {
-                caller: self.caller,
+                caller: ids.caller,
                 slot,
                 number,
             },
             key,
-            ids: self.clone(),
+            ids,
         }
     }
 }
 
-impl Drop for OpenCall {
+impl<Ids: Deref<Target = CallIds>> Drop for OpenCall<Ids> {
     fn drop(&mut self) {
         let slots = &mut lock(&self.ids.state).slots;
         let Entry::Occupied(mut entry) = slots.entry(self.key) else {
@@ -83,10 +85,10 @@ mod tests {
     #[test]
     fn calls_in_flight_for_one_key_never_share_a_slot() {
         let ids = CallIds::new(&Environment::system());
-        let [first, second, other] = [b"a", b"a", b"b"].map(|key| ids.begin(key));
+        let [first, second, other] = [b"a", b"a", b"b"].map(|key| CallIds::begin(&*ids, key));
         assert_eq!([first.id.slot, second.id.slot, other.id.slot], [0, 1, 0]);
         drop(first);
-        let [third, fourth] = [b"a", b"a"].map(|key| ids.begin(key));
+        let [third, fourth] = [b"a", b"a"].map(|key| CallIds::begin(&*ids, key));
         assert_eq!(
             [
                 (third.id.slot, third.id.number),

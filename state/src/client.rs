@@ -29,12 +29,13 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 ///
 /// Create one and clone it: an entity keeps a receipt for each `EntityClient` that has changed it recently.
 #[derive(Clone)]
-pub struct EntityClient {
+pub struct EntityClient(Arc<Shared>);
+
+struct Shared {
     route: Route,
     call_ids: Arc<CallIds>,
 }
 
-#[derive(Clone)]
 enum Route {
     Cluster(Cluster),
     Client(Client),
@@ -49,28 +50,28 @@ impl fmt::Debug for EntityClient {
 
 impl From<Cluster> for EntityClient {
     fn from(cluster: Cluster) -> Self {
-        Self {
+        Self(Arc::new(Shared {
             call_ids: CallIds::new(cluster.environment()),
             route: Route::Cluster(cluster),
-        }
+        }))
     }
 }
 
 impl From<Client> for EntityClient {
     fn from(client: Client) -> Self {
-        Self {
+        Self(Arc::new(Shared {
             call_ids: CallIds::new(&Environment::current()),
             route: Route::Client(client),
-        }
+        }))
     }
 }
 
 impl EntityClient {
     pub(crate) fn of_engine(engine: &Arc<Engine>) -> Self {
-        Self {
+        Self(Arc::new(Shared {
             route: Route::Engine(engine.clone()),
             call_ids: engine.node().call_ids.clone(),
-        }
+        }))
     }
 
     /// Sends a message to the entity with this key, of the kind that [handles](crate::Kind::on) the message.
@@ -132,7 +133,7 @@ impl EntityClient {
     }
 
     async fn attempt(&self, request: Request) -> Result<Bytes, Error> {
-        let result = match &self.route {
+        let result = match &self.0.route {
             Route::Cluster(cluster) => cluster.call(request).await,
             // Boxed, because it is by far the largest of the three.
             Route::Client(client) => Box::pin(client.call(request)).await,
@@ -197,7 +198,7 @@ impl<M> Ask<M> {
 impl Envelope {
     async fn send(&self) -> Result<Bytes, Error> {
         let message = self.message.as_ref().map_err(Clone::clone)?;
-        let call = self.client.call_ids.begin(&self.key);
+        let call = CallIds::begin(&*self.client.0.call_ids, &self.key);
         let identity = match self.idempotency_key.clone() {
             None => Identity::Call(call.id),
             Some(key) => {

@@ -71,7 +71,7 @@ impl Entities {
     fn wrap(&self, layer: ShardLayer, application: Application) -> Sharded {
         let call_ids = CallIds::new(&Environment::current());
         let layer = layer.identify(Arc::new(move |key, timeout| {
-            let call = call_ids.begin(key);
+            let call = CallIds::begin(call_ids.clone(), key);
             let CallId {
                 caller,
                 slot,

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
+use super::Program;
 use super::keeper::Visit;
 use crate::Failure;
 
@@ -27,8 +28,8 @@ const RESTART: u16 = 1012;
 /// What the callers have seen.
 #[derive(Default)]
 pub(super) struct Seen {
-    /// In ascending order, and counted from when each call was due.
-    pub(super) latencies: Vec<Duration>,
+    /// When each call was due, and its latency from then on.
+    pub(super) latencies: Vec<(Instant, Duration)>,
     /// Failed or ambiguous.
     pub(super) failed: usize,
     /// Acknowledged visits that the counters lack at the end.
@@ -39,21 +40,23 @@ pub(super) struct Seen {
 
 #[derive(Clone)]
 pub(super) struct Callers {
-    /// `None` for proxies.
-    client: Option<funk::Client>,
+    program: Program,
+    client: funk::Client,
     http: legacy::Client<HttpConnector, Empty<Bytes>>,
     ready: watch::Receiver<Arc<[SocketAddr]>>,
 }
 
 impl Callers {
     pub(super) fn new(
-        client: Option<funk::Client>,
+        program: Program,
+        client: funk::Client,
         ready: watch::Receiver<Arc<[SocketAddr]>>,
     ) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let http = legacy::Client::builder(TokioExecutor::new()).build(connector);
         Self {
+            program,
             client,
             http,
             ready,
@@ -66,13 +69,26 @@ impl Callers {
     }
 
     async fn visit(&self, room: usize, more: u64) -> Result<u64, Failure> {
-        if let Some(client) = &self.client {
-            return Ok(client.ask(room.to_string(), Visit(room, more)).await?);
-        }
-        let method = if more == 0 { Method::GET } else { Method::POST };
-        let request = self.request(room).method(method).body(Empty::new())?;
-        let body = self.http.request(request).await?.into_body();
-        let body = body.collect().await?.to_bytes();
+        let (key, visit) = (room.to_string(), Visit(room, more));
+        let body = match self.program {
+            Program::Keeper => return Ok(self.client.ask(key, visit).await?),
+            Program::Service => {
+                self.client
+                    .call(funk::Request::key(key, serde_json::to_vec(&visit)?))
+                    .await?
+                    .body
+            }
+            Program::Python => {
+                let method = if more == 0 { Method::GET } else { Method::POST };
+                let request = self.request(room).method(method).body(Empty::new())?;
+                self.http
+                    .request(request)
+                    .await?
+                    .collect()
+                    .await?
+                    .to_bytes()
+            }
+        };
         let body = String::from_utf8_lossy(&body);
         Ok(body.parse().map_err(|_| body.into_owned())?)
     }
@@ -115,7 +131,7 @@ impl Callers {
     pub(super) async fn run(self, stop: impl Future) -> Result<Seen, Failure> {
         let closed = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
         let mut sockets = JoinSet::new();
-        for room in (0..WEBSOCKETS).filter(|_| self.client.is_none()) {
+        for room in (0..WEBSOCKETS).filter(|_| self.program == Program::Python) {
             let (callers, closed) = (self.clone(), closed.clone());
             sockets.spawn(async move {
                 sleep(INTERVAL * room as u32).await;
@@ -132,7 +148,7 @@ impl Callers {
             for room in (0..ROOMS).cycle() {
                 let (due, callers) = (ticks.tick().await, self.clone());
                 calls.spawn(
-                    async move { (room, callers.visit(room, 1).await, Instant::now() - due) },
+                    async move { (room, callers.visit(room, 1).await, (due, due.elapsed())) },
                 );
             }
         };
@@ -152,7 +168,6 @@ impl Callers {
                 Err(_) => seen.failed += 1,
             }
         }
-        seen.latencies.sort_unstable();
         let counts = self.read_all().await?.into_iter().zip(acknowledged);
         seen.lost = counts
             .map(|(count, acknowledged)| acknowledged.saturating_sub(count))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
-use super::{Case, NODES, SHARDS};
+use super::{Case, NODES, Program, SHARDS};
 use crate::Failure;
 use crate::processes::{free_addresses, own_program, spawn, until};
 
@@ -23,7 +24,7 @@ const DEREGISTRATION: Duration = Duration::from_millis(100);
 
 struct Node {
     process: Child,
-    _program: Option<Child>,
+    program: Option<Child>,
 }
 
 pub(super) struct Fleet {
@@ -86,28 +87,31 @@ impl Fleet {
         );
         if self.case.has_features {
             arguments += &format!(" --app-version v{version} ");
-            arguments += match self.case.is_proxy {
-                true => "--prepare /prepare --export /export --import /import",
-                false => "--transfers",
+            arguments += match self.case.program {
+                Program::Service => "--service",
+                Program::Keeper => "--transfers",
+                Program::Python => "--prepare /prepare --export /export --import /import",
             };
         }
-        let started = if self.case.is_proxy {
+        let started = if self.case.program == Program::Python {
             let mut python = Command::new("python3");
-            python.arg(PYTHON_PROGRAM);
-            let _program = Some(spawn(python, &upstream.port().to_string())?);
+            // It prints a trace for every connection that is closed early.
+            python.arg(PYTHON_PROGRAM).stderr(Stdio::null());
+            let program = Some(spawn(python, &upstream.port().to_string())?);
             until(async || Ok(tokio::net::TcpStream::connect(upstream).await?)).await?;
             let arguments = format!(
-                "proxy {arguments} --http {addr} --upstream http://{upstream} --key path:1 --acquire /acquire --release /release"
+                "proxy {arguments} --http {addr} --upstream http://{upstream} --key path:1 \
+                 --acquire /acquire --release /release --failover 1"
             );
             Node {
                 process: spawn(Command::new(&self.funk), &arguments)?,
-                _program,
+                program,
             }
         } else {
             let process = spawn(Command::new(own_program()?), &format!("keeper {arguments}"))?;
             Node {
                 process,
-                _program: None,
+                program: None,
             }
         };
         self.running.insert(node, started);
@@ -126,6 +130,9 @@ impl Fleet {
         let pid = node.process.id().and_then(|id| Pid::from_raw(id as i32));
         kill_process(pid.ok_or("a node has ended")?, Signal::TERM)?;
         node.process.wait().await?;
+        if let Some(program) = &mut node.program {
+            program.kill().await?;
+        }
         Ok(())
     }
 

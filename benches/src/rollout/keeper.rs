@@ -1,4 +1,4 @@
-//! The Rust program of the benchmark: counters and a large archive for each shard, only in memory.
+//! The benchmark's `Keeper`: counters and a large archive for each shard, only in memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::typed::{Handle, Keeper, Message, Typed};
-use funk::{AcquireError, OwnedShard, ServiceRequest};
+use funk::{AcquireError, OwnedShard, ServiceRequest, ShardId};
 use funk_config::Config;
 use serde::{Deserialize, Serialize};
 
+use super::service::Archives;
 use crate::Failure;
 
 const ARCHIVE_BYTES: usize = 1 << 20;
@@ -24,9 +25,31 @@ impl Message for Visit {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Shard {
-    visits: Mutex<BTreeMap<usize, u64>>,
-    archive: Bytes,
+pub(super) struct Shard {
+    pub(super) visits: Mutex<BTreeMap<usize, u64>>,
+    pub(super) archive: Bytes,
+}
+
+impl Shard {
+    pub(super) async fn build(shard: ShardId) -> Self {
+        tokio::time::sleep(BUILD_TIME).await;
+        let word =
+            |at: usize| xxhash_rust::xxh3::xxh3_128_with_seed(&at.to_le_bytes(), shard.0.into());
+        let words: Vec<_> = (0..ARCHIVE_BYTES / 16)
+            .map(|at| word(at).to_le_bytes())
+            .collect();
+        Self {
+            visits: Mutex::default(),
+            archive: words.into_flattened().into(),
+        }
+    }
+
+    pub(super) fn visit(&self, Visit(room, more): Visit) -> u64 {
+        let mut visits = self.visits.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = visits.entry(room).or_default();
+        *count += more;
+        *count
+    }
 }
 
 struct Rooms;
@@ -35,26 +58,13 @@ impl Keeper for Rooms {
     type State = Shard;
 
     async fn open(&self, owned: OwnedShard) -> Result<Shard, AcquireError> {
-        tokio::time::sleep(BUILD_TIME).await;
-        let word = |at: usize| {
-            xxhash_rust::xxh3::xxh3_128_with_seed(&at.to_le_bytes(), owned.shard.0.into())
-        };
-        let words: Vec<_> = (0..ARCHIVE_BYTES / 16)
-            .map(|at| word(at).to_le_bytes())
-            .collect();
-        Ok(Shard {
-            visits: Mutex::default(),
-            archive: words.into_flattened().into(),
-        })
+        Ok(Shard::build(owned.shard).await)
     }
 }
 
 impl Handle<Visit> for Rooms {
-    async fn handle(&self, shard: &Shard, Visit(room, more): Visit, _: &ServiceRequest) -> u64 {
-        let mut visits = shard.visits.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = visits.entry(room).or_default();
-        *count += more;
-        *count
+    async fn handle(&self, shard: &Shard, visit: Visit, _: &ServiceRequest) -> u64 {
+        shard.visit(visit)
     }
 }
 
@@ -64,6 +74,9 @@ pub(crate) struct KeeperArgs {
     config: Config,
     #[arg(long)]
     transfers: bool,
+    /// Run the service with its own hooks instead
+    #[arg(long)]
+    service: bool,
 }
 
 impl KeeperArgs {
@@ -74,7 +87,12 @@ impl KeeperArgs {
         }
         let node = self.config.load()?.prepare()?;
         let timeout = node.shutdown_timeout();
-        let cluster = node.start(|builder| builder.service(service)).await?;
+        let cluster = node
+            .start(|builder| match self.service {
+                true => builder.service(Archives::default()),
+                false => builder.service(service),
+            })
+            .await?;
         cluster.shutdown_signal()?.await;
         cluster.shutdown(timeout).await;
         Ok(())

@@ -3,12 +3,14 @@
 mod callers;
 mod fleet;
 mod keeper;
+mod service;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 pub(crate) use keeper::KeeperArgs;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::compare::{Bench, Table};
@@ -19,10 +21,19 @@ use fleet::Fleet;
 
 const NODES: usize = 5;
 const SHARDS: usize = 200;
+/// How long the load runs before the rollout, once to warm up and once to be measured.
+const REST: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Program {
+    Service,
+    Keeper,
+    Python,
+}
 
 #[derive(Clone, Copy)]
 struct Case {
-    is_proxy: bool,
+    program: Program,
     has_surge: bool,
     has_features: bool,
 }
@@ -30,7 +41,11 @@ struct Case {
 impl Case {
     fn words(self) -> [&'static str; 3] {
         [
-            if self.is_proxy { "Python" } else { "Rust" },
+            match self.program {
+                Program::Service => "Service",
+                Program::Keeper => "Keeper",
+                Program::Python => "Python",
+            },
             if self.has_surge {
                 "surge node"
             } else {
@@ -42,18 +57,34 @@ impl Case {
 
     async fn measure(self, funk: PathBuf) -> Result<Vec<String>, Failure> {
         let mut fleet = Fleet::start(self, funk).await?;
-        let client = (!self.is_proxy).then(|| fleet.client.clone());
-        let callers = Callers::new(client, fleet.ready.subscribe());
+        let callers = Callers::new(self.program, fleet.client.clone(), fleet.ready.subscribe());
         // The first calls wait for the shards to be built.
         callers.read_all().await?;
         let (stop, stopped) = oneshot::channel::<()>();
-        let (ticker, load) = (Ticker::start(), tokio::spawn(callers.run(stopped)));
+        let load = tokio::spawn(callers.run(stopped));
+        sleep(REST * 2).await;
+        let (ticker, begun) = (Ticker::start(), Instant::now());
+        let ticks = processor_ticks()?;
         let moves = fleet.roll().await?;
+        let [all, idle] = processor_ticks()?;
+        let busy = 100 - 100 * (idle - ticks[1]) / (all - ticks[0]);
         drop(stop);
         let (stall, seen) = (ticker.longest(), load.await??);
         fleet.client.close().await;
 
-        let calls = seen.latencies.len();
+        let sorted = |from: Instant, to: Instant| {
+            let within = seen
+                .latencies
+                .iter()
+                .filter(|(due, _)| (from..to).contains(due));
+            let mut latencies: Vec<_> = within.map(|call| call.1).collect();
+            latencies.sort_unstable();
+            latencies
+        };
+        let (before, during) = (sorted(begun - REST, begun), sorted(begun, Instant::now()));
+        let (calls, p99) = (during.len(), |sorted: &[Duration]| {
+            sorted[sorted.len() * 99 / 100]
+        });
         let millis = |time: Duration| format!("{} ms", time.as_millis());
         let mut row = self.words().map(str::to_owned).to_vec();
         row.extend([
@@ -62,27 +93,40 @@ impl Case {
             seen.failed.to_string(),
             seen.lost.to_string(),
         ]);
-        row.extend(
-            [
-                seen.latencies[calls * 99 / 100],
-                seen.latencies[calls - 1],
-                stall,
-            ]
-            .map(millis),
-        );
+        row.extend([p99(&during), during[calls - 1], p99(&before), stall].map(millis));
+        row.push(format!("{busy} %"));
         row.push(match seen.closed {
-            [clean, other] if self.is_proxy => format!("{clean} of {}", clean + other),
+            [clean, other] if self.program == Program::Python => {
+                format!("{clean} of {}", clean + other)
+            }
             _ => "-".to_owned(),
         });
         Ok(row)
     }
 }
 
+/// The time of all processors since the boot, and the idle part of it.
+fn processor_ticks() -> Result<[u64; 2], Failure> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse);
+    let ticks: Vec<u64> = ticks.collect::<Result<_, _>>()?;
+    Ok([ticks.iter().sum(), ticks[3] + ticks[4]])
+}
+
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
-    let cases = (0..8).map(|bits| Case {
-        is_proxy: bits & 4 != 0,
-        has_surge: bits & 2 != 0,
-        has_features: bits & 1 == 0,
+    let programs = [
+        (Program::Service, true),
+        (Program::Keeper, true),
+        (Program::Keeper, false),
+        (Program::Python, true),
+        (Program::Python, false),
+    ];
+    let cases = programs.into_iter().flat_map(|(program, has_features)| {
+        [false, true].map(|has_surge| Case {
+            program,
+            has_surge,
+            has_features,
+        })
     });
     let is_wanted = |case: &Case| {
         bench.wants(&format!("rollout {}", case.words().join(" ")))
@@ -97,11 +141,16 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         title: "A rolling upgrade",
         about: "\
 Five processes are replaced in turn, each as soon as the cluster is settled, under 1,000 calls a second. Their 200 shards of 1 MiB live \
-only in memory, and take a second to build. *Rust* is a `Keeper`. *Python* is `examples/python/rooms.py` behind `funk proxy`, with 200 \
-WebSockets open. *Features* are [versions, preparation and transfers](rollouts.md). *Failed* includes ambiguous calls, and *lost* counts \
-acknowledged increments that are missing at the end. Latencies count from when a call was due. *The machine* is the longest time for \
-which a bare thread was not run. The last column counts the WebSockets that ended with code 1012.",
-        head: &["program", "style", "features", "moves per shard", "calls", "failed", "lost", "p99", "slowest", "the machine", "closed cleanly"],
+only in memory, and take a second to build. *Features* are [versions, preparation and transfers](rollouts.md).
+
+- The *Service* exports only what has changed at the end. The *Keeper* uses `transfers_state`, which encodes and decodes all of its \
+state during the pause.
+- *Python* is `examples/python/rooms.py` behind `funk proxy`, with 200 WebSockets open. It has `--failover 1`, because its ten \
+processes saturate a small machine. The last column counts the WebSockets that ended with code 1012.
+- *Failed* includes ambiguous calls. *Lost* counts acknowledged increments that are missing at the end.
+- Latencies count from when a call was due, and only during the rollout. *The machine* is the longest time for which a bare thread was \
+not run, and *busy* the share of all processors that was in use.",
+        head: &["program", "style", "features", "moves per shard", "calls", "failed", "lost", "p99", "slowest", "p99 before", "the machine", "busy", "closed cleanly"],
         rows,
     });
     Ok(())

@@ -85,8 +85,8 @@ pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
 pub(crate) struct EntityService(pub(crate) Arc<Engine>);
 
 impl Service for EntityService {
-    async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
-        Ok(encode(&self.0.serve(&request).await))
+    async fn call(&self, mut request: ServiceRequest) -> Result<Bytes, ServiceError> {
+        Ok(encode(&self.0.serve(&mut request).await))
     }
 
     fn transfers(&self) -> bool {
@@ -117,7 +117,7 @@ impl Service for EntityService {
 }
 
 impl Engine {
-    async fn serve(self: &Arc<Self>, call: &ServiceRequest) -> Result<Bytes, Error> {
+    async fn serve(self: &Arc<Self>, call: &mut ServiceRequest) -> Result<Bytes, Error> {
         let owned = OwnedShard {
             shard: call.guard.shard(),
             epoch: call.guard.epoch(),
@@ -143,7 +143,7 @@ impl Engine {
                 let handler = self.kinds.handler(name)?;
                 let request = Request {
                     owned,
-                    key: call.key.clone(),
+                    key: std::mem::take(&mut call.key),
                     identity,
                     chain,
                     time_left: call.time_left,

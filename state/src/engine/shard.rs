@@ -99,6 +99,9 @@ impl Shard {
 
     /// Waits until the shard is claimed and this batch is durable.
     pub(super) async fn wait_for(&self, batch: u64) -> Result<(), Closed> {
+        if self.durable() >= Some(batch) {
+            return Ok(());
+        }
         loop {
             // Before the check, so that no notification is missed.
             let has_progressed = self.has_progressed.notified();

@@ -133,7 +133,7 @@ impl Engine {
     /// Runs a request until its outcome is durable. `start` starts the handler, or returns `None` if it cannot do that again.
     pub(crate) async fn execute<R: Reply, F>(
         self: &Arc<Self>,
-        request: Request,
+        mut request: Request,
         mut start: impl FnMut() -> Option<F>,
     ) -> Result<Outcome<R>, Error>
     where
@@ -142,13 +142,15 @@ impl Engine {
         let mut is_in_doubt = false;
         let mut result = None;
         for handler in std::iter::from_fn(&mut start).take(MAX_ATTEMPTS) {
-            match self.attempt(request.clone(), handler, is_in_doubt).await {
+            let running = self.begin(request);
+            match running.attempt(handler, is_in_doubt).await {
                 Ok(outcome) => {
                     result = Some(outcome);
                     break;
                 }
                 Err(closed) => is_in_doubt |= closed.is_in_doubt,
             }
+            request = running.0.request.clone();
         }
         let result = result.unwrap_or_else(|| Err(self.unavailable()));
         result.map_err(|error| {
@@ -158,20 +160,6 @@ impl Engine {
                 error
             }
         })
-    }
-
-    async fn attempt<R: Reply>(
-        self: &Arc<Self>,
-        request: Request,
-        handler: impl Future<Output = Result<R, Error>>,
-        is_in_doubt: bool,
-    ) -> Result<Result<Outcome<R>, Error>, Closed> {
-        let running = self.begin(request);
-        let handled = AssertUnwindSafe(CURRENT.scope(running.0.clone(), handler))
-            .catch_unwind()
-            .await
-            .unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, "the handler panicked")));
-        running.finish(handled, is_in_doubt).await
     }
 
     pub(crate) fn begin(self: &Arc<Self>, request: Request) -> Running {
@@ -184,6 +172,18 @@ impl Engine {
 }
 
 impl Running {
+    async fn attempt<R: Reply>(
+        &self,
+        handler: impl Future<Output = Result<R, Error>>,
+        is_in_doubt: bool,
+    ) -> Result<Result<Outcome<R>, Error>, Closed> {
+        let handled = AssertUnwindSafe(CURRENT.scope(self.0.clone(), handler))
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, "the handler panicked")));
+        self.finish(handled, is_in_doubt).await
+    }
+
     /// Queues the changes of a successful handler, releases the locks, and waits until the outcome is durable.
     pub(crate) async fn finish<R: Reply>(
         &self,

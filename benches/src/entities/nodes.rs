@@ -48,24 +48,35 @@ async fn fire(mut counter: Entity<u64>, _: String) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// The least that state by key costs without entities: a typed message, a lock and a lookup.
-struct Counts;
+/// The floor for a read: only what the rules need. The message has an identity (E6), and the handler locks its key (E1) and gets a copy
+/// of the state (E3).
+struct ByHand;
 
-impl Keeper for Counts {
-    type State = Mutex<BTreeMap<Bytes, u64>>;
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Read(pub(crate) [u64; 2]);
+
+impl Message for Read {
+    type Reply = u64;
+}
+
+impl Keeper for ByHand {
+    type State = Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<Bytes>>>>;
 
     async fn open(&self, _: OwnedShard) -> Result<Self::State, AcquireError> {
         Ok(Mutex::default())
     }
 }
 
-impl Handle<Count> for Counts {
-    async fn handle(&self, counts: &Self::State, _: Count, request: &ServiceRequest) -> u64 {
-        *counts
+impl Handle<Read> for ByHand {
+    async fn handle(&self, slots: &Self::State, _: Read, request: &ServiceRequest) -> u64 {
+        let new = || Arc::new(Bytes::from("1").into());
+        let slot = slots
             .lock()
             .unwrap()
-            .entry(request.key.clone())
-            .or_default()
+            .entry(request.key.to_vec())
+            .or_insert_with(new)
+            .clone();
+        serde_json::from_slice(&slot.lock().await).expect("it is a number")
     }
 }
 
@@ -132,7 +143,7 @@ impl Nodes {
             .bootstrap_expect(3)
             .storage(Storage::dir(self.dir.join(name)))
             .service(Echo)
-            .named_service("keeper", Typed::new(Counts).handles::<Count>());
+            .named_service("keeper", Typed::new(ByHand).handles::<Read>());
         let cluster = entities.install(builder).start().await?;
         self.clients.push(cluster.clone().into());
         self.clusters.push(cluster);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use funk_state::BoxError;
 
-use crate::nodes::{Count, DEADLINE, FIRED, Nodes, Operation, load};
-use crate::postgres_server::Postgres;
+use super::nodes::{Count, DEADLINE, FIRED, Nodes, Operation, load};
+use super::postgres_server::Postgres;
 
 const IN_FLIGHT: u64 = 512;
 const TIMERS: u64 = 100_000;
