@@ -57,7 +57,8 @@ fn every_flag_of_the_proxy_is_a_setting() {
             flag == "config" || rejected.contains(&format!("{flag} {{}} (")),
             "{flag}: {rejected}"
         );
-        let is_set_by_kubernetes = flag.ends_with("port") || flag.contains("service-");
+        let is_set_by_kubernetes =
+            flag.rsplit('-').next() == Some("port") || flag.contains("service-");
         assert!(!is_set_by_kubernetes, "a Service would set --{flag}");
     }
 }

@@ -128,20 +128,12 @@ fn the_python_example_keeps_its_memory_through_a_rollout() {
         );
     }
     let ((mut new, new_http), _new_program) = start(1, "v2").unwrap();
-    let status = || {
-        scratch
-            .funk(&["status", "--json", "--connect", &addrs[0]])
-            .json()
-            .remove(0)
-    };
-    let status = until(status, |status| status["members"][1]["worker"].is_number());
-    assert_eq!(
-        (
-            &status["members"][1]["shards"],
-            &status["app_versions"]["n1"]
-        ),
-        (&0.into(), &"v2".into())
-    );
+    // A single node has more than one and a half shares, so half of its shards move at once.
+    new.event("shards_gained");
+    let status = scratch
+        .funk(&["status", "--json", "--connect", &addrs[0]])
+        .json();
+    assert_eq!(status[0]["app_versions"]["n1"], "v2");
     visit_all(&new_http, "2");
 
     old.signal("TERM");
