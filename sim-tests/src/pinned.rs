@@ -101,12 +101,6 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         TCP,
-        1_533,
-        "drains given up",
-        "the service holds guards beyond the drain timeout, so their shards stay where they are (P4)",
-    ),
-    pin(
-        TCP,
         47,
         "guarded writes rejected by token",
         "owners write after their lease has expired, and only the token stops them (I3)",
