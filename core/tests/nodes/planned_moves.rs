@@ -304,8 +304,11 @@ fn d2_a_slow_transfer_gives_way_to_a_failover() {
         };
         let with = |builder: Builder| builder.timing(timing.clone()).service(stuck.clone());
         let mut world = cluster_of(3, &Memory::default(), with).await;
-        start(&mut world, 4, &Memory::default(), with).await;
+        let leader = world.nodes[&world.leader()].cluster.clone();
+        tokio::spawn(async move { leader.drain(leader.node_id()).await });
         until(|| *stuck.0.lock().unwrap()).await;
+        // A node that has acknowledged the proposal is not excused, so its death does not supersede that.
+        sleep(SECOND / 10).await;
         let dead = follower(&world);
         let orphan = owned_by(&world, dead).pop_first().unwrap();
         world.kill(&format!("n{dead}")).await;
