@@ -8,18 +8,21 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, oneshot};
 
 use super::Environment;
-use super::standby::{Standby, warn_of_no_standby};
+use super::standby::{Standby, lock, warn_of_no_standby};
+use crate::types::timeout_scale::TimeoutScale;
 
 /// Watches over the essential tasks of one node.
 pub(crate) struct Supervisor {
     standby: Option<Arc<Standby>>,
+    /// The node's timeout scale, as the standby sees it.
+    scale: Option<Arc<Mutex<TimeoutScale>>>,
     failure: OnceLock<String>,
     failed: Notify,
 }
@@ -29,8 +32,10 @@ impl Supervisor {
     pub(crate) fn new(environment: &Environment) -> Arc<Self> {
         let start = || Standby::of_current_runtime().inspect_err(warn_of_no_standby);
         let standby = (!environment.is_simulated()).then(start);
+        let standby = standby.and_then(Result::ok);
         Arc::new(Self {
-            standby: standby.and_then(Result::ok),
+            scale: standby.as_deref().map(Standby::add_node),
+            standby,
             failure: OnceLock::new(),
             failed: Notify::new(),
         })
@@ -40,6 +45,12 @@ impl Supervisor {
     pub(crate) fn note_progress(&self) {
         if let Some(standby) = &self.standby {
             standby.note_progress();
+        }
+    }
+
+    pub(crate) fn set_timeout_scale(&self, scale: TimeoutScale) {
+        if let Some(shared) = &self.scale {
+            *lock(shared) = scale;
         }
     }
 

@@ -106,9 +106,13 @@ impl ScaledSleep {
 /// Returns the scaled length of the next step, and the unscaled remainder of `duration`.
 fn next_step(duration: Duration) -> (Duration, Duration) {
     let scale = Environment::with_current(Environment::raft_pace);
-    let step = match scale > TimeoutScale::GIVEN {
-        true => duration.min(scale.shrink(SLEEP_STEP)),
-        false => duration,
+    let step = if scale == TimeoutScale::IDLE {
+        // Short steps would be most of an idle node's work. The scale only halves at a time, so one step costs one heartbeat at most.
+        duration.min(SLEEP_STEP)
+    } else if scale > TimeoutScale::GIVEN {
+        duration.min(scale.shrink(SLEEP_STEP))
+    } else {
+        duration
     };
     (scale.stretch(step), duration - step)
 }

@@ -26,16 +26,18 @@ use tracing::Dispatch;
 use tracing::subscriber::NoSubscriber;
 
 use super::system_monotonic;
+use crate::types::timeout_scale::TimeoutScale;
 
-/// How often the home runtime is checked. A lag is noticed within three checks, well before a leader's authority expires.
+/// How often the home runtime is checked. A lag is noticed within three checks, well before a leader's authority expires. The
+/// interval grows with the timeouts of all nodes, because these checks would be most of the work of an idle one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a probe waits for the reactor and its turn in the run queue. A heartbeat does so several times, too.
 const PROBE_YIELDS: usize = 2;
 /// Checks in a row that must pass before the tasks are handed back.
 const RECOVERY_CHECKS: u32 = 10;
-/// Checks without any progress after which the application counts as hung, not busy: five seconds. Its shards are then better served
-/// by another node, so the standby lets the lease expire.
-const HUNG_CHECKS: u32 = 500;
+/// Time without any progress after which the application counts as hung, not busy. Its shards are then better served by another
+/// node, so the standby lets the lease expire.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
 /// How long the standby polls tasks before it looks at its own sockets and timers.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
@@ -62,6 +64,8 @@ pub fn on_local_reactor<T>(create: impl FnOnce() -> T) -> T {
 pub(super) struct Standby {
     home: Handle,
     tasks: Mutex<BTreeMap<u64, Arc<SharedTask>>>,
+    /// The timeout scale of each node.
+    scales: Mutex<Vec<Weak<Mutex<TimeoutScale>>>>,
     next_id: AtomicU64,
     queue: mpsc::UnboundedSender<Arc<SharedTask>>,
     /// Whether the standby has taken over.
@@ -71,7 +75,7 @@ pub(super) struct Standby {
     has_progressed: AtomicBool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -91,6 +95,7 @@ impl Standby {
         let standby = Arc::new(Self {
             home,
             tasks: Mutex::default(),
+            scales: Mutex::default(),
             next_id: AtomicU64::new(0),
             queue,
             is_active: AtomicBool::new(false),
@@ -99,16 +104,20 @@ impl Standby {
         });
         let weak = Arc::downgrade(&standby);
         let thread = std::thread::Builder::new().name("funk-standby".to_owned());
-        // A runtime on one thread may have a subscriber of that thread alone.
-        let subscriber = tracing::dispatcher::get_default(Dispatch::clone);
-        let is_inherited = standby.home.runtime_flavor() == RuntimeFlavor::CurrentThread
-            && !subscriber.is::<NoSubscriber>();
+        let subscriber = standby.local_subscriber();
         thread.spawn(move || {
-            let _subscriber = is_inherited.then(|| tracing::dispatcher::set_default(&subscriber));
+            let _subscriber = subscriber.as_ref().map(tracing::dispatcher::set_default);
             run(&weak, woken);
         })?;
         all.push(Arc::downgrade(&standby));
         Ok(standby)
+    }
+
+    /// A runtime on one thread may have a subscriber of that thread alone, and another one for its next node.
+    fn local_subscriber(&self) -> Option<Dispatch> {
+        let is_local = self.home.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        let subscriber = is_local.then(|| tracing::dispatcher::get_default(Dispatch::clone));
+        subscriber.filter(|subscriber| !subscriber.is::<NoSubscriber>())
     }
 
     /// Makes `future` available to the standby whenever `is_essential` is set. The result must be spawned on the home runtime.
@@ -122,6 +131,7 @@ impl Standby {
             standby: self.clone(),
             future: Mutex::new(Some(future)),
             is_essential,
+            subscriber: self.local_subscriber(),
             home_waker: OnceLock::new(),
             wait: AtomicU8::new(WOKEN),
             is_queued: AtomicBool::new(false),
@@ -131,6 +141,24 @@ impl Standby {
         task.wake_by_ref();
         let waker = Waker::from(task.clone());
         HomeTask { id, task, waker }
+    }
+
+    /// Adds a node, which keeps its timeout scale in the result.
+    pub(super) fn add_node(&self) -> Arc<Mutex<TimeoutScale>> {
+        let scale = Arc::new(Mutex::new(TimeoutScale::GIVEN));
+        lock(&self.scales).push(Arc::downgrade(&scale));
+        scale
+    }
+
+    fn check_interval(&self) -> Duration {
+        let mut scales = lock(&self.scales);
+        scales.retain(|scale| scale.strong_count() > 0);
+        let in_use = scales
+            .iter()
+            .filter_map(|scale| Some(*lock(&*scale.upgrade()?)));
+        let smallest = in_use.min().unwrap_or(TimeoutScale::GIVEN);
+        let scale = smallest.clamp(TimeoutScale::GIVEN, TimeoutScale::IDLE);
+        scale.stretch(CHECK_INTERVAL)
     }
 
     /// The application is busy, not hung.
@@ -224,31 +252,33 @@ pub(super) fn warn_of_no_standby(error: &io::Error) {
     );
 }
 
-/// Decides where the tasks run. Counts checks instead of time, so that a suspended process does not look hung.
+/// Decides where the tasks run. Adds up the intervals instead of reading the clock, so that a suspended process does not look hung.
 #[allow(clippy::disallowed_methods, reason = "the seam itself")]
 async fn watch(standby: &Weak<Standby>) {
-    let (mut passed, mut without_progress) = (RECOVERY_CHECKS, 0_u32);
-    let mut parks = Vec::new();
+    let (mut passed, mut without_progress) = (RECOVERY_CHECKS, Duration::ZERO);
+    let (mut parks, mut interval) = (Vec::new(), CHECK_INTERVAL);
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(interval).await;
         let Some(standby) = standby.upgrade() else {
             return;
         };
         let has_tasks = !lock(&standby.tasks).is_empty();
         let lags = has_tasks && standby.lags(&mut parks);
         passed = if lags { 0 } else { passed.saturating_add(1) };
+        let was_hung = without_progress >= HUNG_AFTER;
         without_progress = match standby.has_progressed.swap(false, Relaxed) || !lags {
-            true => 0,
-            false => without_progress.saturating_add(1),
+            true => Duration::ZERO,
+            false => without_progress.saturating_add(interval),
         };
-        standby.set_active(passed < RECOVERY_CHECKS && without_progress < HUNG_CHECKS);
-        if without_progress == HUNG_CHECKS {
+        let is_hung = without_progress >= HUNG_AFTER;
+        standby.set_active(passed < RECOVERY_CHECKS && !is_hung);
+        interval = standby.check_interval();
+        if is_hung && !was_hung {
             // A subscriber that panics must not end this thread.
             let _ = catch_unwind(|| {
                 tracing::warn!(
-                    "the async runtime has been blocked for {:?}, so its nodes stop renewing their leases; move blocking work to \
-                     `spawn_blocking`, or look for a deadlock",
-                    CHECK_INTERVAL * HUNG_CHECKS
+                    "the async runtime has been blocked for {HUNG_AFTER:?}, so its nodes stop renewing their leases; move blocking \
+                     work to `spawn_blocking`, or look for a deadlock"
                 );
             });
         }
@@ -279,6 +309,8 @@ struct SharedTask {
     /// `None`: completed or aborted.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
     is_essential: Arc<AtomicBool>,
+    /// The spans that the future holds exist only in this subscriber.
+    subscriber: Option<Dispatch>,
     /// Unset until the first poll at home, which needs no wake-up.
     home_waker: OnceLock<Waker>,
     /// How long it has been waiting for a poll.
@@ -327,6 +359,10 @@ impl SharedTask {
         self.is_queued.store(false, SeqCst);
         // Whatever the task spawns belongs to the home runtime.
         let _home = self.standby.home.enter();
+        let _subscriber = self
+            .subscriber
+            .as_ref()
+            .map(tracing::dispatcher::set_default);
         if !self.belongs_to_standby() || self.poll(&Waker::from(self.clone())).is_ready() {
             self.wake_at_home();
         }
@@ -377,5 +413,40 @@ impl Drop for HomeTask {
         lock(&self.task.standby.tasks).remove(&self.id);
         let future = lock(&self.task.future).take();
         drop(future);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn checks_are_as_frequent_as_the_fastest_node_needs() {
+        let standby = Standby::of_current_runtime().unwrap();
+        let (idle, busy) = (standby.add_node(), standby.add_node());
+        *lock(&idle) = TimeoutScale::IDLE;
+        assert_eq!(standby.check_interval(), CHECK_INTERVAL);
+        drop(busy);
+        assert_eq!(standby.check_interval(), CHECK_INTERVAL * 8);
+        *lock(&idle) = TimeoutScale::GIVEN;
+        assert_eq!(standby.check_interval(), CHECK_INTERVAL);
+    }
+
+    #[tokio::test]
+    async fn a_task_keeps_its_subscriber_on_the_standby() {
+        let first = tracing::subscriber::set_default(tracing_subscriber::registry());
+        let standby = Standby::of_current_runtime().unwrap();
+        drop(first);
+        let _second = tracing::subscriber::set_default(tracing_subscriber::fmt().finish());
+        let (sender, polled) = std::sync::mpsc::channel();
+        let report = async move {
+            let is_second = |current: &Dispatch| current.is::<tracing_subscriber::FmtSubscriber>();
+            sender
+                .send(tracing::dispatcher::get_default(is_second))
+                .unwrap();
+        };
+        let _task = standby.share(Box::pin(report), Arc::new(true.into()));
+        // Blocks the home runtime, so the standby takes over.
+        assert_eq!(polled.recv(), Ok(true));
     }
 }

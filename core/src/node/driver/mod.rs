@@ -7,6 +7,7 @@ mod dns;
 mod failure;
 mod hooks;
 mod lease_expiry;
+mod outputs;
 mod ready;
 mod start;
 mod streams;
@@ -23,10 +24,10 @@ use tokio::task::JoinSet;
 
 pub(crate) use start::start;
 
-use super::routing::{Handles, Installed, ServingTable};
-use super::rpc::{pull_tags, status};
-use super::{Command, Ending, Node, Status, moves};
-use crate::engine::{Engine, Input, LeaseView, Output};
+use super::routing::Installed;
+use super::rpc::status;
+use super::{Command, Ending, Node, Status};
+use crate::engine::{Engine, Input, LeaseView};
 use crate::runtime::Timer;
 use crate::telemetry::metrics::Sample;
 use crate::testing::observer::Observer;
@@ -35,7 +36,7 @@ use crate::types::events::Event;
 use crate::types::ids::{ClusterId, NodeId, ShardId};
 use crate::types::tags::{TagError, Tags};
 use crate::types::time::Time;
-use crate::wire::{decode_datagram, encode_datagram};
+use crate::wire::decode_datagram;
 use hooks::{HookOutcome, Hooks};
 use lease_expiry::LeaseExpiries;
 use start::RaftMember;
@@ -381,143 +382,6 @@ impl Driver {
         }
     }
 
-    async fn execute(&mut self, output: Output) {
-        match output {
-            Output::Send { to, message } => {
-                let version = self.engine.version_with(to.node.as_ref());
-                let datagram = encode_datagram(&message, version);
-                self.node.transport.send_datagram(&to, datagram);
-            }
-            Output::PullTags {
-                from,
-                instance,
-                version,
-            } => {
-                let node = self.node.clone();
-                self.spawn(async move {
-                    let tags = pull_tags(&node, &from).await;
-                    let tags = tags.filter(|(found, _)| *found >= version);
-                    let version = tags.as_ref().map_or(version, |(version, _)| *version);
-                    Done::Input(Input::TagsPulled {
-                        from: instance,
-                        version,
-                        tags: tags.map(|(_, tags)| tags),
-                    })
-                });
-            }
-            Output::Initialise { cluster, members } => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.initialise(cluster, members);
-                }
-            }
-            Output::Accept(cluster) => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.accept(cluster);
-                }
-            }
-            Output::AbandonLog => self.abandons_log = true,
-            Output::Propose { term, message } => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.propose(term, message);
-                }
-            }
-            Output::ChangeMembers(change) => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.change_members(change);
-                }
-            }
-            Output::TransferLeadership(to) => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.transfer_leadership(to);
-                }
-            }
-            Output::Prepare { to, round, shards } => {
-                let node = self.node.clone();
-                let timeout = self.engine.config().settings.prepare_timeout;
-                self.spawn(async move {
-                    moves::prepare::request(&node, &to, round, shards, timeout).await;
-                    Done::Input(Input::Prepared { by: to, round })
-                });
-            }
-            Output::Acquire(shards) => {
-                self.node.moves.hold(&shards);
-                self.hooks.acquire(shards);
-            }
-            Output::Open(shards) => {
-                let table = self.table();
-                self.hooks.opened(&shards);
-                for (shard, epoch) in shards {
-                    table.open(shard, epoch);
-                }
-                self.node.notify_change();
-            }
-            Output::Close(shards) => {
-                let now = self.now();
-                let drain = self.engine.config().settings.timing.drain_timeout;
-                let left = self.leave_deadline.map(|until| until.since(now));
-                let timeout = left.map_or(drain, |left| left.min(drain));
-                let deadline = now + timeout.mul_f64(CANCEL_AT);
-                self.hooks.close(&self.node, shards, deadline);
-                // Wakes requests that watch for the drain to finish early.
-                self.node.notify_change();
-            }
-            Output::Lease(view) => {
-                self.node.lease.store(view);
-                let before = std::mem::replace(&mut self.published_lease, view);
-                // Waiters must be woken if the lease ends sooner. They notice an extension when their timer fires.
-                if view.generation != before.generation || view.until < before.until {
-                    self.node.notify_change();
-                }
-            }
-            Output::TimeoutScale { scale, round_trip } => {
-                self.node.environment.set_raft_time(scale, round_trip);
-            }
-            Output::Routes(routes) => {
-                self.members_changed = true;
-                self.node.routes.store(Arc::new(routes));
-                self.table();
-                self.node.notify_change();
-            }
-            Output::Event(event) => {
-                log(&self.node, &event);
-                self.node.usage.record();
-                if matches!(event, Event::Superseded { .. }) {
-                    self.is_superseded = true;
-                    self.node.lease.revoke();
-                }
-                if let Event::ClusterReplaced { by } = event {
-                    self.node.failure.get_or_init(|| event.to_string());
-                    self.node.lease.revoke();
-                    if let Some(raft) = &self.raft {
-                        raft.record_successor(by).await;
-                    }
-                }
-                self.pending_events.push(event);
-            }
-            Output::Left => self.has_left = true,
-        }
-    }
-
-    /// The serving table. It is replaced when the number of shards becomes known.
-    fn table(&mut self) -> Arc<ServingTable> {
-        let table = self.node.table.load_full();
-        let shards = self
-            .node
-            .routes
-            .load()
-            .map
-            .shards()
-            .max(self.engine.committed().shards());
-        if table.shards() == shards || shards == 0 {
-            return table;
-        }
-        let table = Arc::new(ServingTable::new(shards, self.drained_sender.clone()));
-        self.node.table.store(table.clone());
-        drop(self.handles.take());
-        self.handles = Some(Handles::install(&self.node));
-        table
-    }
-
     /// Restarts raft with an empty log, unless a leader's entries have just arrived. The engine is then about to learn of them.
     async fn abandon_log(&mut self, inputs: &mut mpsc::UnboundedReceiver<Input>) {
         let Some(raft) = &mut self.raft else { return };
@@ -647,55 +511,3 @@ impl Driver {
 /// The fraction of the drain timeout after which the library's futures are cancelled. Early enough for the drain to finish
 /// before the leader gives up on it.
 const CANCEL_AT: f64 = 0.75;
-
-fn log(node: &Node, event: &Event) {
-    match event {
-        Event::ForeignClusterRefused(other) => tracing::error!(
-            node = %node.instance,
-            cluster = %node.cluster,
-            %other,
-            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or this \
-             one was recovered from the other (`funk recover`). Stop the nodes of one of them, and start them again with empty data directories and the seeds of the other"
-        ),
-        Event::ClusterReplaced { .. } => {
-            tracing::error!(node = %node.instance, "the node stops: {event}");
-        }
-        Event::Superseded { by } => {
-            let by = by.map_or_else(
-                || "incarnation".to_owned(),
-                |by| format!("incarnation {by}"),
-            );
-            tracing::error!(
-                node = %node.instance,
-                "a newer {by} of node `{}` is in the cluster, so this one stops. Give each process a node name of its own. If \
-                 there is no other process, this machine's clock went back: set it right and start again",
-                node.instance.node
-            );
-        }
-        Event::StoreIsOlder {
-            acknowledged,
-            found,
-        } => tracing::warn!(
-            node = %node.instance, %acknowledged, %found,
-            "the data directory is an older copy of itself: it ends before what this node has acknowledged (a restored \
-             backup or volume, or a disk that lied about a write); the other nodes send it what is missing"
-        ),
-        Event::NodeFailed(other) => tracing::warn!(node = %node.instance, %other, "a node failed"),
-        Event::AcquireFailed { shard, epoch } => {
-            node.unacquired.record_behind(*shard);
-            if node.unhealthy.load().is_none()
-                && let Some(reason) = node.unacquired.reason_to_log(*shard)
-            {
-                tracing::warn!(
-                    node = %node.instance, %shard, %epoch, %reason,
-                    "a shard could not be acquired; further failures for this reason are not logged"
-                );
-            }
-        }
-        Event::StandsStill(standstill) => {
-            tracing::warn!(node = %node.instance, "still waiting to become operational: {standstill}")
-        }
-        Event::TimesTooShort { .. } => tracing::warn!(node = %node.instance, "{event}"),
-        event => tracing::debug!(node = %node.instance, ?event, "{event}"),
-    }
-}
