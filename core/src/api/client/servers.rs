@@ -188,13 +188,22 @@ impl Servers {
         responded_at.is_some_and(|responded_at| now < responded_at + RESPONSE_TTL)
     }
 
-    /// Notes the nodes that a new shard map drops, and those that it takes back.
+    /// Notes the nodes that a new shard map drops, and those that it takes back. A node that has restarted is probed before it gets
+    /// calls: a connection attempt from while it was down may still wait for its retransmission.
     pub(super) fn follow_map(&mut self, old: &ShardMap, new: &ShardMap) {
         for member in old.members().iter().chain(new.members()) {
             let node = &member.instance.node;
             let addr = self.nodes.get(node).copied();
             if let Some(server) = addr.and_then(|addr| self.find(addr)) {
-                server.is_leaving = new.member(node).is_none();
+                let (before, now) = (old.member(node), new.member(node));
+                let is_back = now.is_some_and(|now| {
+                    before.map_or(server.is_leaving, |before| before.instance != now.instance)
+                });
+                if is_back {
+                    (server.is_proven, server.responded_at) = (false, None);
+                    server.probe_at = Time::default();
+                }
+                server.is_leaving = now.is_none();
             }
         }
     }
@@ -308,6 +317,8 @@ mod tests {
     use rand_chacha::rand_core::SeedableRng;
 
     use super::*;
+    use crate::types::ids::LogIndex;
+    use crate::types::shard_map::tests::{assignment, member};
 
     fn addr(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))
@@ -423,6 +434,34 @@ mod tests {
         assert_eq!(servers.reach(&second, at(6_002)), Reach::Direct(addr(2)));
         servers.failed(addr(2), at(6_003));
         assert_eq!(servers.reach(&second, at(6_004)), Reach::Unavailable);
+    }
+
+    #[test]
+    fn an_owner_that_has_restarted_is_probed_before_it_gets_calls() {
+        let map = |boot| {
+            let assignment = assignment(&[member("n1", boot, 1)], &[1]);
+            let map = ShardMap::empty().apply_assignment(LogIndex(boot), &assignment);
+            map.unwrap()
+        };
+        let node = NodeId::new("n1").unwrap();
+        // The client may or may not have seen the map without the node.
+        for maps in [
+            vec![map(1), map(2)],
+            vec![map(1), ShardMap::empty(), map(2)],
+        ] {
+            let mut servers = servers(2, 1);
+            servers.learn(nodes(&[1, 2]));
+            servers.responded(addr(1), at(1));
+            servers.follow_map(&ShardMap::empty(), &maps[0]);
+            assert_eq!(servers.reach(&node, at(1)), Reach::Direct(addr(1)));
+            for [old, new] in maps.array_windows() {
+                servers.follow_map(old, new);
+            }
+            assert_eq!(servers.reach(&node, at(2)), Reach::Untried(addr(1)));
+            assert_eq!(servers.first(at(2)), addr(2));
+            servers.responded(addr(1), at(3));
+            assert_eq!(servers.reach(&node, at(3)), Reach::Direct(addr(1)));
+        }
     }
 
     #[test]
