@@ -263,6 +263,8 @@ mutants! {
     StateOfVoidProposal = "state-of-void-proposal",
     /// Changes are exported against a bulk from before the shard was released and acquired again (rule D3).
     ChangesAcrossRelease = "changes-across-release",
+    /// D3: the owner sends the bulk without pauses.
+    BulkUnpaced = "bulk-unpaced",
     /// Shards are placed without regard to the application's versions (rule D4).
     RolloutIgnored = "rollout-ignored",
     /// The nodes of the incoming version get any number of shards (rule D4).

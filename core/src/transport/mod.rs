@@ -18,6 +18,8 @@ use crate::types::versions::VersionRange;
 
 pub mod conformance;
 mod gate;
+#[doc(hidden)]
+pub mod lending;
 pub mod memory;
 #[doc(hidden)]
 pub mod pipes;

@@ -81,8 +81,8 @@ pub(crate) fn difference(signature: &[u8], mut new: &[u8]) -> Option<Vec<u8>> {
     postcard::to_stdvec(&pieces).ok()
 }
 
-/// Rebuilds the new version. Returns `None` if the difference is malformed or does not fit `old`.
-pub(crate) fn patch(old: &[u8], difference: &[u8]) -> Option<Vec<u8>> {
+/// Rebuilds the new version in `new`. Returns `None` if the difference is malformed or does not fit `old`.
+pub(crate) fn patch<'a>(old: &[u8], difference: &[u8], new: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let pieces: Vec<Piece<'_>> = postcard::from_bytes(difference).ok()?;
     let pieces = pieces.into_iter().map(|piece| match piece {
         Piece::Old { start, length } => old.get(start..)?.get(..length),
@@ -90,7 +90,13 @@ pub(crate) fn patch(old: &[u8], difference: &[u8]) -> Option<Vec<u8>> {
     });
     let pieces: Vec<&[u8]> = pieces.collect::<Option<_>>()?;
     let length: usize = pieces.iter().map(|piece| piece.len()).sum();
-    (length <= MAX_EXPORT_BYTES).then(|| pieces.concat())
+    if length > MAX_EXPORT_BYTES {
+        return None;
+    }
+    new.clear();
+    new.reserve(length);
+    pieces.iter().for_each(|piece| new.extend_from_slice(piece));
+    Some(new)
 }
 
 #[cfg(test)]
@@ -113,8 +119,8 @@ mod tests {
         let new = [&old[..1_000], b"inserted", &old[1_000..]].concat();
         let difference = difference(&signature(&old, 7), &new).unwrap();
         assert!(difference.len() < 10 * CHUNK_BYTES, "{}", difference.len());
-        assert!(patch(&old, &difference).unwrap() == new);
-        assert_eq!(patch(&old[..1 << 19], &difference), None);
+        assert!(patch(&old, &difference, &mut vec![1]).unwrap() == new);
+        assert_eq!(patch(&old[..1 << 19], &difference, &mut vec![1]), None);
     }
 
     proptest! {
@@ -132,13 +138,13 @@ mod tests {
                 new.splice(at..new.len().min(at + removed), vec![byte; added]);
             }
             let difference = difference(&signature(&old, 7), &new).unwrap();
-            prop_assert!(patch(&old, &difference).unwrap() == new);
+            prop_assert!(patch(&old, &difference, &mut vec![1]).unwrap() == new);
         }
 
         #[test]
         fn malformed_input_does_not_panic(bytes in prop::collection::vec(prop_oneof![0..3_u8, any::<u8>()], 0..60)) {
             let old = noise(100);
-            prop_assert!(patch(&old, &bytes).is_none_or(|new| new.len() <= 100 * bytes.len()));
+            prop_assert!(patch(&old, &bytes, &mut vec![1]).is_none_or(|new| new.len() <= 100 * bytes.len()));
             prop_assert!(difference(&bytes, &old).is_none_or(|difference| !difference.is_empty()));
         }
     }

@@ -5,6 +5,8 @@ use std::io::{self, IoSlice};
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::transport::lending::lend;
+
 /// Size of the length prefix.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
@@ -91,14 +93,31 @@ pub async fn write_frame<W>(send: &mut W, content: &[u8]) -> Result<(), FrameErr
 where
     W: AsyncWrite + Unpin + ?Sized,
 {
-    write_frame_after(send, &[], content).await
+    write_frame_after(send, &[], Content::Plain(content)).await
+}
+
+/// The content of a frame that is to be written.
+#[derive(Clone, Copy)]
+pub(crate) enum Content<'a> {
+    Plain(&'a [u8]),
+    /// A body that the transport may keep instead of copying it, between two short parts.
+    Around(&'a [u8], &'a Bytes, &'a [u8]),
+}
+
+impl Content<'_> {
+    pub(crate) fn len(self) -> usize {
+        match self {
+            Self::Plain(bytes) => bytes.len(),
+            Self::Around(head, body, tail) => head.len() + body.len() + tail.len(),
+        }
+    }
 }
 
 /// Like [`write_frame`], but writes `ahead` (the stream's header) first.
-pub(super) async fn write_frame_after<W>(
+pub(crate) async fn write_frame_after<W>(
     send: &mut W,
     ahead: &[u8],
-    content: &[u8],
+    content: Content<'_>,
 ) -> Result<(), FrameError>
 where
     W: AsyncWrite + Unpin + ?Sized,
@@ -107,26 +126,26 @@ where
         len: content.len(),
         max: u32::MAX as usize,
     })?;
-    let together = if content.len() <= MAX_COALESCED_BYTES {
-        content.len()
-    } else {
-        0
+    let (head, mut body): (&[u8], &[u8]) = match content {
+        Content::Plain(bytes) if bytes.len() <= MAX_COALESCED_BYTES => (bytes, &[]),
+        Content::Plain(bytes) => (&[], bytes),
+        Content::Around(head, body, _) => (head, body),
     };
-    let mut first = Vec::with_capacity(ahead.len() + FRAME_HEADER_BYTES + together);
-    first.extend_from_slice(ahead);
-    first.extend_from_slice(&len.to_le_bytes());
-    first.extend_from_slice(&content[..together]);
-    // Vectored, so that the transport sees from the header on that the message is large.
-    let written = match together == content.len() {
-        true => 0,
-        false => {
-            send.write_vectored(&[IoSlice::new(&first), IoSlice::new(content)])
-                .await?
-        }
-    };
-    let together = together + written.saturating_sub(first.len());
+    let first = [ahead, &len.to_le_bytes(), head].concat();
+    let mut written = 0;
+    if !body.is_empty() {
+        // Vectored, so that the transport sees from the header on that the message is large.
+        let parts = [IoSlice::new(&first), IoSlice::new(body)];
+        written = send.write_vectored(&parts).await?;
+        body = &body[written.saturating_sub(first.len())..];
+    }
     send.write_all(&first[written.min(first.len())..]).await?;
-    send.write_all(&content[together..]).await?;
+    if let Content::Around(_, owner, tail) = content {
+        lend(owner, send.write_all(body)).await?;
+        send.write_all(tail).await?;
+    } else {
+        send.write_all(body).await?;
+    }
     Ok(send.flush().await?)
 }
 

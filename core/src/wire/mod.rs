@@ -18,8 +18,9 @@ pub mod pool;
 pub mod rpc;
 pub mod stream;
 
-pub(crate) use body::{decode, decode_shared, encode, shared};
+pub(crate) use body::{Encoded, decode, decode_shared, encode, shared};
 pub use datagram::{WireError, decode_datagram, encode_datagram};
+pub(crate) use frame::{Content, write_frame_after};
 pub use frame::{FrameError, read_frame, write_frame};
 pub(crate) use permits::Permit;
 pub(crate) use pool::{PooledStream, is_last};

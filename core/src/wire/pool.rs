@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
 use super::detours::Detours;
-use super::frame::{FrameError, read_frame, write_frame_after};
+use super::frame::{Content, FrameError, read_frame, write_frame_after};
 use super::rpc::{Lost, NotSent, Rpc, RpcError, respond_on};
 use super::stream::{self, StreamKind};
 use crate::runtime::Environment;
@@ -28,7 +28,7 @@ pub const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_IDLE: usize = 64;
 /// Both sides close a call's stream after a message of this size. Transports limit how many large call messages are in flight,
 /// and count each until its stream is closed.
-const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Calls peers over streams of one kind, and reuses a stream after each complete exchange. Cheap to clone; clones share the
 /// streams.
@@ -101,7 +101,10 @@ impl StreamPool {
             loop {
                 let mut pooled = self.checkout(to).await?;
                 let is_new = pooled.is_new;
-                match pooled.ask(request, max_response, &mut is_sent).await {
+                match pooled
+                    .ask(Content::Plain(request), max_response, &mut is_sent)
+                    .await
+                {
                     // The stream may have broken while it was idle: retry on another.
                     Err(_) if !is_new => {}
                     Err(error) => return Err(error),
@@ -228,7 +231,7 @@ impl PooledStream {
     /// future is dropped, check `is_sent` and drop the stream too.
     pub(crate) async fn ask(
         &mut self,
-        request: &[u8],
+        request: Content<'_>,
         max_response: usize,
         is_sent: &mut bool,
     ) -> Result<Bytes, RpcError> {
@@ -246,21 +249,21 @@ impl PooledStream {
             .map_err(NotSent::Broken)?;
         self.is_new = false;
         *is_sent = !mutated(Mutant::LostTakenForNotSent);
-        self.is_last |= is_last(self.kind, request);
+        self.is_last |= is_last(self.kind, request.len());
         if self.is_last {
             // A peer that has already responded may have stopped reading. Its response is still valid.
             let _ = self.stream.send.shutdown().await;
         }
         let response = read_frame(&mut *self.stream.recv, max_response).await;
         let response = response.map_err(Lost::Broken)?;
-        self.is_last |= is_last(self.kind, &response);
+        self.is_last |= is_last(self.kind, response.len());
         Ok(response)
     }
 }
 
-/// Whether this request or response makes its exchange the last one on the stream.
-pub(crate) fn is_last(kind: StreamKind, message: &[u8]) -> bool {
-    kind != StreamKind::Raft && message.len() >= LARGE_MESSAGE_BYTES
+/// Whether a request or response of this length makes its exchange the last one on the stream.
+pub(crate) fn is_last(kind: StreamKind, len: usize) -> bool {
+    kind != StreamKind::Raft && len >= LARGE_MESSAGE_BYTES
 }
 
 /// Serves requests on one stream until the peer closes it or sends none for [`NEXT_REQUEST_TIMEOUT`]. `deadline` limits sending

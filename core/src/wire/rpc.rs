@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 
-use super::frame::{FrameError, read_frame, write_frame, write_frame_after};
+use super::frame::{Content, FrameError, read_frame, write_frame, write_frame_after};
 use super::permits::{CallLimits, Permit};
 use super::stream::{self, StreamKind};
 use crate::runtime::Environment;
@@ -172,7 +172,8 @@ pub async fn ask(
     if request.len() > MAX_FRAME_BYTES {
         return Err(NotSent::TooLarge(request.len()).into());
     }
-    write_frame_after(&mut *stream.send, &stream::header(kind, version), request)
+    let header = stream::header(kind, version);
+    write_frame_after(&mut *stream.send, &header, Content::Plain(request))
         .await
         .map_err(NotSent::Broken)?;
     *is_sent = !mutated(Mutant::LostTakenForNotSent);

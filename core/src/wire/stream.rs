@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 
-use super::frame::{FrameError, write_frame_after};
+use super::frame::{Content, FrameError, write_frame_after};
 use crate::runtime::Environment;
 use crate::transport::Stream;
 use crate::types::versions::VersionRange;
@@ -126,7 +126,12 @@ pub(crate) async fn open_with(
     version: u8,
     frame: &[u8],
 ) -> Result<(), FrameError> {
-    write_frame_after(&mut *stream.send, &header(kind, version), frame).await
+    write_frame_after(
+        &mut *stream.send,
+        &header(kind, version),
+        Content::Plain(frame),
+    )
+    .await
 }
 
 /// The header of a stream: kind, version.

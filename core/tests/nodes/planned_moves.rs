@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::moves::{ExportRequest, Exported};
+use funk::moves::{ExportRequest, Exported, IncomingShard};
 use funk::typed::{Arrival, Handle, Keeper, Message, Typed};
 use funk::versions::VersionRange;
 use funk::{
@@ -327,6 +327,59 @@ fn d3_a_transfer_that_hangs_ends_before_the_drain_timeout() {
         assert_eq!(counts(&world), [15; 4]);
         let counters = world.node(1).cluster.counters();
         assert_eq!(counters["transfers given up"], 1);
+    });
+}
+
+/// Each export of a bulk takes 100 ms. Records when they begin, and counts the bulks that arrive intact.
+#[derive(Clone, Default)]
+struct Bulky(Arc<Mutex<(Vec<Instant>, usize)>>);
+
+impl Bulky {
+    fn bulk() -> Bytes {
+        // A little more than a window, so that windows end within a state.
+        b"0123456".repeat(150_000).into()
+    }
+}
+
+impl Service for Bulky {
+    async fn call(&self, _: ServiceRequest) -> Result<Bytes, ServiceError> {
+        Ok(Bytes::new())
+    }
+
+    fn transfers(&self) -> bool {
+        true
+    }
+
+    async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
+        if request.is_final {
+            return Ok(None);
+        }
+        self.0.lock().unwrap().0.push(Instant::now());
+        sleep(SECOND / 10).await;
+        Ok(Some(Exported::whole(Self::bulk())))
+    }
+
+    async fn prepare(&self, _: Cluster, shards: Vec<IncomingShard>) -> Result<(), AcquireError> {
+        let intact = shards
+            .iter()
+            .filter(|incoming| incoming.bulk == Some(Self::bulk()));
+        self.0.lock().unwrap().1 += intact.count();
+        Ok(())
+    }
+}
+
+#[test]
+fn d3_a_bulk_pauses_unless_the_preparation_would_time_out() {
+    simulate(async {
+        let bulky = Bulky::default();
+        let with = |builder: Builder| builder.service(bulky.clone());
+        let mut world = cluster_of(1, &Memory::default(), with).await;
+        start(&mut world, 2, &Memory::default(), with).await;
+        world.settled().await;
+        let (exports, intact) = bulky.0.lock().unwrap().clone();
+        // With a pause after each, 30 exports would take 6 s.
+        assert_eq!(intact, 30);
+        assert!(exports[1] - exports[0] >= SECOND / 5);
     });
 }
 

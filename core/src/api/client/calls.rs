@@ -9,8 +9,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::Shared;
 use super::servers::{Reach, Servers};
 use crate::node::routing::clients::{
@@ -29,7 +27,7 @@ use crate::types::key::shard_of;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
 use crate::wire::{
-    self, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
+    self, Encoded, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
 };
 
 /// Bounds of the initial timeout of one attempt, after which another node is tried.
@@ -88,7 +86,7 @@ struct Delivery<'a> {
 /// A stream on which the call can be sent, and what to send.
 struct Prepared {
     line: PooledStream,
-    message: Bytes,
+    message: Encoded,
     target_epoch: Option<TargetEpoch>,
     _permit: Permit,
 }
@@ -411,7 +409,8 @@ impl Shared {
                 };
                 return Ok(Prepared {
                     line,
-                    message: encode(&ClientRequest::new(request, timeout.mul_f64(SERVER_SHARE))),
+                    message: encode(&ClientRequest::new(request, timeout.mul_f64(SERVER_SHARE)))
+                        .into(),
                     target_epoch: None,
                     _permit: permit,
                 });
@@ -455,13 +454,14 @@ impl Shared {
                 left_us: delivery.until.since(now).as_micros() as u64,
             };
             let timeout = slice.mul_f64(SERVER_SHARE);
+            let message = (
+                ClientRequest::new(request, timeout),
+                ticket,
+                &request.metadata,
+            );
             return Ok(Prepared {
                 line,
-                message: encode(&(
-                    ClientRequest::new(request, timeout),
-                    ticket,
-                    &request.metadata,
-                )),
+                message: Encoded::around(&message, Some(&request.body)),
                 target_epoch,
                 _permit: permit,
             });
@@ -522,7 +522,7 @@ impl Shared {
             mut line, message, ..
         } = prepared;
         let is_used = line.is_used();
-        let response = match line.ask(&message, MAX_FRAME_BYTES, is_sent).await {
+        let response = match line.ask(message.content(), MAX_FRAME_BYTES, is_sent).await {
             Err(RpcError::NotSent(_)) if is_used => return Ok(None),
             response => response?,
         };

@@ -1,7 +1,7 @@
 //! Planned moves of a [`Keeper`]'s state. The final export holds only the chunks that differ from the bulk.
 
 use std::collections::BTreeMap;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -26,9 +26,27 @@ pub struct Arrival<S> {
     pub prepared: Option<S>,
 }
 
+/// A larger buffer is not kept.
+const MAX_SPARE_BYTES: usize = 8 << 20;
+
 pub(super) struct Codec<S> {
-    encode: fn(&S) -> Result<Vec<u8>, rmp_serde::encode::Error>,
+    encode: fn(&mut Vec<u8>, &S) -> Result<(), rmp_serde::encode::Error>,
     decode: fn(&[u8]) -> Result<S, rmp_serde::decode::Error>,
+    /// A buffer for the next shard. While shards are paused, the page faults of a new one would cost more than the encoding.
+    spare: Mutex<Vec<u8>>,
+}
+
+impl<S> Codec<S> {
+    fn with_buffer<T>(&self, work: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+        let spare = || self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = std::mem::take(&mut *spare());
+        buffer.clear();
+        let result = work(&mut buffer);
+        if buffer.capacity() <= MAX_SPARE_BYTES {
+            *spare() = buffer;
+        }
+        result
+    }
 }
 
 /// A shard between `prepare` and its opening.
@@ -48,8 +66,9 @@ impl<K: Keeper> Typed<K> {
         K::State: Serialize + DeserializeOwned,
     {
         self.codec = Some(Codec {
-            encode: |state| rmp_serde::to_vec_named(state),
+            encode: |bytes, state| rmp_serde::encode::write_named(bytes, state),
             decode: |bytes| rmp_serde::from_slice(bytes),
+            spare: Mutex::default(),
         });
         self
     }
@@ -84,17 +103,20 @@ impl<K: Keeper> Typed<K> {
         let Some((codec, state)) = self.codec.as_ref().zip(state) else {
             return Ok(None);
         };
-        let bytes = (codec.encode)(&state).map_err(|error| error.to_string())?;
-        if !request.is_final {
-            let signature = chunks::signature(&bytes, Environment::current().next_seed());
-            return Ok(Some(Exported::whole(bytes).with_mark(signature)));
-        }
-        let changes = request
-            .since
-            .and_then(|mark| chunks::difference(&mark, &bytes));
-        Ok(Some(
-            changes.map_or_else(|| Exported::whole(bytes), Exported::changes),
-        ))
+        codec.with_buffer(|bytes| {
+            (codec.encode)(bytes, &state).map_err(|error| error.to_string())?;
+            if !request.is_final {
+                let signature = chunks::signature(bytes, Environment::current().next_seed());
+                return Ok(Some(Exported::whole(bytes.clone()).with_mark(signature)));
+            }
+            let changes = request
+                .since
+                .and_then(|mark| chunks::difference(&mark, bytes));
+            Ok(Some(changes.map_or_else(
+                || Exported::whole(bytes.clone()),
+                Exported::changes,
+            )))
+        })
     }
 
     /// The bulk stays, in case the opening fails and is repeated.
@@ -115,9 +137,9 @@ impl<K: Keeper> Typed<K> {
         };
         let current = match (gained.state, &bulk) {
             (Transferred::Whole(bytes), _) => decode(&bytes),
-            (Transferred::Changes(changes), Some(bulk)) => {
-                chunks::patch(bulk, &changes).and_then(|bytes| decode(&bytes))
-            }
+            (Transferred::Changes(changes), Some(bulk)) => self.codec.as_ref().and_then(|codec| {
+                codec.with_buffer(|new| decode(chunks::patch(bulk, &changes, new)?))
+            }),
             _ => None,
         };
         let stale = bulk.filter(|_| current.is_none());

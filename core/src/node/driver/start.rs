@@ -138,7 +138,7 @@ async fn start_node(
     let (commands_sender, commands) = mpsc::unbounded_channel();
     let (drained_sender, drained) = mpsc::unbounded_channel();
     let metrics = Metrics::new(&instance.node);
-    let moves = Moves::new(instance.clone(), parts.movers, &settings.timing);
+    let moves = Moves::new(instance.clone(), parts.movers, &settings);
     let node = Arc::new(Node {
         versions: settings.versions,
         cluster,

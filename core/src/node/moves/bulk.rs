@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::pace::Pace;
 use super::stream::{self, Opening, Part};
 use super::{Error, export, response_timeout, transfer_failed};
 use crate::api::guard::ShardGuard;
@@ -29,8 +30,9 @@ pub(super) async fn fetch(
         let Some(mut stream) = opened.await? else {
             return Ok(());
         };
+        let mut pace = Pace::of_bulk(node);
         for &(shard, _) in shards {
-            let part = stream::read_part(node, &mut stream).await?;
+            let part = stream::read_part(node, &mut stream, &mut pace).await?;
             bulks.extend(part.map(|part| (shard, part)));
         }
         stream::read::<()>(&mut stream).await
@@ -41,19 +43,18 @@ pub(super) async fn fetch(
     bulks
 }
 
-/// Exports one shard at a time, as fast as the peer reads.
+/// Exports one shard at a time.
 pub(super) async fn serve(
     node: &Arc<Node>,
     service: &str,
     shards: Vec<(ShardId, Epoch)>,
     mut stream: Stream,
 ) -> Result<(), Error> {
+    let mut pace = Pace::of_bulk(node);
     for (shard, epoch) in shards {
-        let send = async {
-            let bulk = export_bulk(node, service, OwnedShard { shard, epoch }).await;
-            stream::write_part(&mut stream, bulk).await
-        };
-        stream::within(node, STREAM_DEADLINE, send).await?;
+        let export = export_bulk(node, service, OwnedShard { shard, epoch });
+        let bulk = node.environment.timeout(STREAM_DEADLINE, export).await;
+        stream::write_part(node, &mut stream, bulk.ok_or("it timed out")?, &mut pace).await?;
     }
     stream::finish(node, stream).await
 }

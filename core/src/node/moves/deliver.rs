@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 
 use super::ledger::Delivery;
+use super::pace::Pace;
 use super::stream::{self, Mark, Opening, Part};
 use super::{Error, export, response_timeout, transfer_failed};
 use crate::node::Node;
@@ -150,7 +151,7 @@ async fn send_to(
     });
     let mut parts = futures_util::stream::iter(exports).buffered(MAX_CONCURRENT_EXPORTS);
     while let Some(part) = parts.next().await {
-        stream::write_part(&mut stream, part).await?;
+        stream::write_part(node, &mut stream, part, &mut Pace::unlimited()).await?;
     }
     stream::read(&mut stream).await
 }
@@ -180,7 +181,9 @@ pub(super) async fn receive(
     for ((shard, epoch), base) in shards.into_iter().zip(bases) {
         let mut parts = BTreeMap::new();
         for &service in &services {
-            let part = stream::within(node, STREAM_DEADLINE, stream::read_part(node, &mut stream));
+            let mut pace = Pace::unlimited();
+            let part = stream::read_part(node, &mut stream, &mut pace);
+            let part = stream::within(node, STREAM_DEADLINE, part);
             parts.extend(part.await?.map(|part| (service.clone(), part)));
         }
         let delivery = Delivery {

@@ -8,6 +8,7 @@
 mod bulk;
 pub(crate) mod deliver;
 mod ledger;
+mod pace;
 pub(crate) mod prepare;
 mod stream;
 
@@ -28,6 +29,7 @@ use crate::transport::Stream;
 use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES};
 use crate::types::moves::{ExportRequest, Exported, GainedShard, OwnedShard, Transferred};
+use crate::types::settings::Settings;
 use crate::types::timing::Timing;
 use crate::wire::decode;
 use ledger::Ledger;
@@ -51,6 +53,7 @@ pub(crate) struct Moves {
     memory: Arc<Semaphore>,
     /// The configured timing, which does not adapt.
     timing: Timing,
+    prepare_timeout: Duration,
 }
 
 /// The current state that came with gained shards, by shard and service.
@@ -66,13 +69,14 @@ impl Arrivals {
 }
 
 impl Moves {
-    pub(crate) fn new(me: Instance, movers: BTreeMap<String, Mover>, timing: &Timing) -> Self {
+    pub(crate) fn new(me: Instance, movers: BTreeMap<String, Mover>, settings: &Settings) -> Self {
         Self {
             movers,
             ledger: Mutex::new(Ledger::new(me)),
             changes: watch::Sender::new(()),
             memory: Arc::new(Semaphore::new(MAX_TRANSFER_BYTES)),
-            timing: timing.clone(),
+            timing: settings.timing.clone(),
+            prepare_timeout: settings.prepare_timeout,
         }
     }
 

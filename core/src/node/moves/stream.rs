@@ -3,23 +3,25 @@
 //! | opening | the opener sends | its peer sends |
 //! | --- | --- | --- |
 //! | `Prepare` | | an empty frame when it is done |
-//! | `Bulk` | | a part for each shard, then an empty frame |
+//! | `Bulk` | an empty frame after each [window](super::pace) of state | a part for each shard, then an empty frame |
 //! | `Deliver` | a part for each shard and service | first its services and a mark for each shard and service, last an empty frame |
 //!
-//! A part is a frame with an optional [`Header`], followed by a frame with the state if there is one.
+//! A part is a frame with an optional [`Header`], followed by the bytes of the state.
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Error;
+use super::pace::Pace;
 use crate::engine::io::Round;
 use crate::node::Node;
 use crate::transport::Stream;
+use crate::transport::lending::lend;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES, STREAM_DEADLINE};
 use crate::types::moves::Exported;
@@ -148,20 +150,44 @@ pub(super) async fn finish(node: &Node, mut stream: Stream) -> Result<(), Error>
 }
 
 /// Returns when the transport has taken the last byte, so the sender is never far ahead of the receiver.
-pub(super) async fn write_part(stream: &mut Stream, part: Option<Part>) -> Result<(), Error> {
+pub(super) async fn write_part(
+    node: &Node,
+    stream: &mut Stream,
+    part: Option<Part>,
+    pace: &mut Pace,
+) -> Result<(), Error> {
     let Some(part) = part else {
-        return write(stream, &None::<Header>).await;
+        return within(node, STREAM_DEADLINE, write(stream, &None::<Header>)).await;
     };
     let header = Header {
         len: u32::try_from(part.bytes.len())?,
         is_changes: part.is_changes,
         mark: part.mark,
     };
-    write(stream, &Some(header)).await?;
-    Ok(wire::write_frame(&mut *stream.send, &part.bytes).await?)
+    within(node, STREAM_DEADLINE, write(stream, &Some(header))).await?;
+    let mut rest = &part.bytes[..];
+    while !rest.is_empty() {
+        let piece;
+        (piece, rest) = rest.split_at(pace.next_piece(rest.len()));
+        let send = async {
+            lend(&part.bytes, stream.send.write_all(piece)).await?;
+            stream.send.flush().await?;
+            if pace.fills_window(piece.len()) {
+                read::<()>(stream).await?;
+                pace.pause(&node.environment).await;
+            }
+            Ok::<_, Error>(())
+        };
+        within(node, STREAM_DEADLINE, send).await?;
+    }
+    Ok(())
 }
 
-pub(super) async fn read_part(node: &Node, stream: &mut Stream) -> Result<Option<Part>, Error> {
+pub(super) async fn read_part(
+    node: &Node,
+    stream: &mut Stream,
+    pace: &mut Pace,
+) -> Result<Option<Part>, Error> {
     let Some(header) = read::<Option<Header>>(stream).await? else {
         return Ok(None);
     };
@@ -169,9 +195,26 @@ pub(super) async fn read_part(node: &Node, stream: &mut Stream) -> Result<Option
     let memory = memory.map_err(|_| {
         format!("more than {MAX_TRANSFER_BYTES} bytes of state would move to this node at once")
     })?;
-    let max = MAX_EXPORT_BYTES.min(header.len as usize);
+    let len = header.len as usize;
+    if len > MAX_EXPORT_BYTES {
+        return Err(
+            format!("a state has {len} bytes, and at most {MAX_EXPORT_BYTES} are allowed").into(),
+        );
+    }
+    // The permit covers this allocation.
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        let piece = pace.next_piece(len - bytes.len());
+        let read = stream.recv.read_buf(&mut (&mut bytes).limit(piece)).await?;
+        if read == 0 {
+            return Err(wire::FrameError::CutOff.into());
+        }
+        if pace.fills_window(read) {
+            write(stream, &()).await?;
+        }
+    }
     Ok(Some(Part {
-        bytes: wire::read_frame(&mut *stream.recv, max).await?,
+        bytes: bytes.into(),
         is_changes: header.is_changes,
         mark: header.mark,
         _memory: Some(memory),

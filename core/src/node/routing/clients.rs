@@ -19,7 +19,7 @@ use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::context::{Caller, Metadata};
 use crate::types::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId};
 use crate::types::time::Time;
-use crate::wire::{decode, decode_shared, encode};
+use crate::wire::{Encoded, decode, decode_shared, encode};
 
 /// Upper bound on how long a client's call is retried and remembered, since it holds a task and a permit for that time.
 pub(crate) const MAX_CALL_DURATION: Duration = Duration::from_secs(3_600);
@@ -136,7 +136,7 @@ impl From<Result<Answer, CallError>> for ClientResponse {
 }
 
 /// Delivers one call from a client. Returns `None` if the request is malformed.
-pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Encoded> {
     let caller = Caller {
         name: from.instance.node.clone(),
         kind: from.kind,
@@ -146,7 +146,7 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
         let call = super::outgoing::call_for(node, request.into_request(), caller);
         let (result, stats) = call.await;
         node.record_call(&result, &stats);
-        return Some(encode(&ClientResponse::from(result)));
+        return Some(encode(&ClientResponse::from(result)).into());
     }
     let (request, ticket, metadata): (ClientRequest, ClientTicket, Metadata) =
         decode_shared(request)?;
@@ -157,7 +157,11 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
         Err(error) => Err(error).into(),
     };
     let response: TimedResponse = (node.clock_reading(), response);
-    Some(encode(&response))
+    let body = match &response.1 {
+        ClientResponse::Answer { body, .. } => Some(body),
+        _ => None,
+    };
+    Some(Encoded::around(&response, body))
 }
 
 async fn deliver_for_client(

@@ -1,8 +1,7 @@
 //! Fuzzing entry point for the call messages that peers and clients send.
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::clients::{self, ClientRequest, ClientResponse, ClientTicket};
 use super::messages::{CallRequest, CallResponse, CallTicket, TimedResponse};
@@ -32,6 +31,6 @@ pub fn reencode_call_message(bytes: &[u8]) -> Option<Bytes> {
     }
 }
 
-fn reencode<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Bytes> {
+fn reencode<'a, T: Serialize + Deserialize<'a>>(body: &'a [u8]) -> Option<Bytes> {
     decode::<T>(body).map(|message| encode(&message))
 }

@@ -27,14 +27,14 @@ use crate::types::ids::{Epoch, NodeId, ShardId};
 use crate::types::limits::MAX_REQUEST_BYTES;
 use crate::types::time::Time;
 use crate::types::work::Worked;
-use crate::wire::{decode, decode_shared, encode};
+use crate::wire::{Encoded, decode, decode_shared, encode};
 
 /// How long a call waits for a shard that this node is about to serve. Short, because if this node dies meanwhile, the caller
 /// cannot know that the call did not execute.
 const SHARD_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves one call from a peer. Returns `None` if the request is malformed.
-pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Bytes> {
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Encoded> {
     let sender = &from.instance.node;
     if from.version < EXACT_CALLS_VERSION {
         let request: CallRequest = decode(request)?;
@@ -45,18 +45,22 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
             metadata: Metadata::default(),
         };
         let response = respond(node, sender, request, context, until, None).await;
-        return Some(encode(&response.for_version_1()));
+        return Some(encode(&response.for_version_1()).into());
     }
     let (request, ticket, context): (CallRequest, CallTicket, Context) = decode_shared(request)?;
     let response = respond(node, sender, request, context, ticket.until, Some(&ticket)).await;
     let response: TimedResponse = (node.clock_reading(), response);
-    Some(encode(&response))
+    let body = match &response.1 {
+        CallResponse::Answer { body, .. } => Some(body),
+        _ => None,
+    };
+    Some(Encoded::around(&response, body))
 }
 
 async fn respond(
     node: &Arc<Node>,
     from: &NodeId,
-    request: CallRequest,
+    request: CallRequest<'_>,
     context: Context,
     until: Time,
     ticket: Option<&CallTicket>,
@@ -71,7 +75,7 @@ async fn respond(
         Err(rejection) => return rejection,
     };
     let call = ServiceCall {
-        service: node.service(&request.service),
+        service: node.service(request.service),
         key: request.key,
         body: request.body,
         from: from.clone(),
@@ -87,7 +91,7 @@ async fn respond(
 /// Takes a guard on the shard, waiting for it if this node is about to serve it.
 async fn enter(
     node: &Arc<Node>,
-    request: &CallRequest,
+    request: &CallRequest<'_>,
     ticket: Option<&CallTicket>,
     until: Time,
 ) -> Result<ShardGuard, CallResponse> {

@@ -17,8 +17,8 @@ pub(crate) const EXACT_CALLS_VERSION: u8 = 2;
 
 /// One attempt of a call, as sent to the owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct CallRequest {
-    pub(super) service: String,
+pub(super) struct CallRequest<'a> {
+    pub(super) service: &'a str,
     pub(super) shard: ShardId,
     pub(super) key: Bytes,
     #[serde(deserialize_with = "crate::wire::shared")]
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn the_bytes_of_version_1_stand_still() {
         let request = CallRequest {
-            service: "s".into(),
+            service: "s",
             shard: ShardId(3),
             key: "k".into(),
             body: "body".into(),

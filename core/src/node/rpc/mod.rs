@@ -25,7 +25,7 @@ use super::routing::{self, EXACT_CALLS_VERSION, relay};
 use super::{Node, moves};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
-use crate::wire::{self, FrameError, StreamKind, decode, encode};
+use crate::wire::{self, Encoded, FrameError, StreamKind, decode, encode};
 pub(crate) use send::query_with;
 pub(crate) use tags::pull_tags;
 
@@ -153,28 +153,28 @@ async fn respond(
     let is_waited_for = is_call || kind == StreamKind::Order;
     let _open = is_waited_for.then(|| node.open_calls.enter());
     // Boxed individually. Otherwise every request would move a future as large as the largest handler.
-    let mut served: BoxFuture<'_, Option<Bytes>> = match kind {
+    let mut served: BoxFuture<'_, Option<Encoded>> = match kind {
         // These long-lived streams are served above.
         StreamKind::Raft
         | StreamKind::Extension
         | StreamKind::Relay
         | StreamKind::Relayed
-        | StreamKind::Move => Box::pin(ready(None)),
+        | StreamKind::Move => boxed(ready(None)),
         StreamKind::Call => Box::pin(routing::serve(node, from, request)),
-        StreamKind::Propose => Box::pin(proposals::serve(node, from.version, request)),
-        StreamKind::Tags => Box::pin(ready(Some(tags::serve(node)))),
-        StreamKind::Observe => Box::pin(observe::serve(node, request)),
+        StreamKind::Propose => boxed(proposals::serve(node, from.version, request)),
+        StreamKind::Tags => boxed(ready(Some(tags::serve(node)))),
+        StreamKind::Observe => boxed(observe::serve(node, request)),
         StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
-        StreamKind::Weights => Box::pin(weights::serve(node, request)),
-        StreamKind::Cordon => Box::pin(cordon::serve(node, from.kind, request)),
-        StreamKind::Status => Box::pin(ready(Some(status::serve(node, from.version)))),
-        StreamKind::Clock => Box::pin(ready(Some(encode(&node.clock_reading())))),
-        StreamKind::Map => Box::pin(ready(observe::serve_map(node, request))),
-        StreamKind::History => Box::pin(ready(Some(history::serve(node, request, from.version)))),
-        StreamKind::Order => Box::pin(orders::serve(node, from, request)),
-        StreamKind::Leave => Box::pin(ready(Some(orders::leave(node)))),
-        StreamKind::Events => Box::pin(events::serve(node, request)),
-        StreamKind::Load => Box::pin(ready(Some(load::serve(node)))),
+        StreamKind::Weights => boxed(weights::serve(node, request)),
+        StreamKind::Cordon => boxed(cordon::serve(node, from.kind, request)),
+        StreamKind::Status => boxed(ready(Some(status::serve(node, from.version)))),
+        StreamKind::Clock => boxed(ready(Some(encode(&node.clock_reading())))),
+        StreamKind::Map => boxed(ready(observe::serve_map(node, request))),
+        StreamKind::History => boxed(ready(Some(history::serve(node, request, from.version)))),
+        StreamKind::Order => boxed(orders::serve(node, from, request)),
+        StreamKind::Leave => boxed(ready(Some(orders::leave(node)))),
+        StreamKind::Events => boxed(events::serve(node, request)),
+        StreamKind::Load => boxed(ready(Some(load::serve(node)))),
     };
     let response = loop {
         if let Some(response) = environment.timeout(CANCEL_POLL_INTERVAL, &mut served).await {
@@ -193,11 +193,23 @@ async fn respond(
     };
     let malformed = || format!("{kind:?}: the request is malformed or not for this node");
     let response = response.ok_or_else(malformed)?;
-    let is_last = wire::is_last(kind, request) || wire::is_last(kind, &response);
-    if is_call && from.version >= EXACT_CALLS_VERSION && !is_last {
-        wire::respond_on(environment, &mut stream, &response, STREAM_DEADLINE).await?;
-        return Ok(Some(stream));
-    }
-    wire::respond(environment, stream, &response, STREAM_DEADLINE).await?;
-    Ok(None)
+    let response = response.content();
+    let is_last = wire::is_last(kind, request.len()) || wire::is_last(kind, response.len());
+    let is_reused = is_call && from.version >= EXACT_CALLS_VERSION && !is_last;
+    let send = async {
+        wire::write_frame_after(&mut *stream.send, &[], response).await?;
+        if !is_reused {
+            stream.send.shutdown().await?;
+        }
+        Ok(())
+    };
+    let sent = environment.timeout(STREAM_DEADLINE, send).await;
+    sent.unwrap_or(Err(FrameError::TimedOut))?;
+    Ok(is_reused.then_some(stream))
+}
+
+fn boxed<'a>(
+    served: impl Future<Output = Option<Bytes>> + Send + 'a,
+) -> BoxFuture<'a, Option<Encoded>> {
+    Box::pin(async { served.await.map(Encoded::from) })
 }

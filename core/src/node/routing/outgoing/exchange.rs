@@ -14,7 +14,7 @@ use crate::node::routing::relay::{self, Purpose};
 use crate::node::routing::timeouts::CLOCK_QUERY_TIMEOUT;
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
-use crate::wire::{PooledStream, RpcError, decode, decode_shared, encode};
+use crate::wire::{Content, Encoded, PooledStream, RpcError, decode, decode_shared, encode};
 
 pub(super) struct Exchange<'a> {
     /// The relay, if the owner cannot be reached directly.
@@ -48,7 +48,7 @@ impl Exchange<'_> {
         to: &PeerAddr,
         owner: &Owner,
         id: CallId,
-        mut message: CallRequest,
+        mut message: CallRequest<'_>,
     ) -> Result<CallResponse, String> {
         let describe = |error: RpcError| match error {
             RpcError::NotSent(reason) => reason.to_string(),
@@ -75,7 +75,7 @@ impl Exchange<'_> {
             if peer.version < EXACT_CALLS_VERSION {
                 self.is_exact = false;
                 let request = encode(&message);
-                let response = pooled.ask(&request, MAX_FRAME_BYTES, self.is_sent);
+                let response = pooled.ask(Content::Plain(&request), MAX_FRAME_BYTES, self.is_sent);
                 let response = response.await.map_err(describe)?;
                 return decode(&response).ok_or_else(malformed);
             }
@@ -107,8 +107,12 @@ impl Exchange<'_> {
                 until,
                 idempotent: delivery.request.idempotent,
             };
-            let request = encode(&(&message, ticket, delivery.context()));
-            let response = match pooled.ask(&request, MAX_FRAME_BYTES, self.is_sent).await {
+            let request =
+                Encoded::around(&(&message, ticket, delivery.context()), Some(&message.body));
+            let response = match pooled
+                .ask(request.content(), MAX_FRAME_BYTES, self.is_sent)
+                .await
+            {
                 // The pooled stream was already closed.
                 Err(RpcError::NotSent(_)) if is_used => continue,
                 response => response.map_err(describe)?,

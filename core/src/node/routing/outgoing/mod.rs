@@ -474,7 +474,7 @@ async fn call_remote(
         }
     };
     let message = CallRequest {
-        service: delivery.request.service.clone(),
+        service: &delivery.request.service,
         shard,
         key,
         body: delivery.request.body.clone(),
