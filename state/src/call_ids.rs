@@ -4,7 +4,7 @@
 
 use std::collections::hash_map::Entry;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use funk::runtime::Environment;
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,10 +15,17 @@ use crate::record::CallId;
 #[allow(clippy::disallowed_types, reason = "it is never iterated")]
 type Map<K, V> = std::collections::HashMap<K, V>;
 
+/// Keys are spread over so many locks, because all threads of a caller take one twice for each call.
+const STRIPES: usize = 32;
+
 pub(crate) struct CallIds {
     caller: u64,
-    state: Mutex<State>,
+    stripes: [Stripe; STRIPES],
 }
+
+#[derive(Default)]
+#[repr(align(128))]
+struct Stripe(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,12 +45,17 @@ impl CallIds {
     pub(crate) fn new(environment: &Environment) -> Arc<Self> {
         Arc::new(Self {
             caller: environment.next_seed(),
-            state: Mutex::default(),
+            stripes: Default::default(),
         })
     }
 
+    fn state(&self, key: u64) -> MutexGuard<'_, State> {
+        lock(&self.stripes[key as usize % STRIPES].0)
+    }
+
     pub(crate) fn begin<Ids: Deref<Target = Self>>(ids: Ids, key: &[u8]) -> OpenCall<Ids> {
-        let (key, mut state) = (xxh3_64(key), lock(&ids.state));
+        let key = xxh3_64(key);
+        let mut state = ids.state(key);
         state.last_number += 1;
         let number = state.last_number;
         let (count, free) = state.slots.entry(key).or_default();
@@ -65,7 +77,7 @@ impl CallIds {
 
 impl<Ids: Deref<Target = CallIds>> Drop for OpenCall<Ids> {
     fn drop(&mut self) {
-        let slots = &mut lock(&self.ids.state).slots;
+        let slots = &mut self.ids.state(self.key).slots;
         let Entry::Occupied(mut entry) = slots.entry(self.key) else {
             return;
         };
@@ -89,14 +101,13 @@ mod tests {
         assert_eq!([first.id.slot, second.id.slot, other.id.slot], [0, 1, 0]);
         drop(first);
         let [third, fourth] = [b"a", b"a"].map(|key| CallIds::begin(&*ids, key));
-        assert_eq!(
-            [
-                (third.id.slot, third.id.number),
-                (fourth.id.slot, fourth.id.number)
-            ],
-            [(0, 4), (2, 5)]
-        );
+        assert_eq!([third.id.slot, fourth.id.slot], [0, 2]);
+        assert!(second.id.number < third.id.number && third.id.number < fourth.id.number);
         drop((second, other, third, fourth));
-        assert!(lock(&ids.state).slots.is_empty());
+        assert!(
+            ids.stripes
+                .iter()
+                .all(|stripe| lock(&stripe.0).slots.is_empty())
+        );
     }
 }

@@ -31,6 +31,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct EntityClient(Arc<Shared>);
 
+/// Aligned, so that its reference count, which every call changes, has a cache line of its own.
+#[repr(align(128))]
 struct Shared {
     route: Route,
     call_ids: Arc<CallIds>,

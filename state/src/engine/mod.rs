@@ -62,6 +62,13 @@ pub(crate) struct Node {
     metrics: Metrics,
 }
 
+/// Indexed by shard. Readers write to the lock, so it shares no cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shards(RwLock<Vec<Option<Arc<Shard>>>>);
+
+/// Aligned, so that its reference count, which every request changes, has a cache line of its own.
+#[repr(align(128))]
 pub(crate) struct Engine {
     store: Arc<dyn Store>,
     /// The same store, if it is the log.
@@ -69,8 +76,7 @@ pub(crate) struct Engine {
     pub(crate) kinds: Registry,
     settings: Settings,
     node: OnceLock<Node>,
-    /// Indexed by shard.
-    shards: RwLock<Vec<Option<Arc<Shard>>>>,
+    shards: Shards,
     /// How many shards the node had when it last acquired some.
     held_shards: AtomicUsize,
     /// Above the sequence number of every batch that a closed shard may have sent (rule E5).
@@ -97,7 +103,7 @@ impl Engine {
             memory: Arc::new(Memory::new(settings.memory_budget)),
             settings,
             node: OnceLock::new(),
-            shards: RwLock::default(),
+            shards: Shards::default(),
             held_shards: AtomicUsize::new(0),
             next_claim: AtomicU64::new(0),
             claims: Queue::default(),
@@ -170,12 +176,12 @@ impl Engine {
     }
 
     fn all_shards(&self) -> Vec<Arc<Shard>> {
-        let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
+        let shards = self.shards.0.read().unwrap_or_else(PoisonError::into_inner);
         shards.iter().flatten().cloned().collect()
     }
 
     fn shard(&self, owned: OwnedShard) -> Result<Arc<Shard>, Error> {
-        let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
+        let shards = self.shards.0.read().unwrap_or_else(PoisonError::into_inner);
         let shard = shards
             .get(owned.shard.0 as usize)
             .and_then(Option::as_ref)
@@ -187,7 +193,11 @@ impl Engine {
 
     /// Takes shards over. The claim follows in the background, so a store that is down does not make shards move.
     fn acquire(&self, acquired: &[GainedShard]) {
-        let mut shards = self.shards.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shards = self
+            .shards
+            .0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         for gained in acquired {
             let OwnedShard { shard: id, epoch } = gained.owned;
             let index = id.0 as usize;
@@ -215,7 +225,11 @@ impl Engine {
     }
 
     fn release(&self, released: &[OwnedShard]) {
-        let mut shards = self.shards.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shards = self
+            .shards
+            .0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         let removed: Vec<_> = released
             .iter()
             .filter_map(|owned| shards.get_mut(owned.shard.0 as usize)?.take())
@@ -227,7 +241,11 @@ impl Engine {
 
     /// Rule E5: replaces a shard whose commit has failed by an empty one, which is claimed again.
     fn reclaim(&self, old: &Arc<Shard>, is_in_doubt: bool, was_rejected: bool) {
-        let mut shards = self.shards.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shards = self
+            .shards
+            .0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         let Some(current) = shards[old.id.0 as usize]
             .as_mut()
             .filter(|current| Arc::ptr_eq(current, old))
