@@ -48,7 +48,11 @@ pub struct Buffered {
 impl From<Buffered> for Body {
     fn from(whole: Buffered) -> Self {
         let Some(trailers) = whole.trailers else {
-            return boxed(Full::new(whole.bytes));
+            return match whole.bytes.is_empty() {
+                // It needs no allocation.
+                true => empty(),
+                false => boxed(Full::new(whole.bytes)),
+            };
         };
         // No length is set: HTTP/1 can carry trailers only with chunked encoding.
         let data = Some(whole.bytes).filter(|bytes| !bytes.is_empty());

@@ -41,7 +41,7 @@ impl Expiry {
         default: Duration,
         max: Duration,
     ) -> Self {
-        let own = request.extensions().get::<Deadline>();
+        let own = request.extensions_mut().remove::<Deadline>();
         let default = own.map_or(default, |deadline| deadline.0);
         let asked = grpc::timeout(request.headers());
         let timeout = match asked {

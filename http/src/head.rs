@@ -176,22 +176,35 @@ fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
 
 /// Removes the hop-by-hop headers.
 pub fn remove_hops(headers: &mut HeaderMap) {
-    if !has_hops(headers) {
-        return;
+    // One pass over the names costs less than hashing each of ours.
+    let (mut present, mut has_te) = ([false; HOP_BY_HOP.len()], false);
+    for name in headers.keys() {
+        has_te |= name == TE;
+        if let Some(at) = HOP_BY_HOP.iter().position(|hop| hop == name) {
+            present[at] = true;
+        }
     }
-    let named: Vec<HeaderName> = headers
-        .get_all(CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|names| names.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .filter(|name| *name != TE)
-        .collect();
-    for name in named.iter().chain(&HOP_BY_HOP) {
-        headers.remove(name);
+    if present.contains(&true) {
+        let named: Vec<HeaderName> = headers
+            .get_all(CONNECTION)
+            .iter()
+            // The usual value names a header that goes anyway.
+            .filter(|value| *value != "keep-alive")
+            .filter_map(|value| value.to_str().ok())
+            .flat_map(|names| names.split(','))
+            .filter_map(|name| name.trim().parse().ok())
+            .filter(|name| *name != TE)
+            .collect();
+        let hops = HOP_BY_HOP.iter().zip(present);
+        for name in hops
+            .filter_map(|(name, is_present)| is_present.then_some(name))
+            .chain(&named)
+        {
+            headers.remove(name);
+        }
     }
     // gRPC asks for trailers in this way, and they do come through.
-    if headers.get(TE).is_some_and(|value| value != "trailers") {
+    if has_te && headers.get(TE).is_some_and(|value| value != "trailers") {
         headers.remove(TE);
     }
 }

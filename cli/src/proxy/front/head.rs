@@ -68,6 +68,8 @@ impl Forwarded {
             let claims: Vec<_> = headers.keys().filter(is_claim).cloned().collect();
             claims.iter().for_each(|name| drop(headers.remove(name)));
         }
+        // For these four, and three `funk-` headers. It fails only if the map is full, which the limit on lines prevents.
+        let _ = headers.try_reserve(7);
         append_to_list(headers, FORWARDED_FOR, self.client.clone());
         // A load balancer in front knows better what the client used.
         let scheme = headers.entry(FORWARDED_PROTO);
