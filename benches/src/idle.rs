@@ -77,7 +77,14 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     for (nodes, shards) in CLUSTERS.into_iter().take(count) {
         println!("{nodes} idle nodes, {shards} shards");
         let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
-        let leader = processes.settled().await?;
+        let leader = match processes.settled().await {
+            Ok(leader) => leader,
+            // They saturate a slow machine. The other sizes are measured all the same.
+            Err(error) => {
+                eprintln!("{error}");
+                continue;
+            }
+        };
         let usage = measure(processes, leader, bench.is_quick()).await?;
         rows.push(row(
             "funk node --timing lan",
@@ -87,14 +94,20 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         ));
     }
     let (nodes, shards) = CLUSTERS[0];
-    let pingers = Processes::start(&own_program()?, nodes, shards, None)?;
-    let floor = measure(pingers, 0, bench.is_quick()).await?;
-    rows.push(row("pings alone", nodes, "-", floor));
+    for (what, timing) in [
+        ("pings alone, every 160 ms", None),
+        ("pings alone, every 20 ms", Some("lan")),
+    ] {
+        let pingers = Processes::start(&own_program()?, nodes, shards, timing)?;
+        let floor = measure(pingers, 0, bench.is_quick()).await?;
+        rows.push(row(what, nodes, "-", floor));
+    }
     bench.table(Table {
         title: "An idle cluster",
         about: "\
 Share of one processor over 15 s, and memory: the leader's, and the median of the followers. With the default timing the cluster \
-has been idle for a minute, and has lengthened its leases. *Pings alone* is the floor for `lan`: processes with nothing but the transport, one of which sends the others a datagram every 20 ms and gets it back.",
+has been idle for a minute, and has lengthened its leases. *Pings alone* are the floors for that and for `lan`: processes with nothing but \
+the transport, one of which sends the others a datagram and gets it back. A cluster that this machine cannot run has no row.",
         head: &[
             "program",
             "nodes",

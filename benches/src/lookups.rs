@@ -33,7 +33,7 @@ fn look<T>(threads: usize, look: impl Fn(usize, u32) -> T + Sync) -> Result<Dura
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("Lookups and guards");
-    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards reading an array") {
+    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards reading an array, readings of the clock") {
         let world = World::start().await?;
         let owner = &world.nodes[1];
         let map = owner.shard_map();
@@ -43,10 +43,11 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         };
         let owned: Vec<ShardId> = (0..map.shards()).map(ShardId).filter(is_owned).collect();
         let table: Vec<u32> = (0..SHARDS).collect();
-        let guard = |at: usize| owner.guard(owned[at % owned.len()]).is_some();
-        let same = |_, n: u32| guard(n as usize);
-        // The threads take turns along the shards, so each has the other's as neighbours.
-        let different = |thread, n: u32| guard(n as usize * 2 + thread);
+        // In no order, as requests come. In order, the processor would prefetch the other thread's shards.
+        let pair = |n: u32| (n.wrapping_mul(0x9e37_79b9) >> 16) as usize % (owned.len() / 2) * 2;
+        let same = |_, n| owner.guard(owned[pair(n)]).is_some();
+        // Each thread has the other's shards as neighbours.
+        let different = |thread, n| owner.guard(owned[pair(n) + thread]).is_some();
         let one = async || look(1, same);
         let read = async || look(1, |_, n| table[n as usize % table.len()]);
         let what = |how: &str| format!("1,000 guards of shards, {how}");
@@ -55,6 +56,11 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         bench.compare(what("2 threads, different shards"), TURNS, two, "1 thread", one).await?;
         let two = async || look(2, same);
         bench.compare(what("2 threads, the same shards"), TURNS, two, "1 thread", one).await?;
+        // A guard reads the clock. Threads that share a core slow each other down even at that.
+        let clock = |_, _| owner.environment().now();
+        let (one, two) = (async || look(1, clock), async || look(2, clock));
+        let what = "1,000 readings of the clock, 2 threads".to_owned();
+        bench.compare(what, TURNS, two, "1 thread", one).await?;
     }
     let key = |n: u32| {
         let mut key = [7; 16];

@@ -29,6 +29,7 @@ mod page;
 mod pings;
 mod processes;
 mod proposals;
+mod relay;
 mod rollout;
 mod sidecar;
 #[path = "../../cli/tests/processes/skip.rs"]
@@ -67,6 +68,8 @@ struct Arguments {
 enum Role {
     #[command(hide = true)]
     Node(pings::Pinger),
+    #[command(hide = true)]
+    Relay(relay::Relay),
     #[command(hide = true)]
     Keeper(Box<rollout::KeeperArgs>),
 }
@@ -175,6 +178,7 @@ async fn main() -> Result<(), Failure> {
     match arguments.role.take() {
         // On a worker, as the tasks of a node are.
         Some(Role::Node(pinger)) => return tokio::spawn(pinger.run()).await?,
+        Some(Role::Relay(relay)) => return tokio::spawn(relay.run()).await?,
         Some(Role::Keeper(keeper)) => return keeper.run().await,
         None => {}
     }

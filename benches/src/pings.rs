@@ -1,6 +1,7 @@
 //! The floor under an idle cluster: processes with a transport and nothing above it, one of which pings the others as a leader does.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::ids::{BootId, ClusterName, PeerAddr};
@@ -8,13 +9,16 @@ use funk::transport::{Incoming, LocalNode, PeerKind, Transport};
 use funk::versions::VersionRange;
 use funk::{Instance, NodeId, Timing};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
+use tokio::sync::mpsc::Receiver;
 
 use crate::Failure;
 
 /// About the size of a ping.
 const PING: Bytes = Bytes::from_static(&[7; 60]);
+/// Rule L9.
+const IDLE_SCALE: u32 = 8;
 
-/// The arguments of `funk node`, as far as they matter here.
+/// Takes the arguments of `funk node`, and ignores some.
 #[derive(clap::Args)]
 pub(crate) struct Pinger {
     #[arg(long)]
@@ -24,26 +28,41 @@ pub(crate) struct Pinger {
     /// The first of these pings the others
     #[arg(long, value_delimiter = ',')]
     join: Vec<SocketAddr>,
-    #[arg(allow_hyphen_values = true)]
-    ignored: Vec<String>,
+    /// Without it, the pings are those of an idle cluster with the default timing
+    #[arg(long)]
+    timing: Option<String>,
+    #[arg(long)]
+    shards: u32,
+    #[arg(long)]
+    bootstrap_expect: u32,
+}
+
+/// A transport without a node.
+pub(crate) fn start_transport(
+    node: NodeId,
+    listen: SocketAddr,
+) -> Result<(Arc<QuicTransport>, Receiver<Incoming>), Failure> {
+    let credentials = Authority::for_development()?.node_credentials(&node)?;
+    let transport = QuicTransport::bind(listen, credentials, QuicConfig::default())?;
+    let incoming = transport.start(LocalNode {
+        versions: VersionRange::SPOKEN,
+        kind: PeerKind::Node,
+        cluster: ClusterName::new("floor")?,
+        instance: Instance {
+            node,
+            boot: BootId(1),
+        },
+    })?;
+    Ok((transport, incoming))
 }
 
 impl Pinger {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let credentials = Authority::for_development()?.node_credentials(&self.name)?;
-        let transport = QuicTransport::bind(self.listen, credentials, QuicConfig::default())?;
-        let mut incoming = transport.start(LocalNode {
-            versions: VersionRange::SPOKEN,
-            kind: PeerKind::Node,
-            cluster: ClusterName::new("pings")?,
-            instance: Instance {
-                node: self.name,
-                boot: BootId(1),
-            },
-        })?;
+        let (transport, mut incoming) = start_transport(self.name, self.listen)?;
         let leads = self.join.first() == Some(&self.listen);
         let send = |addr| transport.send_datagram(&PeerAddr { node: None, addr }, PING);
-        let mut beat = tokio::time::interval(Timing::lan().ping);
+        let scale = if self.timing.is_some() { 1 } else { IDLE_SCALE };
+        let mut beat = tokio::time::interval(Timing::lan().ping * scale);
         loop {
             tokio::select! {
                 _ = beat.tick(), if leads => self.join[1..].iter().copied().for_each(send),

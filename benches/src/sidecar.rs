@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use crate::Failure;
 use crate::compare::Bench;
 use crate::folder::Folder;
-use crate::processes::{free_addresses, program, spawn, until};
+use crate::processes::{free_addresses, own_program, program, spawn, until};
 
 const TURNS: usize = 7;
 
@@ -94,11 +94,11 @@ async fn path_of_second(addr: SocketAddr) -> Result<String, Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("The sidecar");
-    if !bench.wants("funk proxy, hyper alone, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
+    if !bench.wants("funk proxy, hyper alone, hyper and QUIC alone, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
         return Ok(());
     }
     let (funk, folder) = (program().await?, Folder::new("sidecar")?);
-    let [app, near, far, elsewhere, here] = free_addresses(5)[..] else {
+    let [app, near, far, elsewhere, here, near_floor, far_floor] = free_addresses(7)[..] else {
         unreachable!()
     };
     let pass = r#"proxy_pass http://next; proxy_http_version 1.1; proxy_set_header Connection "";"#;
@@ -120,16 +120,26 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         );
         running.push(spawn(Command::new(&funk), &arguments)?);
     }
+    for (addr, via) in [
+        (near_floor, String::new()),
+        (far_floor, format!("--via {near_floor}")),
+    ] {
+        let arguments = format!("relay --listen {addr} --upstream {app} {via}");
+        running.push(spawn(Command::new(own_program()?), &arguments)?);
+        until(async || Ok(TcpStream::connect(addr).await?)).await?;
+    }
     let path = until(async || path_of_second(elsewhere).await).await?;
     for in_flight in [1, 32] {
         for (what, ours, rival, theirs) in [
             ("funk proxy, owner here", here, "nginx", near),
+            ("hyper alone", near_floor, "nginx", near),
             (
                 "funk proxy, forwarded",
                 elsewhere,
                 "two nginx in a row",
                 far,
             ),
+            ("hyper and QUIC alone", far_floor, "two nginx in a row", far),
         ] {
             let ours = async || wrk(ours, &path, in_flight).await;
             let theirs = async || wrk(theirs, &path, in_flight).await;

@@ -20,7 +20,9 @@ use super::keeper::Visit;
 use crate::Failure;
 
 const ROOMS: usize = 1_000;
-const INTERVAL: Duration = Duration::from_millis(1);
+/// Between the first connections of two WebSockets, and before one reconnects.
+const STAGGER: Duration = Duration::from_millis(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 const WEBSOCKETS: usize = 200;
 /// The close code "service restart".
 const RESTART: u16 = 1012;
@@ -128,23 +130,23 @@ impl Callers {
     }
 
     /// Calls until `stop` completes, and then compares the counters with what was acknowledged.
-    pub(super) async fn run(self, stop: impl Future) -> Result<Seen, Failure> {
+    pub(super) async fn run(self, rate: u32, stop: impl Future) -> Result<Seen, Failure> {
         let closed = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
         let mut sockets = JoinSet::new();
         for room in (0..WEBSOCKETS).filter(|_| self.program == Program::Python) {
             let (callers, closed) = (self.clone(), closed.clone());
             sockets.spawn(async move {
-                sleep(INTERVAL * room as u32).await;
+                sleep(STAGGER * room as u32).await;
                 loop {
                     let is_clean = matches!(callers.watch(room).await, Ok(RESTART));
                     closed[usize::from(!is_clean)].fetch_add(1, Ordering::Relaxed);
-                    sleep(INTERVAL * 10).await;
+                    sleep(RECONNECT_DELAY).await;
                 }
             });
         }
         let mut calls = JoinSet::new();
         let call = async {
-            let mut ticks = interval(INTERVAL);
+            let mut ticks = interval(Duration::from_secs(1) / rate);
             for room in (0..ROOMS).cycle() {
                 let (due, callers) = (ticks.tick().await, self.clone());
                 calls.spawn(

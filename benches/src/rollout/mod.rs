@@ -36,6 +36,8 @@ struct Case {
     program: Program,
     has_surge: bool,
     has_features: bool,
+    /// Calls a second.
+    rate: u32,
 }
 
 impl Case {
@@ -61,7 +63,7 @@ impl Case {
         // The first calls wait for the shards to be built.
         callers.read_all().await?;
         let (stop, stopped) = oneshot::channel::<()>();
-        let load = tokio::spawn(callers.run(stopped));
+        let load = tokio::spawn(callers.run(self.rate, stopped));
         sleep(REST * 2).await;
         let (ticker, begun) = (Ticker::start(), Instant::now());
         let ticks = processor_ticks()?;
@@ -88,6 +90,7 @@ impl Case {
         let millis = |time: Duration| format!("{} ms", time.as_millis());
         let mut row = self.words().map(str::to_owned).to_vec();
         row.extend([
+            self.rate.to_string(),
             format!("{moves:.2}"),
             calls.to_string(),
             seen.failed.to_string(),
@@ -115,21 +118,25 @@ fn processor_ticks() -> Result<[u64; 2], Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let programs = [
-        (Program::Service, true),
-        (Program::Keeper, true),
-        (Program::Keeper, false),
-        (Program::Python, true),
-        (Program::Python, false),
+        (Program::Service, true, 1_000),
+        (Program::Keeper, true, 1_000),
+        (Program::Keeper, false, 1_000),
+        (Program::Python, true, 1_000),
+        (Program::Python, true, 250),
+        (Program::Python, false, 1_000),
     ];
-    let cases = programs.into_iter().flat_map(|(program, has_features)| {
-        [false, true].map(|has_surge| Case {
-            program,
-            has_surge,
-            has_features,
-        })
-    });
+    let cases = programs
+        .into_iter()
+        .flat_map(|(program, has_features, rate)| {
+            [false, true].map(|has_surge| Case {
+                program,
+                has_surge,
+                has_features,
+                rate,
+            })
+        });
     let is_wanted = |case: &Case| {
-        bench.wants(&format!("rollout {}", case.words().join(" ")))
+        bench.wants(&format!("rollout {} {}", case.words().join(" "), case.rate))
             && (!bench.is_quick() || case.has_features && !case.has_surge)
     };
     let mut rows = Vec::new();
@@ -140,17 +147,17 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.table(Table {
         title: "A rolling upgrade",
         about: "\
-Five processes are replaced in turn, each as soon as the cluster is settled, under 1,000 calls a second. Their 200 shards of 1 MiB live \
+Five processes are replaced in turn, each as soon as the cluster is settled, under calls at a fixed rate. Their 200 shards of 1 MiB live \
 only in memory, and take a second to build. *Features* are [versions, preparation and transfers](rollouts.md).
 
 - The *Service* exports only what has changed at the end. The *Keeper* uses `transfers_state`, which encodes and decodes all of its \
 state during the pause.
 - *Python* is `examples/python/rooms.py` behind `funk proxy`, with 200 WebSockets open. It has `--failover 1`, because its ten \
-processes saturate a small machine. The last column counts the WebSockets that ended with code 1012.
+processes saturate a small machine at the higher rate. The last column counts the WebSockets that ended with code 1012.
 - *Failed* includes ambiguous calls. *Lost* counts acknowledged increments that are missing at the end.
 - Latencies count from when a call was due, and only during the rollout. *The machine* is the longest time for which a bare thread was \
 not run, and *busy* the share of all processors that was in use.",
-        head: &["program", "style", "features", "moves per shard", "calls", "failed", "lost", "p99", "slowest", "p99 before", "the machine", "busy", "closed cleanly"],
+        head: &["program", "style", "features", "calls a second", "moves per shard", "calls", "failed", "lost", "p99", "slowest", "p99 before", "the machine", "busy", "closed cleanly"],
         rows,
     });
     Ok(())
