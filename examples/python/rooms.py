@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from dataclasses import dataclass, field
+from http.client import HTTPMessage
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -46,6 +47,15 @@ class Rooms(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     wbufsize = -1  # head and body in one packet
+
+    def parse_request(self) -> bool:
+        """The proxy has checked the request. The standard parser would take half of this program's time."""
+        self.command, self.path, self.request_version = self.raw_requestline.decode().split()
+        self.headers, self.close_connection = HTTPMessage(), False
+        while line := self.rfile.readline().strip():
+            name, _, value = line.decode("latin-1").partition(": ")
+            self.headers.set_raw(name, value)
+        return True
 
     def respond(self, body: bytes = b"", headers: dict[str, str] | None = None, status: int = 200) -> None:
         self.send_response_only(status)
@@ -93,10 +103,12 @@ class Rooms(BaseHTTPRequestHandler):
         self.respond()
 
     def release(self, body: bytes) -> None:
-        for entry in json.loads(body)["shards"]:
-            owned.pop(entry["shard"], None)
-            indexed.discard(entry["shard"])
+        numbers = [entry["shard"] for entry in json.loads(body)["shards"]]
+        released = [owned.pop(number, None) for number in numbers]
+        indexed.difference_update(numbers)
         self.respond()
+        self.wfile.flush()
+        released.clear()  # after the response, for which the shards' requests wait
 
     def watch(self, count: bytes) -> None:
         """Sends the count, and keeps the WebSocket open. The proxy closes it when the shard moves."""
