@@ -47,6 +47,7 @@ class Rooms(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     wbufsize = -1  # head and body in one packet
+    raw_requestline: bytes
 
     def parse_request(self) -> bool:
         """The proxy has checked the request. The standard parser would take half of this program's time."""

@@ -373,8 +373,12 @@ fn d3_a_bulk_pauses_unless_the_preparation_would_time_out() {
     simulate(async {
         let bulky = Bulky::default();
         let with = |builder: Builder| builder.service(bulky.clone());
-        let mut world = cluster_of(1, &Memory::default(), with).await;
-        start(&mut world, 2, &Memory::default(), with).await;
+        let memory = Memory::default();
+        let mut world = cluster_of(1, &memory, |builder| with(builder).bootstrap_expect(1)).await;
+        start(&mut world, 2, &memory, |builder| {
+            with(builder).bootstrap_expect(0)
+        })
+        .await;
         world.settled().await;
         let (exports, intact) = bulky.0.lock().unwrap().clone();
         // With a pause after each, 30 exports would take 6 s.
