@@ -279,10 +279,12 @@ mod tests {
     async fn a_sleep_that_has_begun_follows_the_pace() {
         let node = Environment::simulated(1, 1.0, Duration::ZERO);
         let ms = Duration::from_millis;
-        let slower = TimeoutScale::from_hundredths(800);
+        let (slower, idle) = (TimeoutScale::from_hundredths(1_200), TimeoutScale::IDLE);
         for (before, after, wakes_after) in [
-            (slower, TimeoutScale::GIVEN, 100..=115),
-            (slower, slower, 160..=162),
+            (slower, TimeoutScale::GIVEN, 100..=120),
+            (slower, slower, 240..=255),
+            // One step: two heartbeats at the next scale, where an election takes at least three.
+            (idle, idle.twice_as_fast(), 160..=162),
         ] {
             node.set_raft_time(before, Duration::ZERO);
             let begun = tokio::time::Instant::now();
