@@ -106,13 +106,9 @@ impl ScaledSleep {
 /// Returns the scaled length of the next step, and the unscaled remainder of `duration`.
 fn next_step(duration: Duration) -> (Duration, Duration) {
     let scale = Environment::with_current(Environment::raft_pace);
-    let step = if scale == TimeoutScale::IDLE {
-        // Short steps would be most of an idle node's work. The scale only halves at a time, so one step costs one heartbeat at most.
-        duration.min(SLEEP_STEP)
-    } else if scale > TimeoutScale::GIVEN {
-        duration.min(scale.shrink(SLEEP_STEP))
-    } else {
-        duration
+    let step = match scale > TimeoutScale::GIVEN {
+        true => duration.min(scale.shrink(SLEEP_STEP)),
+        false => duration,
     };
     (scale.stretch(step), duration - step)
 }
@@ -279,12 +275,10 @@ mod tests {
     async fn a_sleep_that_has_begun_follows_the_pace() {
         let node = Environment::simulated(1, 1.0, Duration::ZERO);
         let ms = Duration::from_millis;
-        let (slower, idle) = (TimeoutScale::from_hundredths(1_200), TimeoutScale::IDLE);
+        let slower = TimeoutScale::from_hundredths(800);
         for (before, after, wakes_after) in [
-            (slower, TimeoutScale::GIVEN, 100..=120),
-            (slower, slower, 240..=255),
-            // One step: two heartbeats at the next scale, where an election takes at least three.
-            (idle, idle.twice_as_fast(), 160..=162),
+            (slower, TimeoutScale::GIVEN, 100..=115),
+            (slower, slower, 160..=162),
         ] {
             node.set_raft_time(before, Duration::ZERO);
             let begun = tokio::time::Instant::now();
