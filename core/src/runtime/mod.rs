@@ -24,6 +24,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, lazy};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
+use tokio::sync::Notify;
 
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
@@ -71,6 +72,7 @@ struct World {
     /// See [`Environment::set_raft_time`].
     raft_pace: AtomicU32,
     raft_patience_nanos: AtomicU64,
+    raft_rescaled: Arc<Notify>,
 }
 
 type LookUp = dyn Fn(&str) -> Vec<SocketAddr> + Send + Sync;
@@ -129,6 +131,7 @@ impl Environment {
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
+            raft_rescaled: Arc::default(),
         })
     }
 
@@ -156,6 +159,7 @@ impl Environment {
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
+            raft_rescaled: Arc::default(),
         })
     }
 
@@ -374,10 +378,13 @@ impl Environment {
         let World {
             raft_pace,
             raft_patience_nanos,
+            raft_rescaled,
             ..
         } = &*self.0;
-        raft_pace.store(pace.hundredths(), Ordering::Relaxed);
         raft_patience_nanos.store(patience.as_nanos() as u64, Ordering::Relaxed);
+        if raft_pace.swap(pace.hundredths(), Ordering::Relaxed) != pace.hundredths() {
+            raft_rescaled.notify_waiters();
+        }
     }
 
     fn raft_pace(&self) -> TimeoutScale {

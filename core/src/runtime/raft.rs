@@ -13,6 +13,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
 use pin_project_lite::pin_project;
+use tokio::sync::futures::OwnedNotified;
 use tokio::sync::oneshot;
 
 use super::{Environment, Timer, on_local_reactor};
@@ -78,55 +79,52 @@ impl Instant for RaftInstant {
     }
 }
 
-/// While timeouts are scaled up, a sleep proceeds in steps of this length, so that its remainder shrinks if the scale drops.
-/// Otherwise a leader's next heartbeat would come long after its followers had timed out.
-const SLEEP_STEP: Duration = Duration::from_millis(20);
-
 pin_project! {
-    /// A sleep for one of openraft's configured durations, which follows changes of the timeout scale.
+    /// A sleep for one of openraft's configured durations. While timeouts are scaled up, its remainder follows changes of the scale.
+    /// Otherwise a leader's next heartbeat could come long after its followers had timed out.
     #[derive(Debug)]
     pub(crate) struct ScaledSleep {
         #[pin]
-        step: Timer,
-        // The unscaled time that remains after this step.
-        left: Duration,
+        timer: Timer,
+        #[pin]
+        rescaled: Option<OwnedNotified>,
+        scale: TimeoutScale,
+        // On the monotonic clock.
+        until: Duration,
     }
 }
 
 impl ScaledSleep {
     fn new(duration: Duration) -> Self {
-        let (step, left) = next_step(duration);
-        Self {
-            step: Timer::new(Environment::with_current(|current| current.sleep(step))),
-            left,
-        }
+        Environment::with_current(|current| {
+            // Before the scale is read, so that no change is missed.
+            let rescaled = current.0.raft_rescaled.clone().notified_owned();
+            let scale = current.raft_pace();
+            let span = scale.stretch(duration);
+            Self {
+                timer: Timer::new(current.sleep(span)),
+                rescaled: (scale > TimeoutScale::GIVEN).then_some(rescaled),
+                scale,
+                until: current.monotonic() + span,
+            }
+        })
     }
-}
-
-/// Returns the scaled length of the next step, and the unscaled remainder of `duration`.
-fn next_step(duration: Duration) -> (Duration, Duration) {
-    let scale = Environment::with_current(Environment::raft_pace);
-    let step = match scale > TimeoutScale::GIVEN {
-        true => duration.min(scale.shrink(SLEEP_STEP)),
-        false => duration,
-    };
-    (scale.stretch(step), duration - step)
 }
 
 impl Future for ScaledSleep {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut this = self.project();
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            ready!(this.step.as_mut().poll(cx));
-            if this.left.is_zero() {
-                return Poll::Ready(());
-            }
-            let (step, left) = next_step(*this.left);
-            let sleep = Environment::with_current(|current| current.sleep(step));
-            this.step.set(Timer::new(sleep));
-            *this.left = left;
+            let this = self.as_mut().project();
+            let polled = this.timer.poll(cx);
+            let Some(rescaled) = this.rescaled.as_pin_mut().filter(|_| polled.is_pending()) else {
+                return polled;
+            };
+            ready!(rescaled.poll(cx));
+            let now = Environment::with_current(Environment::monotonic);
+            let left = this.scale.shrink(this.until.saturating_sub(now));
+            self.set(Self::new(left));
         }
     }
 }
@@ -277,7 +275,9 @@ mod tests {
         let ms = Duration::from_millis;
         let slower = TimeoutScale::from_hundredths(800);
         for (before, after, wakes_after) in [
-            (slower, TimeoutScale::GIVEN, 100..=115),
+            // 70 ms are left, which become an eighth or twice as much.
+            (slower, TimeoutScale::GIVEN, 99..=100),
+            (slower, TimeoutScale::from_hundredths(1_600), 230..=232),
             (slower, slower, 160..=162),
         ] {
             node.set_raft_time(before, Duration::ZERO);
@@ -290,5 +290,22 @@ mod tests {
             let took = begun.elapsed().as_millis();
             assert!(wakes_after.contains(&took), "{took} ms");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sleep_wakes_only_at_its_end_while_the_scale_stays() {
+        let node = Environment::simulated(1, 1.0, Duration::ZERO);
+        node.set_raft_time(TimeoutScale::IDLE, Duration::ZERO);
+        let polls = node.spawn(async {
+            let (mut sleep, mut polls) = (pin!(NodeRuntime::sleep(Duration::from_millis(20))), 0);
+            poll_fn(|cx| {
+                polls += 1;
+                sleep.as_mut().poll(cx).map(|()| polls)
+            })
+            .await
+        });
+        tokio::time::sleep(Duration::from_millis(90)).await;
+        node.set_raft_time(TimeoutScale::IDLE, Duration::from_millis(1));
+        assert_eq!(polls.await.unwrap(), 2);
     }
 }
