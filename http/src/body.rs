@@ -1,5 +1,6 @@
 //! HTTP bodies: small ones are buffered.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::stream::iter;
 use http::HeaderMap;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 
@@ -23,13 +24,19 @@ pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 #[doc(alias = "MAX_BUFFERED_BYTES")]
 pub const WHOLE_BYTES: usize = 64 << 10;
 
-/// Boxes any body.
+/// Boxes any body, unless it is a [`Body`] already.
 pub fn boxed<B>(body: B) -> Body
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    body.map_err(Into::into).boxed_unsync()
+    let mut body = Some(body);
+    // Each layer of a proxy would add another box.
+    let as_is = (&mut body as &mut dyn Any).downcast_mut::<Option<Body>>();
+    let as_is = as_is.and_then(Option::take);
+    as_is
+        .or_else(|| Some(body?.map_err(Into::into).boxed_unsync()))
+        .unwrap_or_default()
 }
 
 pub(crate) fn empty() -> Body {
@@ -111,22 +118,22 @@ impl Buffering {
         if !matches!(self.rest, Rest::End) || self.bytes > WHOLE_BYTES {
             return Err(boxed(self));
         }
-        let (mut parts, mut trailers) = (Vec::new(), None);
+        let (mut whole, mut joined) = (Buffered::default(), BytesMut::new());
         for frame in self.taken {
             match frame.into_data() {
-                Ok(data) => parts.push(data),
-                Err(frame) => trailers = frame.into_trailers().ok(),
+                Ok(data) if data.len() == self.bytes => whole.bytes = data,
+                Ok(data) if data.is_empty() => {}
+                Ok(data) => {
+                    joined.reserve(self.bytes - joined.len());
+                    joined.extend_from_slice(&data);
+                }
+                Err(frame) => whole.trailers = frame.into_trailers().ok(),
             }
         }
-        let bytes = match parts.len() {
-            0 | 1 => parts.pop().unwrap_or_default(),
-            _ => {
-                let mut joined = BytesMut::with_capacity(self.bytes);
-                parts.iter().for_each(|part| joined.extend_from_slice(part));
-                joined.freeze()
-            }
-        };
-        Ok(Buffered { bytes, trailers })
+        if !joined.is_empty() {
+            whole.bytes = joined.freeze();
+        }
+        Ok(whole)
     }
 }
 
@@ -179,9 +186,12 @@ impl http_body::Body for Buffering {
 
 /// Buffers the body if it is small and has already arrived; otherwise returns it unchanged.
 pub fn at_once(body: Body) -> Result<Buffered, Body> {
-    let mut gathering = Buffering::new(body);
-    gathering.fill().now_or_never();
-    gathering.end()
+    if body.is_end_stream() {
+        return Ok(Buffered::default());
+    }
+    let mut buffering = Buffering::new(body);
+    buffering.fill().now_or_never();
+    buffering.end()
 }
 
 /// The body, whether it was buffered or not.

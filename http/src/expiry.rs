@@ -12,7 +12,6 @@ use http_body_util::BodyExt;
 
 use crate::body::Body;
 use crate::grpc::{self, Flavor};
-use crate::proxy::Deadline;
 
 /// The timer of one request, on the node that received it.
 #[derive(Clone)]
@@ -33,7 +32,7 @@ enum Renewal {
 }
 
 impl Expiry {
-    /// Starts the timer. `default` is the layer's timeout, and no timeout exceeds `max`.
+    /// Starts the timer. `default` applies unless a gRPC client has set its own, and no timeout exceeds `max`.
     pub(crate) fn start(
         environment: &Environment,
         request: &mut Request<Body>,
@@ -41,8 +40,6 @@ impl Expiry {
         default: Duration,
         max: Duration,
     ) -> Self {
-        let own = request.extensions_mut().remove::<Deadline>();
-        let default = own.map_or(default, |deadline| deadline.0);
         let asked = grpc::timeout(request.headers());
         let timeout = match asked {
             Some(asked) if flavor == Flavor::Grpc => asked,

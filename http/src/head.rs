@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use funk::Metadata;
-use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONNECTION, HOST, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +18,13 @@ const LAYOUT: u8 = 1;
 const SIGNED: usize = 3;
 
 /// Hop-by-hop headers, besides those that `Connection` names.
-static HOP_BY_HOP: [HeaderName; 5] = [
-    CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    TRANSFER_ENCODING,
-    UPGRADE,
-];
+fn is_hop(name: &HeaderName) -> bool {
+    // Text is compared by its length first, which is several times as fast as comparing names.
+    matches!(
+        name.as_str(),
+        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade"
+    )
+}
 
 /// Where the body of a request is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -159,16 +159,10 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Option<(T, Bytes)> {
     Some((head, bytes.slice_ref(body)))
 }
 
-fn has_hops(headers: &HeaderMap) -> bool {
-    headers
-        .keys()
-        .any(|name| name == TE || HOP_BY_HOP.contains(name))
-}
-
 /// The headers that go on to the next hop. Usually that is all of them.
 fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
     let mut headers = Cow::Borrowed(headers);
-    if has_hops(&headers) {
+    if headers.keys().any(is_hop) {
         remove_hops(headers.to_mut());
     }
     headers
@@ -176,35 +170,27 @@ fn end_to_end(headers: &HeaderMap) -> Cow<'_, HeaderMap> {
 
 /// Removes the hop-by-hop headers.
 pub fn remove_hops(headers: &mut HeaderMap) {
-    // One pass over the names costs less than hashing each of ours.
-    let (mut present, mut has_te) = ([false; HOP_BY_HOP.len()], false);
-    for name in headers.keys() {
-        has_te |= name == TE;
-        if let Some(at) = HOP_BY_HOP.iter().position(|hop| hop == name) {
-            present[at] = true;
-        }
+    // A pass over the names costs less than hashing each of ours.
+    if !headers.keys().any(is_hop) {
+        return;
     }
-    if present.contains(&true) {
-        let named: Vec<HeaderName> = headers
-            .get_all(CONNECTION)
-            .iter()
-            // The usual value names a header that goes anyway.
-            .filter(|value| *value != "keep-alive")
-            .filter_map(|value| value.to_str().ok())
-            .flat_map(|names| names.split(','))
-            .filter_map(|name| name.trim().parse().ok())
-            .filter(|name| *name != TE)
-            .collect();
-        let hops = HOP_BY_HOP.iter().zip(present);
-        for name in hops
-            .filter_map(|(name, is_present)| is_present.then_some(name))
-            .chain(&named)
-        {
-            headers.remove(name);
-        }
+    let named: Vec<HeaderName> = headers
+        .get_all(CONNECTION)
+        .iter()
+        // The usual value names a header that goes anyway.
+        .filter(|value| *value != "keep-alive")
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|names| names.split(','))
+        .filter_map(|name| name.trim().parse().ok())
+        .collect();
+    for name in named.iter().filter(|name| **name != TE) {
+        headers.remove(name);
+    }
+    while let Some(name) = headers.keys().find(|name| is_hop(name) && **name != TE) {
+        headers.remove(name.clone());
     }
     // gRPC asks for trailers in this way, and they do come through.
-    if has_te && headers.get(TE).is_some_and(|value| value != "trailers") {
+    if headers.get(TE).is_some_and(|value| value != "trailers") {
         headers.remove(TE);
     }
 }

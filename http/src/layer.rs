@@ -29,7 +29,7 @@ use crate::key::Key;
 use crate::lasting::Lasting;
 use crate::outcome::{Failure, remove_own_headers, sign};
 use crate::owner::{Owner, handle};
-use crate::proxy::TryNextOwner;
+use crate::proxy::{Chosen, TryNextOwner};
 use crate::running::Running;
 use crate::shard::Shard;
 use crate::streams::Streams;
@@ -247,10 +247,14 @@ impl Shared {
 
     async fn serve(&self, mut request: Request<Body>) -> Response<Body> {
         remove_own_headers(request.headers_mut());
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
         let flavor = Flavor::of(&parts.headers);
         let fail = |failure: Failure| failure.response(flavor == Flavor::Grpc);
-        let key = match self.key.try_of(&parts) {
+        let (key, deadline) = match parts.extensions.remove() {
+            Some(Chosen { key, deadline }) => (Ok(key), deadline),
+            None => (self.key.try_of(&parts), self.deadline),
+        };
+        let key = match key {
             Ok(key) => key,
             Err(reason) => return flavor.finish(fail(Failure::Invalid(reason.to_string()))),
         };
@@ -266,7 +270,7 @@ impl Shared {
             self.cluster.environment(),
             &mut request,
             flavor,
-            self.deadline,
+            deadline,
             max,
         );
         let answer = match key {

@@ -17,9 +17,20 @@ pub use crate::grpc::Flavor;
 pub use crate::head::remove_hops;
 pub use crate::outcome::{Failure, error_response, is_grpc};
 
-/// Request extension, set in front of the layer: the deadline of this request, instead of the layer's.
-#[derive(Clone, Copy, Debug)]
-pub struct Deadline(pub Duration);
+/// Request extension, set in front of the layer: the key and the deadline of this request, instead of the layer's.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Chosen {
+    pub(crate) key: Option<Bytes>,
+    pub(crate) deadline: Duration,
+}
+
+impl Chosen {
+    /// Without a key the request is handled on this node.
+    pub fn new(key: Option<Bytes>, deadline: Duration) -> Self {
+        Self { key, deadline }
+    }
+}
 
 /// Request extension, set in front of the layer if the client accepts interim (1xx) responses. The application finds one among
 /// the extensions too, on whichever node it runs, and calls it with each interim response.

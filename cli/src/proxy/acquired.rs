@@ -129,9 +129,9 @@ impl Acquired {
             let told = is_new.wait_for(|is_new| !is_new).await;
             told.map(drop).map_err(|error| error.to_string())
         };
-        let told = Environment::current()
-            .timeout(REQUEST_WAIT_TIMEOUT, told)
-            .await;
+        let told = Environment::current().timeout(REQUEST_WAIT_TIMEOUT, told);
+        // Boxed: it is large, and part of every request.
+        let told = Box::pin(told).await;
         told.unwrap_or_else(|| Err("it does not know of its shards yet".to_owned()))
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::any;
 use bytes::Bytes;
-use funk_http::proxy::Deadline;
+use funk_http::proxy::Chosen;
 use funk_http::{Body, BoxError, EXECUTED};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
@@ -195,7 +195,8 @@ fn a_request_can_have_a_deadline_of_its_own() {
     simulate(async {
         let (world, key, _) = start().await;
         for asked in &world.nodes[..2] {
-            let request = Request::get(format!("/slow/{key}")).extension(Deadline(DEADLINE * 20));
+            let chosen = Chosen::new(Some(key.clone().into()), DEADLINE * 20);
+            let request = Request::get(format!("/slow/{key}")).extension(chosen);
             assert_eq!(
                 text(asked.ask(request.body(body("")).unwrap()).await).await,
                 "late"

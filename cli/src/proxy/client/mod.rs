@@ -121,7 +121,8 @@ impl Client {
         let headers = request.headers();
         let wants_http2 = self.protocol == Protocol::Http2 || is_grpc(headers);
         match wants_http2 && !headers.contains_key(UPGRADE) {
-            true => self.http2.send(self, request).await,
+            // Boxed, or every HTTP/1 request would move this far larger future.
+            true => Box::pin(self.http2.send(self, request)).await,
             false => self.http1.send(self, request).await,
         }
     }

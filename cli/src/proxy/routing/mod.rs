@@ -17,7 +17,7 @@ use funk::Cluster;
 use funk::transport::BoxFuture;
 use funk_http::identity::boxed;
 use funk_http::key::Ambiguous;
-use funk_http::proxy::{Deadline, Failure, Flavor};
+use funk_http::proxy::{Chosen, Failure, Flavor};
 use funk_http::{Body, BoxError, Sharded};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
@@ -82,7 +82,7 @@ impl Routing {
         })
     }
 
-    /// Puts the routing in front of a layer whose key is [`routed_key`].
+    /// Puts the routing in front of a layer whose key is [`no_key`].
     pub(super) fn around(self, cluster: Cluster, sharded: Sharded) -> Routed {
         Routed {
             routing: Arc::new(self),
@@ -92,13 +92,9 @@ impl Routing {
     }
 }
 
-/// Request extension: the key that the routing has chosen.
-#[derive(Clone)]
-struct RoutedKey(Bytes);
-
-/// The [`Key`](funk_http::key::Key) of the layer behind [`Routed`].
-pub(super) fn routed_key(request: &Parts) -> Option<Bytes> {
-    request.extensions.get().map(|RoutedKey(key)| key.clone())
+/// The [`Key`](funk_http::key::Key) of the layer behind [`Routed`], which chooses all keys itself.
+pub(super) fn no_key(_: &Parts) -> Option<Bytes> {
+    None
 }
 
 /// The layer with the routing in front of it.
@@ -146,17 +142,14 @@ impl Routed {
         let mut key = place.in_head(&head)?;
         if let KeyIn::Json(field) = place {
             let start = environment.now();
-            (key, body) = routing
+            let read = routing
                 .json
-                .key(field, &head.headers, body, environment, deadline)
-                .await?;
+                .key(field, &head.headers, body, environment, deadline);
+            (key, body) = Box::pin(read).await?;
             deadline = deadline.saturating_sub(environment.now().since(start));
         }
         let ids = Ids::unwrap(&routing.ids, &mut head, place, key, &self.cluster);
-        if let Some(key) = ids.key() {
-            head.extensions.insert(RoutedKey(key));
-        }
-        head.extensions.insert(Deadline(deadline));
+        head.extensions.insert(Chosen::new(ids.key(), deadline));
         let Ok(response) = self.sharded.call(Request::from_parts(head, body)).await;
         Ok(ids.wrap(response, deadline).await?)
     }

@@ -151,7 +151,7 @@ impl State {
                 Ok(Box::pin(durable.program.clone().forward(entity, shard, request)).await)
             }
             (Mode::Serial(serial), Some(shard)) => {
-                serial.forward(self.upstream, shard, request).await
+                Box::pin(serial.forward(self.upstream, shard, request)).await
             }
             _ => self.upstream.forward(request).await,
         }
