@@ -151,7 +151,11 @@ fn main() -> ExitCode {
         .with_writer(|| output::Log)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
-    let runtime = match tokio::runtime::Runtime::new() {
+    let runtime = match command {
+        Command::Proxy(_) => proxy::threads::runtime(),
+        _ => tokio::runtime::Runtime::new(),
+    };
+    let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
             errln!("funk: cannot start the async runtime: {error}");

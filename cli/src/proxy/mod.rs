@@ -11,6 +11,7 @@ mod reserved;
 mod routing;
 pub(crate) mod settings;
 mod state;
+pub(crate) mod threads;
 mod throttle;
 mod transfers;
 mod transport;
@@ -36,7 +37,7 @@ use health::HealthArgs;
 use hooks::Hooks;
 use moves::{MoveArgs, Moves};
 use reserved::Reserved;
-use routing::{Routing, RoutingArgs, pass_key, routed_key};
+use routing::{Routing, RoutingArgs, no_key, pass_key};
 use state::{State, StateArgs};
 use upstream::Upstream;
 
@@ -148,7 +149,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
                 arguments.health,
                 arguments.deadline,
             );
-            let layer = ShardLayer::new(cluster.clone(), routed_key)
+            let layer = ShardLayer::new(cluster.clone(), no_key)
                 .try_next_owner()
                 .manage_streams();
             state.start(cluster, state_listener);
