@@ -1,6 +1,6 @@
 //! A call to the node that owns the key, beside gRPC over TLS and beside QUIC alone, with the same bytes there and back.
 
-use std::net::SocketAddr;
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use bytes::{Buf, BufMut, Bytes};
 use funk::NodeId;
 use funk_quic::{Authority, DnsSuffixes, Issued, PeerName};
 use http::uri::PathAndQuery;
+use quinn::udp::UdpSocketState;
+use quinn::{EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
@@ -32,11 +34,12 @@ const LOADS: [Load; 6] = [
 ];
 const TURNS: usize = 15;
 const LARGEST: usize = 2 << 20;
+const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 const ALPN: &[u8] = b"echo";
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("A call");
-    let words = "p99 of a call over one hop, tonic over TLS, QUIC alone, a client's call, a node's, a local call";
+    let words = "p99 of a call over one hop, tonic over TLS, tuned QUIC alone, a client's call, a node's, a local call";
     let lines =
         LOADS.map(|(bytes, in_flight, _)| format!("{words}, {bytes} B, {in_flight} in flight"));
     if !lines.iter().any(|line| bench.wants(line)) {
@@ -46,7 +49,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let authority = &echoes.world.authority;
     let server = authority.issue_node(&NodeId::new("rival")?)?;
     let grpc = Grpc::start(authority, &server).await?;
-    let quic = Quic::start(authority, &server).await?;
+    let quic = Quic::start(authority, &server, false).await?;
+    let tuned = Quic::start(authority, &server, true).await?;
     let what =
         |who: &str, (bytes, in_flight, _): Load| format!("{who}, {bytes} B, {in_flight} in flight");
     let (hop, client, tonic) = ("a call over one hop", "a client's call", "tonic over TLS");
@@ -87,7 +91,16 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
                 .await?;
         }
     }
-    let load = LOADS[LOADS.len() - 1];
+    let load @ (bytes, in_flight, count) = LOADS[LOADS.len() - 1];
+    let body = Bytes::from(vec![7; bytes]);
+    let floor = async || {
+        let begin = async || Ok((tuned.connection.clone(), body.clone()));
+        Ok(time_each(count, in_flight, begin, call_quic).await?.each)
+    };
+    let theirs = async || Ok(by_grpc(load).await?.each);
+    bench
+        .compare(what("tuned QUIC alone", load), TURNS, floor, tonic, theirs)
+        .await?;
     let ours = async || Ok(echoes.by_node(0, load).await?.p99);
     let theirs = async || Ok(by_grpc(load).await?.p99);
     bench
@@ -226,7 +239,28 @@ struct Quic {
 }
 
 impl Quic {
-    async fn start(authority: &Authority, server: &Issued) -> Result<Self, Failure> {
+    async fn start(
+        authority: &Authority,
+        server: &Issued,
+        is_tuned: bool,
+    ) -> Result<Self, Failure> {
+        let mut transport = TransportConfig::default();
+        // While the others have their turns.
+        transport.keep_alive_interval(Some(Duration::from_secs(5)));
+        let mut endpoint = EndpointConfig::default();
+        if is_tuned {
+            tune(&mut endpoint, &mut transport)?;
+        }
+        let transport = Arc::new(transport);
+        let bind = |server| {
+            let socket = UdpSocket::bind("127.0.0.1:0")?;
+            if is_tuned {
+                let state = UdpSocketState::new((&socket).into())?;
+                state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES)?;
+                state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES)?;
+            }
+            quinn::Endpoint::new(endpoint.clone(), server, socket, Arc::new(TokioRuntime))
+        };
         let certificate = CertificateDer::from_pem_slice(server.certificate_pem.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(server.key_pem.as_bytes())?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -236,9 +270,9 @@ impl Quic {
         let mut tls = tls.with_single_cert(vec![certificate], key)?;
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let tls = quinn::crypto::rustls::QuicServerConfig::try_from(tls)?;
-        let config = quinn::ServerConfig::with_crypto(Arc::new(tls));
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let server = quinn::Endpoint::server(config, any)?;
+        let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
+        config.transport_config(transport.clone());
+        let server = bind(Some(config))?;
         let addr = server.local_addr()?;
         let listening = server.clone();
         tokio::spawn(async move {
@@ -265,12 +299,9 @@ impl Quic {
         let mut tls = tls.with_root_certificates(roots).with_no_client_auth();
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls)?;
-        let mut client = quinn::Endpoint::client(any)?;
+        let mut client = bind(None)?;
         let mut config = quinn::ClientConfig::new(Arc::new(tls));
-        let mut transport = quinn::TransportConfig::default();
-        // While the others have their turns.
-        transport.keep_alive_interval(Some(Duration::from_secs(5)));
-        config.transport_config(Arc::new(transport));
+        config.transport_config(transport);
         client.set_default_client_config(config);
         let connection = client.connect(addr, &dns_name()?)?;
         let connection = tokio::time::timeout(Duration::from_secs(10), connection).await??;
@@ -279,6 +310,20 @@ impl Quic {
             _endpoints: [server, client],
         })
     }
+}
+
+/// The packet size and the windows of `funk-quic`.
+fn tune(endpoint: &mut EndpointConfig, transport: &mut TransportConfig) -> Result<(), Failure> {
+    const PACKET_BYTES: u16 = 6_500;
+    endpoint.max_udp_payload_size(PACKET_BYTES)?;
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(PACKET_BYTES);
+    transport
+        .mtu_discovery_config(Some(discovery))
+        .stream_receive_window((4_u32 << 20).into())
+        .send_window(16 << 20)
+        .send_fairness(false);
+    Ok(())
 }
 
 async fn call_quic(

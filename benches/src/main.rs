@@ -16,6 +16,7 @@ mod echoes;
 mod encrypted;
 mod entities;
 mod failover;
+mod first_build;
 mod folder;
 mod idle;
 mod layer;
@@ -71,6 +72,8 @@ enum Role {
     #[command(hide = true)]
     Relay(relay::Relay),
     #[command(hide = true)]
+    GuardedRelay(Box<relay::GuardedRelay>),
+    #[command(hide = true)]
     Keeper(Box<rollout::KeeperArgs>),
 }
 
@@ -89,6 +92,7 @@ enum Part {
     Failover,
     Rollout,
     Idle,
+    Build,
     Load,
 }
 
@@ -154,6 +158,10 @@ impl Arguments {
             let result = idle::run(&mut bench).await;
             note(Part::Idle, result);
         }
+        if self.wants(Part::Build) {
+            let result = first_build::run(&mut bench).await;
+            note(Part::Build, result);
+        }
         if let Some(minutes) = self.load.filter(|_| self.wants(Part::Load)) {
             let result = load::run(&mut bench, minutes).await;
             note(Part::Load, result);
@@ -172,13 +180,21 @@ impl Arguments {
     }
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let mut arguments = Arguments::parse();
+fn main() -> Result<(), Failure> {
+    let arguments = Arguments::parse();
+    let runtime = match arguments.role {
+        Some(Role::Relay(_) | Role::GuardedRelay(_)) => relay::runtime()?,
+        _ => tokio::runtime::Runtime::new()?,
+    };
+    runtime.block_on(run(arguments))
+}
+
+async fn run(mut arguments: Arguments) -> Result<(), Failure> {
     match arguments.role.take() {
         // On a worker, as the tasks of a node are.
         Some(Role::Node(pinger)) => return tokio::spawn(pinger.run()).await?,
         Some(Role::Relay(relay)) => return tokio::spawn(relay.run()).await?,
+        Some(Role::GuardedRelay(relay)) => return relay.run().await,
         Some(Role::Keeper(keeper)) => return keeper.run().await,
         None => {}
     }

@@ -20,21 +20,23 @@ figures, and what they mean for larger clusters.
 ## Method
 
 `cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs nginx, wrk, Python,
-PostgreSQL, and an idle machine for up to half an hour. `--only failover,idle` measures some parts, `--quick` only checks that everything runs, and `--load 60` adds an hour
-of load.
+PostgreSQL, and an idle machine for about 40 minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything
+runs, and `--load 60` adds an hour of load.
 
 Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
 fast* is the median of the turns' ratios: above 1, funk is faster. Times depend on the machine, ratios less so. Nothing is written to
 a disk unless a row says so.
 
 - *tonic over TLS* is gRPC with mutual TLS, as nodes use it. *QUIC alone* is quinn, which funk uses, with one stream for each call and
-  nothing on top.
+  nothing on top. *Tuned,* it also has funk's packet size, windows and socket buffers: that is the floor for large bodies.
 - *A plain proxy* is hyper and axum with persistent connections. It does not encrypt, and it knows where the application is, whereas
   funk forwards over mutual TLS to a node that checks that it owns the shard. *A proxy that encrypts* also uses mutual TLS to reach the
   application.
 - *The sidecar* is the program `funk`, under load from wrk. Behind it, and behind its rivals, is an nginx that responds with 100 bytes.
-  Each nginx is one process with persistent connections, and does not encrypt. *Hyper alone* and *hyper and QUIC alone* are the floors:
-  they add the same headers, but have no routing, checks, timeouts or retries.
+  Each nginx is one process with persistent connections, and does not encrypt.
+- The sidecar has two pairs of floors, which add the same headers and have as many threads. *Hyper alone* and *hyper and QUIC alone*
+  only pass requests on. *Hyper and a guard* and *hyper and a call* add what strict ownership takes: timeouts, a pool of connections,
+  and a guard here or a call to the owner. None of them parses a key, checks a request or can retry it.
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
   once as there are in flight, and flush them to the disk.

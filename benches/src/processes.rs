@@ -26,6 +26,15 @@ pub(crate) fn own_program() -> Result<PathBuf, Failure> {
     Ok(std::env::current_exe()?.with_file_name(env!("CARGO_BIN_NAME")))
 }
 
+/// Cargo in this workspace. It is killed when it is dropped.
+pub(crate) fn cargo() -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .kill_on_drop(true);
+    cargo
+}
+
 /// Builds the program `funk` with the same profile as this one, and returns its path.
 pub(crate) async fn program() -> Result<PathBuf, Failure> {
     let own = own_program()?;
@@ -35,7 +44,6 @@ pub(crate) async fn program() -> Result<PathBuf, Failure> {
         Some("debug") | None => "dev",
         Some(profile) => profile,
     };
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     // Together with this program, so that what both use is not built anew.
     let build = [
         "build",
@@ -45,11 +53,7 @@ pub(crate) async fn program() -> Result<PathBuf, Failure> {
         "funk-benches",
         "--profile",
     ];
-    let mut build = Command::new(cargo)
-        .args(build)
-        .arg(profile)
-        .kill_on_drop(true)
-        .spawn()?;
+    let mut build = cargo().args(build).arg(profile).spawn()?;
     if !build.wait().await?.success() {
         return Err("the program cannot be built".into());
     }

@@ -94,11 +94,22 @@ async fn path_of_second(addr: SocketAddr) -> Result<String, Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("The sidecar");
-    if !bench.wants("funk proxy, hyper alone, hyper and QUIC alone, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
+    if !bench.wants("funk proxy, hyper alone, hyper and QUIC alone, hyper and a guard, hyper and a call, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
         return Ok(());
     }
     let (funk, folder) = (program().await?, Folder::new("sidecar")?);
-    let [app, near, far, elsewhere, here, near_floor, far_floor] = free_addresses(7)[..] else {
+    let [
+        app,
+        near,
+        far,
+        elsewhere,
+        here,
+        near_floor,
+        far_floor,
+        far_call,
+        near_call,
+    ] = free_addresses(9)[..]
+    else {
         unreachable!()
     };
     let pass = r#"proxy_pass http://next; proxy_http_version 1.1; proxy_set_header Connection "";"#;
@@ -113,12 +124,24 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         nginx(&folder, near, app, pass).await?,
         nginx(&folder, far, near, pass).await?,
     ];
-    for (node, addr) in [elsewhere, here].into_iter().enumerate() {
-        let arguments = format!(
-            "proxy --name n{node} --listen {addr} --http {addr} --join {elsewhere},{here} --bootstrap-expect 2 \
-             --upstream http://{app} --key path:1"
-        );
-        running.push(spawn(Command::new(&funk), &arguments)?);
+    for (program, role, [first, second]) in [
+        (
+            funk,
+            "proxy --key path:1 --upstream http://",
+            [elsewhere, here],
+        ),
+        (
+            own_program()?,
+            "guarded-relay --upstream ",
+            [far_call, near_call],
+        ),
+    ] {
+        for (node, addr) in [first, second].into_iter().enumerate() {
+            let arguments = format!(
+                "{role}{app} --name n{node} --listen {addr} --http {addr} --join {first},{second} --bootstrap-expect 2"
+            );
+            running.push(spawn(Command::new(&program), &arguments)?);
+        }
     }
     for (addr, via) in [
         (near_floor, String::new()),
@@ -129,20 +152,19 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         until(async || Ok(TcpStream::connect(addr).await?)).await?;
     }
     let path = until(async || path_of_second(elsewhere).await).await?;
+    let called = until(async || path_of_second(far_call).await).await?;
+    let (one, two) = (("nginx", near), ("two nginx in a row", far));
     for in_flight in [1, 32] {
-        for (what, ours, rival, theirs) in [
-            ("funk proxy, owner here", here, "nginx", near),
-            ("hyper alone", near_floor, "nginx", near),
-            (
-                "funk proxy, forwarded",
-                elsewhere,
-                "two nginx in a row",
-                far,
-            ),
-            ("hyper and QUIC alone", far_floor, "two nginx in a row", far),
+        for (what, ours, path, (rival, theirs)) in [
+            ("funk proxy, owner here", here, &path, one),
+            ("hyper and a guard", near_call, &called, one),
+            ("hyper alone", near_floor, &path, one),
+            ("funk proxy, forwarded", elsewhere, &path, two),
+            ("hyper and a call", far_call, &called, two),
+            ("hyper and QUIC alone", far_floor, &path, two),
         ] {
-            let ours = async || wrk(ours, &path, in_flight).await;
-            let theirs = async || wrk(theirs, &path, in_flight).await;
+            let ours = async || wrk(ours, path, in_flight).await;
+            let theirs = async || wrk(theirs, path, in_flight).await;
             bench
                 .compare(
                     format!("{what}, {in_flight} in flight"),
