@@ -1,8 +1,8 @@
 //! `--state` and `--one-at-a-time`.
 
 mod examples;
+// A symbolic link, so that the package has a copy.
 #[allow(dead_code, reason = "the tests of funk-state use more of it")]
-#[path = "../../../../../state/tests/state/postgres_server.rs"]
 mod postgres_server;
 mod puppet;
 mod streams;

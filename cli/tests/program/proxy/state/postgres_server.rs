@@ -1,0 +1,1 @@
+../../../../../state/tests/state/postgres_server.rs
