@@ -18,11 +18,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(60);
 const QUICK: Duration = Duration::from_secs(2);
 
 /// What nodes take while nobody asks for anything: the leader, and the followers in the median.
-async fn measure(
-    processes: Processes,
-    leader: usize,
-    is_quick: bool,
-) -> Result<[Usage; 2], Failure> {
+async fn measure(processes: Processes, is_quick: bool) -> Result<[Usage; 2], Failure> {
     let (rest, measured) = match is_quick {
         true => (QUICK, QUICK),
         false => (REST, MEASURED),
@@ -36,7 +32,9 @@ async fn measure(
         ..*after
     });
     let mut taken: Vec<Usage> = taken.collect();
-    let leader = taken.remove(leader);
+    // The busiest: the node that led when the cluster formed may have been replaced since.
+    taken.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    let leader = taken.pop().ok_or("no process runs")?;
     let follower = Usage {
         seconds: median(taken.iter().map(|taken| taken.seconds).collect()),
         megabytes: median(taken.iter().map(|taken| taken.megabytes).collect()),
@@ -68,24 +66,21 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         let (nodes, shards) = CLUSTERS[0];
         println!("{nodes} idle nodes with the default timing");
         let processes = Processes::start(&funk, nodes, shards, None)?;
-        let leader = processes.settled().await?;
+        processes.settled().await?;
         sleep(IDLE_AFTER).await;
-        let usage = measure(processes, leader, false).await?;
+        let usage = measure(processes, false).await?;
         rows.push(row("funk node", nodes, &shards.to_string(), usage));
     }
     let count = if bench.is_quick() { 1 } else { CLUSTERS.len() };
     for (nodes, shards) in CLUSTERS.into_iter().take(count) {
         println!("{nodes} idle nodes, {shards} shards");
         let processes = Processes::start(&funk, nodes, shards, Some("lan"))?;
-        let leader = match processes.settled().await {
-            Ok(leader) => leader,
-            // They saturate a slow machine. The other sizes are measured all the same.
-            Err(error) => {
-                eprintln!("{error}");
-                continue;
-            }
-        };
-        let usage = measure(processes, leader, bench.is_quick()).await?;
+        // They saturate a slow machine. The other sizes are measured all the same.
+        if let Err(error) = processes.settled().await {
+            eprintln!("{error}");
+            continue;
+        }
+        let usage = measure(processes, bench.is_quick()).await?;
         rows.push(row(
             "funk node --timing lan",
             nodes,
@@ -99,7 +94,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         ("pings alone, every 20 ms", Some("lan")),
     ] {
         let pingers = Processes::start(&own_program()?, nodes, shards, timing)?;
-        let floor = measure(pingers, 0, bench.is_quick()).await?;
+        let floor = measure(pingers, bench.is_quick()).await?;
         rows.push(row(what, nodes, "-", floor));
     }
     bench.table(Table {

@@ -166,8 +166,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Waits until the nodes share the shards, as the first of them sees it. Who leads.
-    pub(crate) async fn settled(&self) -> Result<usize, Failure> {
+    /// Waits until the nodes share the shards, as the first of them sees it.
+    pub(crate) async fn settled(&self) -> Result<(), Failure> {
         let begun = Instant::now();
         let share = u64::from(self.shards) / self.len() as u64;
         while begun.elapsed() < SETTLE_TIMEOUT {
@@ -178,10 +178,8 @@ impl Processes {
                 let members = status["members"].as_array();
                 let has_share = |member: &&Value| member["shards"].as_u64() >= Some(share);
                 let ready = members.map_or(0, |members| members.iter().filter(has_share).count());
-                let mut names = (0..self.len()).map(name);
-                let leader = names.position(|name| status["leader"] == name.as_str());
-                if let Some(leader) = leader.filter(|_| ready == self.len()) {
-                    return Ok(leader);
+                if status["leader"].is_string() && ready == self.len() {
+                    return Ok(());
                 }
             }
             sleep(POLL_INTERVAL).await;

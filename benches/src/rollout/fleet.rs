@@ -65,8 +65,14 @@ impl Fleet {
             fleet.launch(node, 1).await?;
         }
         fleet.settled(true).await?;
-        fleet.moved.values_mut().for_each(|moved| *moved = 0);
         Ok(fleet)
+    }
+
+    /// Waits for equal shares, and excludes all earlier moves from the count.
+    pub(super) async fn reset_moves(&mut self) -> Result<(), Failure> {
+        self.settled(true).await?;
+        self.moved.values_mut().for_each(|moved| *moved = 0);
+        Ok(())
     }
 
     async fn launch(&mut self, node: usize, version: u32) -> Result<(), Failure> {

@@ -62,6 +62,8 @@ impl Case {
         let callers = Callers::new(self.program, fleet.client.clone(), fleet.ready.subscribe());
         // The first calls wait for the shards to be built.
         callers.read_all().await?;
+        // Building all of them at once can starve a node, which then loses its shards and gets them back.
+        fleet.reset_moves().await?;
         let (stop, stopped) = oneshot::channel::<()>();
         let load = tokio::spawn(callers.run(self.rate, stopped));
         sleep(REST * 2).await;
