@@ -13,8 +13,6 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 /// The initial buffer size for a frame. A larger frame grows as its bytes arrive, so that a peer cannot force a large allocation
 /// merely by claiming a length.
 const FIRST_ALLOCATION: usize = 64 << 10;
-/// A full buffer grows by this factor at most. Each step copies it, and the room takes no memory until it is filled.
-const GROWTH: usize = 16;
 
 /// Frames up to this size are copied into one write with their header. Larger ones are not copied.
 const MAX_COALESCED_BYTES: usize = 4 << 10;
@@ -63,7 +61,7 @@ where
     while content.len() < len {
         let left = len - content.len();
         if content.len() == content.capacity() {
-            content.reserve(left.min(content.len() * (GROWTH - 1)));
+            content.reserve(left.min(content.len().max(FIRST_ALLOCATION)));
         }
         if recv.read_buf(&mut (&mut content).limit(left)).await? == 0 {
             return Err(FrameError::CutOff);
