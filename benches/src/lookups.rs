@@ -4,14 +4,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use funk::ShardId;
 use funk::key::shard_of;
+use funk::{Cluster, ShardId};
 
 use crate::Failure;
 use crate::compare::Bench;
 use crate::world::World;
 
-const TURNS: usize = 41;
+const TURNS: usize = 101;
 const LOOKS: u32 = 200_000;
 const SHARDS: u32 = 1_024;
 
@@ -31,23 +31,28 @@ fn look<T>(threads: usize, look: impl Fn(usize, u32) -> T + Sync) -> Result<Dura
     Ok(begun.elapsed() / (LOOKS / 1_000))
 }
 
+fn shards_of(node: &Cluster) -> Vec<ShardId> {
+    let shards = (0..SHARDS).map(ShardId);
+    shards
+        .filter(|&shard| node.guard(shard).is_some())
+        .collect()
+}
+
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("Lookups and guards");
-    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards reading an array, readings of the clock") {
+    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards, different nodes, reading an array") {
         let world = World::start().await?;
-        let owner = &world.nodes[1];
-        let map = owner.shard_map();
-        let is_owned = |shard: &ShardId| {
-            let owned = map.owner(*shard);
-            owned.is_some_and(|run| run.node == *owner.node_id())
-        };
-        let owned: Vec<ShardId> = (0..map.shards()).map(ShardId).filter(is_owned).collect();
+        let owned: Vec<Vec<ShardId>> = world.nodes.iter().map(shards_of).collect();
+        let pairs = owned[0].len().min(owned[1].len()) / 2;
         let table: Vec<u32> = (0..SHARDS).collect();
         // In no order, as requests come. In order, the processor would prefetch the other thread's shards.
-        let pair = |n: u32| (n.wrapping_mul(0x9e37_79b9) >> 16) as usize % (owned.len() / 2) * 2;
-        let same = |_, n| owner.guard(owned[pair(n)]).is_some();
+        let pair = |n: u32| (n.wrapping_mul(0x9e37_79b9) >> 16) as usize % pairs * 2;
+        let take = |node: usize, at: usize| world.nodes[node].guard(owned[node][at]).is_some();
+        let same = |_, n| take(1, pair(n));
         // Each thread has the other's shards as neighbours.
-        let different = |thread, n| owner.guard(owned[pair(n) + thread]).is_some();
+        let different = |thread, n| take(1, pair(n) + thread);
+        // The floor: the same work without any shared memory.
+        let apart = |thread, n| take(thread, pair(n) + thread);
         let one = async || look(1, same);
         let read = async || look(1, |_, n| table[n as usize % table.len()]);
         let what = |how: &str| format!("1,000 guards of shards, {how}");
@@ -56,11 +61,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         bench.compare(what("2 threads, different shards"), TURNS, two, "1 thread", one).await?;
         let two = async || look(2, same);
         bench.compare(what("2 threads, the same shards"), TURNS, two, "1 thread", one).await?;
-        // A guard reads the clock. Threads that share a core slow each other down even at that.
-        let clock = |_, _| owner.environment().now();
-        let (one, two) = (async || look(1, clock), async || look(2, clock));
-        let what = "1,000 readings of the clock, 2 threads".to_owned();
-        bench.compare(what, TURNS, two, "1 thread", one).await?;
+        let two = async || look(2, apart);
+        bench.compare(what("2 threads, different nodes"), TURNS, two, "1 thread", one).await?;
     }
     let key = |n: u32| {
         let mut key = [7; 16];

@@ -27,6 +27,7 @@ Both sides of a comparison run on one machine in the same run, and take turns to
 fast* is the median of the turns' ratios: above 1, funk is faster. Times depend on the machine, ratios less so. Nothing is written to
 a disk unless a row says so.
 
+- Guards of *different nodes* are the floor for two threads: the same work, without any shared memory.
 - *tonic over TLS* is gRPC with mutual TLS, as nodes use it. *QUIC alone* is quinn, which funk uses, with one stream for each call and
   nothing on top. *Tuned,* it also has funk's packet size, windows and socket buffers: that is the floor for large bodies.
 - *A plain proxy* is hyper and axum with persistent connections. It does not encrypt, and it knows where the application is, whereas

@@ -17,10 +17,11 @@ const CANCELLED: u64 = 1 << 62;
 /// The other bits count the guards in flight.
 const GUARDS: u64 = CANCELLED - 1;
 
-/// Up to this number of shards, each has [`SPACING`] cells. With more, two threads rarely work on neighbours.
-const MAX_SPACED_SHARDS: u32 = 16_384;
-/// Cells in a pair of cache lines, which processors fetch together.
-const SPACING: usize = 128 / size_of::<Cell<AtomicU64>>();
+const CELL_BYTES: usize = size_of::<Cell<AtomicU64>>();
+/// Cells in three cache lines: a processor also prefetches the line after the one that it reads, and fetches lines in pairs.
+const MAX_STRIDE: usize = 192 / CELL_BYTES;
+/// Cells move closer together rather than take more than this. With so many, two threads rarely work on neighbours.
+const MAX_SPACED_BYTES: usize = 1_536 << 10;
 
 #[derive(Default)]
 struct Cell<W> {
@@ -43,10 +44,9 @@ pub(crate) struct ServingTable<W = AtomicU64> {
 
 impl<W: Word> ServingTable<W> {
     pub(crate) fn new(shards: u32, drained: mpsc::UnboundedSender<ShardId>) -> Self {
-        let stride = if (2..=MAX_SPACED_SHARDS).contains(&shards) {
-            SPACING
-        } else {
-            1
+        let stride = match shards as usize {
+            0 | 1 => 1,
+            shards => (MAX_SPACED_BYTES / CELL_BYTES / shards).clamp(1, MAX_STRIDE),
         };
         Self {
             cells: (0..shards as usize * stride)
@@ -220,6 +220,15 @@ mod tests {
         drop(b);
         assert_eq!(drained.try_recv(), Ok(shard));
         assert!(table.is_drained(shard));
+    }
+
+    #[test]
+    fn cells_are_spaced_only_within_the_budget() {
+        for (shards, bytes_each) in [(1_024, 192), (8_192, 192), (10_000, 128), (1 << 20, 32)] {
+            let table = ServingTable::<AtomicU64>::new(shards, mpsc::unbounded_channel().0);
+            assert_eq!(table.shards(), shards);
+            assert_eq!(size_of_val(&*table.cells), shards as usize * bytes_each);
+        }
     }
 
     #[test]
