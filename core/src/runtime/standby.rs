@@ -35,6 +35,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const PROBE_YIELDS: usize = 2;
 /// Checks in a row that must pass before the tasks are handed back.
 const RECOVERY_CHECKS: u32 = 10;
+/// Checks in a row after which only long timers can be left on the standby's reactor. From then on the thread sleeps outside it, which
+/// saves two of three wake-ups, and those timers fire at the next check.
+const QUIET_CHECKS: u32 = 100;
 /// Time without any progress after which the application counts as hung, not busy. Its shards are then better served by another
 /// node, so the standby lets the lease expire.
 const HUNG_AFTER: Duration = Duration::from_secs(5);
@@ -258,7 +261,12 @@ async fn watch(standby: &Weak<Standby>) {
     let (mut passed, mut without_progress) = (RECOVERY_CHECKS, Duration::ZERO);
     let (mut parks, mut interval) = (Vec::new(), CHECK_INTERVAL);
     loop {
-        tokio::time::sleep(interval).await;
+        if passed < QUIET_CHECKS {
+            tokio::time::sleep(interval).await;
+        } else {
+            std::thread::sleep(interval);
+            tokio::task::yield_now().await;
+        }
         let Some(standby) = standby.upgrade() else {
             return;
         };
@@ -430,6 +438,24 @@ mod tests {
         assert_eq!(standby.check_interval(), CHECK_INTERVAL * 8);
         *lock(&idle) = TimeoutScale::GIVEN;
         assert_eq!(standby.check_interval(), CHECK_INTERVAL);
+    }
+
+    #[tokio::test]
+    #[allow(clippy::disallowed_methods, reason = "the seam itself")]
+    async fn a_timer_that_was_left_on_the_standby_still_fires() {
+        let standby = Standby::of_current_runtime().unwrap();
+        let (sender, polled) = std::sync::mpsc::channel();
+        let sleep = async move {
+            let span = CHECK_INTERVAL * QUIET_CHECKS * 2;
+            let sleep = on_local_reactor(|| tokio::time::sleep(span));
+            sender.send(is_on_standby()).unwrap();
+            sleep.await;
+        };
+        let task = standby.share(Box::pin(sleep), Arc::new(true.into()));
+        // Blocks the home runtime, so the standby takes over.
+        assert_eq!(polled.recv(), Ok(true));
+        let fired = tokio::time::timeout(Duration::from_secs(60), tokio::spawn(task));
+        fired.await.unwrap().unwrap();
     }
 
     #[tokio::test]
