@@ -1,12 +1,13 @@
 //! Matches the tunnels and interim responses of owners with the requests that this node has forwarded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use funk::transport::Stream;
-use tokio::sync::mpsc;
 
 use crate::head::read_response;
 use crate::proxy::Interim;
@@ -18,7 +19,9 @@ const MAX_WAITING: usize = 8;
 pub(crate) type Arrival = (u64, Stream);
 
 struct Open {
-    arrivals: mpsc::Sender<Arrival>,
+    /// Not a channel, which would allocate for each request, though few have a tunnel.
+    arrivals: VecDeque<Arrival>,
+    waker: Option<Waker>,
     interim: Option<Interim>,
 }
 
@@ -31,7 +34,6 @@ pub(crate) struct Exchanges {
 pub(crate) struct Exchange {
     pub(crate) id: u64,
     exchanges: Arc<Exchanges>,
-    arrivals: mpsc::Receiver<Arrival>,
 }
 
 impl Exchanges {
@@ -49,25 +51,27 @@ impl Exchanges {
 
     pub(crate) fn begin(self: &Arc<Self>, interim: Option<Interim>) -> Exchange {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, arrivals) = mpsc::channel(MAX_WAITING);
         self.open().insert(
             id,
             Open {
-                arrivals: sender,
+                arrivals: VecDeque::new(),
+                waker: None,
                 interim,
             },
         );
         Exchange {
             id,
             exchanges: self.clone(),
-            arrivals,
         }
     }
 
     /// Passes a stream to its request. If the request has completed, the stream is dropped, which the owner notices.
     pub(crate) fn arrived(&self, exchange: u64, tunnel: u64, stream: Stream) {
-        if let Some(open) = self.open().get(&exchange) {
-            let _ = open.arrivals.try_send((tunnel, stream));
+        if let Some(open) = self.open().get_mut(&exchange)
+            && open.arrivals.len() < MAX_WAITING
+        {
+            open.arrivals.push_back((tunnel, stream));
+            open.waker.take().into_iter().for_each(Waker::wake);
         }
     }
 
@@ -87,13 +91,22 @@ impl Exchanges {
 
 impl Exchange {
     pub(crate) async fn arrival(&mut self) -> Arrival {
-        let arrival = self.arrivals.recv().await;
-        arrival.expect("its sender stays as long as this")
+        poll_fn(|cx| {
+            let mut all = self.exchanges.open();
+            let open = all.get_mut(&self.id).expect("it stays as long as this");
+            let Some(arrival) = open.arrivals.pop_front() else {
+                open.waker = Some(cx.waker().clone());
+                return Poll::Pending;
+            };
+            Poll::Ready(arrival)
+        })
+        .await
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        self.exchanges.open().remove(&self.id);
+        // Its streams are closed after the lock is released.
+        let _open = self.exchanges.open().remove(&self.id);
     }
 }

@@ -130,13 +130,13 @@ fn fields(headers: &HeaderMap) -> Fields<'_> {
         .collect()
 }
 
-fn headers(fields: &Fields<'_>) -> Option<HeaderMap> {
+/// The values share the `message` from which the fields were read, as hyper's share its buffer.
+fn headers(fields: &Fields<'_>, message: &Bytes) -> Option<HeaderMap> {
     let mut headers = HeaderMap::try_with_capacity(fields.len() + SIGNED).ok()?;
     for (name, value) in fields {
         let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-        headers
-            .try_append(name, HeaderValue::from_bytes(value).ok()?)
-            .ok()?;
+        let value = HeaderValue::from_maybe_shared(message.slice_ref(value)).ok()?;
+        headers.try_append(name, value).ok()?;
     }
     Some(headers)
 }
@@ -244,16 +244,16 @@ pub(crate) struct Received {
     pub(crate) exchange: u64,
 }
 
-pub(crate) fn read_request(bytes: &Bytes) -> Option<Received> {
-    let (head, bytes): (RequestHead<'_>, Bytes) = read(bytes)?;
+pub(crate) fn read_request(message: &Bytes) -> Option<Received> {
+    let (head, bytes): (RequestHead<'_>, Bytes) = read(message)?;
     let trailers = match &head.trailers {
-        Some(trailers) => Some(headers(trailers)?),
+        Some(trailers) => Some(headers(trailers, message)?),
         None => None,
     };
     let mut request = Request::new(Buffered { bytes, trailers });
     *request.method_mut() = Method::from_bytes(head.method.as_bytes()).ok()?;
     *request.uri_mut() = head.uri.parse().ok()?;
-    *request.headers_mut() = headers(&head.headers)?;
+    *request.headers_mut() = headers(&head.headers, message)?;
     if head.version == 2 {
         *request.version_mut() = Version::HTTP_2;
     }
@@ -286,15 +286,15 @@ pub(crate) fn write_notice(content: ResponseContent) -> Bytes {
     write_response(&parts, &Buffered::default(), content)
 }
 
-pub(crate) fn read_response(bytes: &Bytes) -> Option<(Response<Body>, ResponseContent)> {
-    let (head, bytes): (ResponseHead<'_>, Bytes) = read(bytes)?;
+pub(crate) fn read_response(message: &Bytes) -> Option<(Response<Body>, ResponseContent)> {
+    let (head, bytes): (ResponseHead<'_>, Bytes) = read(message)?;
     let trailers = match &head.trailers {
-        Some(trailers) => Some(headers(trailers)?),
+        Some(trailers) => Some(headers(trailers, message)?),
         None => None,
     };
     let mut response = Response::new(Buffered { bytes, trailers }.into());
     *response.status_mut() = StatusCode::from_u16(head.status).ok()?;
-    *response.headers_mut() = headers(&head.headers)?;
+    *response.headers_mut() = headers(&head.headers, message)?;
     Some((response, head.content))
 }
 

@@ -154,6 +154,8 @@ impl Running {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        // Otherwise the removal would wake this very task, and the runtime another thread for it.
+        self.removed.close();
         self.running
             .remove(self.exchange, |entry| entry.number == self.number);
     }

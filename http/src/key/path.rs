@@ -21,6 +21,9 @@ impl Key for Segment {
 
     fn try_of(&self, request: &Parts) -> Result<Option<Bytes>, Ambiguous> {
         let (path, index) = (request.uri.path(), self.0);
+        if is_plain(path) {
+            return Ok(self.of(request));
+        }
         let path = path.strip_prefix('/').unwrap_or(path).trim_end_matches('/');
         // Too short for a key, however it is split.
         if path.is_empty() || path.split('/').flat_map(pieces).nth(index).is_none() {
@@ -40,6 +43,18 @@ impl Key for Segment {
         }
         Ok(self.of(request))
     }
+}
+
+/// Whether a path has nothing that any server would decode, merge or resolve. Most have not, and need no further checks.
+fn is_plain(path: &str) -> bool {
+    let mut previous = 0;
+    path.bytes().all(|byte| {
+        let starts_segment = std::mem::replace(&mut previous, byte) == b'/';
+        match byte {
+            b'/' | b'.' => !starts_segment,
+            byte => byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_',
+        }
+    }) && path.starts_with('/')
 }
 
 /// Checks that every server counts this as exactly one segment.

@@ -6,13 +6,14 @@
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use funk_http::proxy::{Interim, remove_hops};
 use funk_http::{Body, BoxError};
 use futures_util::FutureExt;
+use futures_util::task::AtomicWaker;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt;
@@ -44,10 +45,21 @@ pub(super) async fn handshake(
     Ok((sender, Box::pin(connection.with_upgrades().map(drop))))
 }
 
+/// Wakes the request that uses a connection. The connection would keep a request's own waker, and wake it again for the next one.
+#[derive(Default)]
+struct User(AtomicWaker);
+
+impl Wake for User {
+    fn wake(self: Arc<Self>) {
+        self.0.wake();
+    }
+}
+
 struct Connection {
     sender: SendRequest<Body>,
     /// `None` when the connection has ended.
     driver: Option<Driver>,
+    user: Arc<User>,
     /// Each request body holds a clone until it has been sent.
     uploads: Arc<()>,
     permit: FilePermit,
@@ -55,7 +67,9 @@ struct Connection {
 
 impl Connection {
     fn drive(&mut self, cx: &mut Context<'_>) {
-        let driver = self.driver.as_mut();
+        self.user.0.register(cx.waker());
+        let waker = Waker::from(self.user.clone());
+        let (driver, cx) = (self.driver.as_mut(), &mut Context::from_waker(&waker));
         if driver.is_some_and(|driver| driver.as_mut().poll(cx).is_ready()) {
             self.driver = None;
         }
@@ -192,7 +206,8 @@ impl Pool {
                 let mut sent = pin!(connection.sender.try_send_request(request));
                 poll_fn(|cx| {
                     connection.drive(cx);
-                    sent.as_mut().poll(cx)
+                    // Only the connection completes it, so it needs no wake-up of its own.
+                    sent.as_mut().poll(&mut Context::from_waker(Waker::noop()))
                 })
                 .await
             };
@@ -225,6 +240,7 @@ async fn connect(client: &Client) -> Result<Connection, SendError> {
     Ok(Connection {
         sender,
         driver: Some(driver),
+        user: Arc::default(),
         uploads: Arc::default(),
         permit,
     })
@@ -299,6 +315,7 @@ impl Download {
         }
         if connection.sender.is_ready() && !self.keep_alive.is_zero() {
             let until = Instant::now() + self.keep_alive;
+            connection.user.0.take();
             self.pool.idle().push((connection, until));
         }
     }
