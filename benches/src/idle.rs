@@ -90,8 +90,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     }
     let (nodes, shards) = CLUSTERS[0];
     for (what, timing) in [
-        ("pings alone, every 160 ms", None),
-        ("pings alone, every 20 ms", Some("lan")),
+        ("messages alone, every 160 ms", None),
+        ("messages alone, every 20 ms", Some("lan")),
     ] {
         let pingers = Processes::start(&own_program()?, nodes, shards, timing)?;
         let floor = measure(pingers, bench.is_quick()).await?;
@@ -101,8 +101,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         title: "An idle cluster",
         about: "\
 Share of one processor over 15 s, and memory: the leader's, and the median of the followers. With the default timing the cluster \
-has been idle for a minute, and has lengthened its leases. *Pings alone* are the floors for that and for `lan`: processes with nothing but \
-the transport, one of which sends the others a datagram and gets it back. A cluster that this machine cannot run has no row.",
+has been idle for a minute, and has lengthened its leases. *Messages alone* are the floors for that and for `lan`: processes with nothing but \
+the transport, one of which sends the others a ping and a heartbeat and gets them back. A cluster that this machine cannot run has no row.",
         head: &[
             "program",
             "nodes",

@@ -35,6 +35,8 @@ mod rollout;
 mod sidecar;
 #[path = "../../cli/tests/processes/skip.rs"]
 mod skip;
+#[path = "../../cli/src/threads.rs"]
+mod threads;
 mod watcher;
 mod world;
 
@@ -183,7 +185,7 @@ impl Arguments {
 fn main() -> Result<(), Failure> {
     let arguments = Arguments::parse();
     let runtime = match arguments.role {
-        Some(Role::Relay(_) | Role::GuardedRelay(_)) => relay::runtime()?,
+        Some(Role::Node(_) | Role::Relay(_) | Role::GuardedRelay(_)) => threads::runtime()?,
         _ => tokio::runtime::Runtime::new()?,
     };
     runtime.block_on(run(arguments))

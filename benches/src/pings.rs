@@ -1,20 +1,23 @@
-//! The floor under an idle cluster: processes with a transport and nothing above it, one of which pings the others as a leader does.
+//! The floor under an idle cluster: processes with a transport and nothing above it, one of which sends the others pings and
+//! heartbeats as a leader does.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::ids::{BootId, ClusterName, PeerAddr};
-use funk::transport::{Incoming, LocalNode, PeerKind, Transport};
+use funk::transport::{Incoming, LocalNode, PeerKind, Stream, Transport};
 use funk::versions::VersionRange;
 use funk::{Instance, NodeId, Timing};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc::Receiver;
+use tokio::sync::watch;
 
 use crate::Failure;
 
-/// About the size of a ping.
-const PING: Bytes = Bytes::from_static(&[7; 60]);
+/// About the size of a ping, and of a heartbeat.
+const MESSAGE: &[u8; 60] = &[7; 60];
 /// Rule L9.
 const IDLE_SCALE: u32 = 8;
 
@@ -60,18 +63,43 @@ impl Pinger {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let (transport, mut incoming) = start_transport(self.name, self.listen)?;
         let leads = self.join.first() == Some(&self.listen);
-        let send = |addr| transport.send_datagram(&PeerAddr { node: None, addr }, PING);
+        let peer = |addr| PeerAddr { node: None, addr };
+        let ping = |addr| transport.send_datagram(&peer(addr), Bytes::from_static(MESSAGE));
+        let beats = watch::Sender::new(());
+        for &addr in self.join[1..].iter().filter(|_| leads) {
+            // The transport retries its handshake until the follower has started.
+            let (_, stream) = transport.open_stream(&peer(addr)).await?;
+            tokio::spawn(send_heartbeats(stream, beats.subscribe()));
+        }
         let scale = if self.timing.is_some() { 1 } else { IDLE_SCALE };
         let mut beat = tokio::time::interval(Timing::lan().ping * scale);
         loop {
             tokio::select! {
-                _ = beat.tick(), if leads => self.join[1..].iter().copied().for_each(send),
+                _ = beat.tick(), if leads => {
+                    self.join[1..].iter().copied().for_each(ping);
+                    beats.send(()).map_err(|_| "no follower responds")?;
+                }
                 arrived = incoming.recv() => match arrived {
-                    Some(Incoming::Datagram { from, .. }) if !leads => send(from.addr),
+                    Some(Incoming::Datagram { from, .. }) if !leads => ping(from.addr),
+                    Some(Incoming::Stream { mut stream, .. }) => {
+                        tokio::spawn(async move { tokio::io::copy(&mut stream.recv, &mut stream.send).await });
+                    }
                     Some(_) => {}
                     None => return Ok(()),
                 },
             }
         }
+    }
+}
+
+async fn send_heartbeats(
+    mut stream: Stream,
+    mut beats: watch::Receiver<()>,
+) -> Result<(), Failure> {
+    let mut response = *MESSAGE;
+    loop {
+        beats.changed().await?;
+        stream.send.write_all(MESSAGE).await?;
+        stream.recv.read_exact(&mut response).await?;
     }
 }

@@ -28,6 +28,7 @@ mod reference;
 mod state;
 mod status;
 mod stop;
+mod threads;
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -151,9 +152,9 @@ fn main() -> ExitCode {
         .with_writer(|| output::Log)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
-    let runtime = match command {
-        Command::Proxy(_) => proxy::threads::runtime(),
-        _ => tokio::runtime::Runtime::new(),
+    let runtime = match is_node {
+        true => threads::runtime(),
+        false => tokio::runtime::Runtime::new(),
     };
     let runtime = match runtime {
         Ok(runtime) => runtime,

@@ -2,26 +2,24 @@
 
 mod bare;
 mod guarded;
-#[path = "../../../cli/src/proxy/threads.rs"]
-mod threads;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::LazyLock;
-use std::task::Poll;
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, Wake, Waker};
 
 pub(crate) use bare::Relay;
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 use futures_util::FutureExt;
+use futures_util::task::AtomicWaker;
 pub(crate) use guarded::GuardedRelay;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-pub(crate) use threads::runtime;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -68,10 +66,21 @@ async fn connect(addr: SocketAddr) -> Result<TcpStream, Failure> {
     Ok(stream)
 }
 
+/// Avoids needless wake-ups, as in `funk proxy`.
+#[derive(Default)]
+struct User(AtomicWaker);
+
+impl Wake for User {
+    fn wake(self: Arc<Self>) {
+        self.0.wake();
+    }
+}
+
 /// A connection to the program, which the request that uses it polls.
 struct Upstream {
     sender: SendRequest<Empty<Bytes>>,
     driver: BoxFuture<'static, ()>,
+    user: Arc<User>,
 }
 
 impl Upstream {
@@ -79,17 +88,29 @@ impl Upstream {
         io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Result<Self, Failure> {
         let (sender, driver) = handshake(TokioIo::new(io)).await?;
-        let driver = driver.map(drop).boxed();
-        Ok(Self { sender, driver })
+        let (driver, user) = (driver.map(drop).boxed(), Arc::default());
+        Ok(Self {
+            sender,
+            driver,
+            user,
+        })
     }
 
     /// The response is small, so its body arrives with its head.
     async fn send(&mut self, request: Request<()>) -> Result<Response<Incoming>, Failure> {
         let mut response = pin!(self.sender.send_request(request.map(|()| Empty::new())));
-        poll_fn(|cx| match self.driver.poll_unpin(cx) {
-            Poll::Ready(()) => Poll::Ready(Err("the program has closed the connection".into())),
-            Poll::Pending => response.poll_unpin(cx).map_err(Failure::from),
-        })
-        .await
+        let waker = Waker::from(self.user.clone());
+        let response = poll_fn(|cx| {
+            self.user.0.register(cx.waker());
+            match self.driver.poll_unpin(&mut Context::from_waker(&waker)) {
+                Poll::Ready(()) => Poll::Ready(Err("the program has closed the connection".into())),
+                Poll::Pending => response
+                    .poll_unpin(&mut Context::from_waker(Waker::noop()))
+                    .map_err(Failure::from),
+            }
+        });
+        let response = response.await;
+        self.user.0.take();
+        response
     }
 }

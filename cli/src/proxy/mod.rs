@@ -11,7 +11,6 @@ mod reserved;
 mod routing;
 pub(crate) mod settings;
 mod state;
-pub(crate) mod threads;
 mod throttle;
 mod transfers;
 mod transport;

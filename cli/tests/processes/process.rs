@@ -47,17 +47,19 @@ impl Process {
         arguments: &[String],
     ) -> Self {
         let words = [way, &[program.to_owned()], arguments].concat();
+        let number = test_dir.number();
         let mut child = Command::new(&words[0])
             .args(&words[1..])
             .env("XDG_DATA_HOME", test_dir.folder().join("data"))
             .env("HOME", test_dir.folder())
+            // Both kinds of runtime, however many processors this machine has.
+            .env("TOKIO_WORKER_THREADS", (1 + number % 2).to_string())
             .env_remove("FUNK_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{words:?} does not start: {error}"));
-        let number = test_dir.number();
         let file = |pipe| test_dir.transcript(number, name, pipe);
         let stdout = child.stdout.take().expect("piped above");
         let stderr = child.stderr.take().expect("piped above");

@@ -120,6 +120,9 @@ impl Scratch {
 
     pub(crate) fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
         let mut command = self.command(arguments);
+        // Both kinds of runtime, however many processors this machine has.
+        let threads = if arguments.contains(&"n2") { "2" } else { "1" };
+        command.env("TOKIO_WORKER_THREADS", threads);
         if let Some((program, more)) = way.split_first() {
             let funk = std::mem::replace(&mut command, Command::new(program));
             command
