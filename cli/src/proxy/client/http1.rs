@@ -20,6 +20,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
+use tokio::task::coop::unconstrained;
 
 use super::{Client, Protocol, SendError};
 use crate::proxy::files::FilePermit;
@@ -203,10 +204,10 @@ impl Pool {
                 });
             }
             let sent = {
-                let mut sent = pin!(connection.sender.try_send_request(request));
+                // Only the connection completes it, so it needs no waker, provided that tokio's budget never makes it yield.
+                let mut sent = pin!(unconstrained(connection.sender.try_send_request(request)));
                 poll_fn(|cx| {
                     connection.drive(cx);
-                    // Only the connection completes it, so it needs no wake-up of its own.
                     sent.as_mut().poll(&mut Context::from_waker(Waker::noop()))
                 })
                 .await
