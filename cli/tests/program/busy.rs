@@ -9,7 +9,7 @@ use funk::transport::Transport;
 use funk::{Client, Cluster, NodeId, Request, Service, ServiceError, ServiceRequest, ShardId};
 use funk::{ShardGuard, Timing};
 use funk_quic::{Authority, ClientPort, QuicConfig, QuicTransport};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use tokio::runtime::Runtime;
 
 use crate::common::{HANG, Scratch, heavy, until};
@@ -100,18 +100,18 @@ fn a_burst_of_clients_leaves_the_lease_alone() {
     let [(node, guard), (_other, others_guard)] = runtime.block_on(start(&authority));
     let credentials = authority.client_credentials(&NodeId::new("caller").unwrap());
     let credentials = credentials.unwrap();
-    let answered = two_workers().block_on(async {
+    two_workers().block_on(async {
         let port = ClientPort::bind(any_port()).unwrap();
         let calls = (0..BURST).map(|_| {
             let transport = port.transport(credentials.clone(), QuicConfig::default());
             let client = Client::start("busy", "caller", transport, [node.local_addr()]).unwrap();
-            let request = Request::shard(guard.shard(), vec![0]).deadline(FAILOVER * 2);
-            tokio::spawn(async move { client.call(request).await.is_ok() })
+            let request = Request::shard(guard.shard(), vec![0]).deadline(HANG);
+            tokio::spawn(async move { client.call(request).await.unwrap() })
         });
-        join_all(calls).await.into_iter().flatten().any(|ok| ok)
+        // The burst lasts for two leases, and until a call has got through: when that is depends on the machine.
+        let (first, ()) = tokio::join!(select_ok(calls), tokio::time::sleep(FAILOVER * 2));
+        first.unwrap();
     });
-    // How many get through in time depends on the machine.
-    assert!(answered);
     assert!(guard.is_valid() && others_guard.is_valid());
 }
 
