@@ -261,6 +261,12 @@ pub const PINNED: &[Pin] = &[
         "logs abandoned",
         "a founder's own log is abandoned for that of a cluster that formed without it",
     ),
+    pin(
+        Simulator::Engines,
+        731_000_928,
+        "founders that left before their election",
+        "the founder waited for a dismissal, and the restarted candidates waited for the founder",
+    ),
 ];
 
 /// Why a pinned seed failed.

@@ -304,6 +304,16 @@ impl Engine {
         self.bootstrap.withdraw(self.now);
         self.membership.announce_leaving(self.now);
         self.dismissed = self.log.is_none() || self.config.settings.kind == MemberKind::NonMember;
+        if self.is_unelected_founder() && !mutated(Mutant::FounderWaitsForDismissal) {
+            self.counters
+                .add("founders that left before their election");
+            self.dismissed = true;
+        }
+    }
+
+    /// Only this node holds a log of its cluster, so no other can lead it, or dismiss this node.
+    fn is_unelected_founder(&self) -> bool {
+        self.log == Some(LogState::OnlyOwnInitialisation) && self.leader_state.is_none()
     }
 
     /// The shutdown timeout has passed (rule S7).

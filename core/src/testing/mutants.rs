@@ -277,6 +277,8 @@ mutants! {
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).
     IdleLeaderDecidesAlone = "idle-leader-decides-alone",
+    /// A founder that leaves before its election waits for a leader to dismiss it (rule M5).
+    FounderWaitsForDismissal = "founder-waits-for-dismissal",
 }
 
 /// Whether this fault is switched on: never, in this build.

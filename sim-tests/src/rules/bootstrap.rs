@@ -1,4 +1,4 @@
-//! Rules B1, B3 and B5, on engines that have no cluster yet.
+//! Rules B1, B3, B5 and M5, on engines that have no cluster yet.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -186,4 +186,18 @@ pub(super) fn b5_a_founder_without_memory_finds_its_former_cluster() {
     harness.restart_as_founder(0);
     harness.run(ms(10_000));
     assert_eq!(harness.initialised, 1);
+}
+
+pub(super) fn m5_a_founder_that_leaves_before_its_election_waits_for_no_leader() {
+    let now = Time(1_000_000_000);
+    let mut engine = candidate(0, 1, now);
+    let initialised = Input::Initialised {
+        cluster: CLUSTER,
+        only_own: true,
+    };
+    for input in [initialised, Input::Leave] {
+        engine.handle_input(now, input);
+    }
+    let mut outputs = std::iter::from_fn(|| engine.poll_output());
+    assert!(outputs.any(|output| matches!(output, Output::Left)));
 }
