@@ -14,7 +14,7 @@ use tokio::io::{copy_bidirectional, join};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
-use super::{TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
+use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
 use crate::pings::start_transport;
 
@@ -70,6 +70,7 @@ async fn serve(
     };
     let upstream = &Mutex::new(upstream);
     let forward = move |mut request: Request<Body>| async move {
+        add(request.headers_mut(), &FROM_ORIGIN);
         add(request.headers_mut(), &TO_PROGRAM);
         let sent = upstream.lock().await.send(request.map(drop)).await;
         let mut response = sent.map_err(io::Error::other)?;

@@ -1,5 +1,5 @@
 //! The least that a proxy with strict ownership does: hyper with timeouts and a pool, and a guard or a call of funk. It checks nothing
-//! that the client sends, and cannot retry. Between nodes it passes only the path, and the body of the response.
+//! that the client sends, and cannot retry.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use funk::extension::Worked;
 use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest};
 use funk_config::Config;
-use http::header::{CONNECTION, HOST};
+use http::header::CONNECTION;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -19,7 +19,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
+use super::message::{decode_request, decode_response, encode_request, encode_response};
+use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
 
 /// As in `funk proxy`.
@@ -65,13 +66,15 @@ impl Program {
     async fn route(
         &self,
         cluster: &Cluster,
-        request: Request<()>,
+        mut request: Request<()>,
     ) -> Option<(Response<Bytes>, NodeId)> {
+        add(request.headers_mut(), &FROM_ORIGIN);
         let key = request.uri().path().as_bytes();
         let Some(guard) = cluster.guard(cluster.shard_of(key)?) else {
-            let call = funk::Request::key(Bytes::copy_from_slice(key), Bytes::new());
+            let message = encode_request(&request).ok()?;
+            let call = funk::Request::key(Bytes::copy_from_slice(key), message);
             let answer = cluster.call(call).await.ok()?;
-            return Some((Response::new(answer.body), answer.owner));
+            return Some((decode_response(&answer.body).ok()?, answer.owner));
         };
         let send = async |_guard| self.send(request).await;
         match cluster.work(guard, DEADLINE, send).await {
@@ -83,11 +86,8 @@ impl Program {
 
 impl Service for Program {
     async fn call(&self, call: ServiceRequest) -> Result<Bytes, ServiceError> {
-        let request =
-            Request::get(&*call.key).header(HOST, HeaderValue::from_static("127.0.0.1:21000"));
-        let request = request.body(()).map_err(|error| error.to_string())?;
-        let response = self.send(request).await;
-        Ok(response.map_err(|error| error.to_string())?.into_body())
+        let respond = async { encode_response(&self.send(decode_request(&call.body)?).await?) };
+        Ok(respond.await.map_err(|error| error.to_string())?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bare;
 mod guarded;
+mod message;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -25,18 +26,24 @@ use tokio::net::TcpStream;
 
 use crate::Failure;
 
-/// What `funk proxy` adds.
-static TO_PROGRAM: LazyLock<HeaderMap> = LazyLock::new(|| {
+/// What `funk proxy` adds where a request enters the cluster.
+static FROM_ORIGIN: LazyLock<HeaderMap> = LazyLock::new(|| {
     header_map(&[
         ("x-forwarded-for", "127.0.0.1"),
         ("x-forwarded-proto", "http"),
         ("x-forwarded-host", "127.0.0.1:21000"),
         ("via", "1.1 funk"),
+    ])
+});
+/// What it adds on the owner.
+static TO_PROGRAM: LazyLock<HeaderMap> = LazyLock::new(|| {
+    header_map(&[
         ("funk-key", "1"),
         ("funk-shard", "1234"),
         ("funk-epoch", "1798000000000000"),
     ])
 });
+/// What it adds to a response.
 static TO_CLIENT: LazyLock<HeaderMap> = LazyLock::new(|| {
     header_map(&[
         ("funk-owner", "n1"),
