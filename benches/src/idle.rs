@@ -90,7 +90,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     }
     let (nodes, shards) = CLUSTERS[0];
     for (what, timing) in [
-        ("messages alone, every 160 ms", None),
+        ("messages alone, every 200 ms", None),
         ("messages alone, every 20 ms", Some("lan")),
     ] {
         let pingers = Processes::start(&own_program()?, nodes, shards, timing)?;

@@ -19,7 +19,7 @@ use crate::Failure;
 /// About the size of a ping, and of a heartbeat.
 const MESSAGE: &[u8; 60] = &[7; 60];
 /// Rule L9.
-const IDLE_SCALE: u32 = 8;
+const IDLE_SCALE: u32 = 10;
 
 /// Takes the arguments of `funk node`, and ignores some.
 #[derive(clap::Args)]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use super::Engine;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
+use crate::types::timeout_scale::TimeoutScale;
+use crate::types::timing::Timing;
 
 /// How long a node must have been unused.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
@@ -13,6 +15,16 @@ const IDLE_SINCE_VERSION: u8 = 4;
 
 pub(super) fn reports_idle(latency: Duration) -> bool {
     latency.subsec_nanos() & 1 == 1
+}
+
+/// Whether the timeouts of an idle cluster leave room for pings and heartbeats at [`TimeoutScale::IDLE_INTERVALS`].
+pub(super) fn allows_idle_intervals(configured: &Timing) -> bool {
+    let stretched = Timing {
+        heartbeat: TimeoutScale::IDLE_INTERVALS.stretch(configured.heartbeat),
+        ping: TimeoutScale::IDLE_INTERVALS.stretch(configured.ping),
+        ..configured.at(TimeoutScale::IDLE)
+    };
+    stretched.check().is_ok()
 }
 
 impl Engine {
@@ -47,5 +59,21 @@ impl Engine {
             latency.as_secs(),
             latency.subsec_nanos() & !1 | u32::from(self.is_idle()),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn l9_intervals_are_stretched_only_within_the_constraints() {
+        let auto = Timing::auto();
+        assert!(allows_idle_intervals(&auto));
+        let tight = Timing {
+            dead_after: auto.ping * 3,
+            ..auto
+        };
+        assert!(tight.check().is_ok() && !allows_idle_intervals(&tight));
     }
 }

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::idle::allows_idle_intervals;
 use super::{Engine, Event, Output};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
@@ -39,6 +40,8 @@ pub(super) struct TimeoutScaler {
     scale: TimeoutScale,
     /// The scale was raised because the cluster was idle, so it falls without a delay (rule L9).
     was_idle: bool,
+    /// The scale of this node's pings and heartbeats: `scale`, or more for an idle leader (rule L9).
+    interval_scale: TimeoutScale,
     /// The leader's scale, derived from its pings.
     leader_scale: Option<TimeoutScale>,
     /// Since when a majority has been present at this scale without electing a leader.
@@ -56,8 +59,8 @@ pub(super) struct TimeoutScaler {
     unscaled_since: Option<Time>,
     /// Until when [`FAST_RECOVERY_DELAY`] does not apply.
     no_fast_recovery_until: Time,
-    /// The scale and the round-trip time last passed to the driver.
-    published: (TimeoutScale, Duration),
+    /// Both scales and the round-trip time last passed to the driver.
+    published: ([TimeoutScale; 2], Duration),
     /// While fixed timeouts are too short: when the next warning is due.
     warn_at: Option<Time>,
 }
@@ -68,6 +71,7 @@ impl TimeoutScaler {
             configured: configured.clone(),
             scale: TimeoutScale::GIVEN,
             was_idle: false,
+            interval_scale: TimeoutScale::GIVEN,
             leader_scale: None,
             leaderless_since: None,
             disk: Duration::ZERO,
@@ -77,7 +81,7 @@ impl TimeoutScaler {
             sped_up_at: None,
             unscaled_since: None,
             no_fast_recovery_until: now,
-            published: (TimeoutScale::GIVEN, Duration::ZERO),
+            published: ([TimeoutScale::GIVEN; 2], Duration::ZERO),
             warn_at: None,
         }
     }
@@ -134,6 +138,11 @@ impl Engine {
     /// The current timeout scale.
     pub fn timeout_scale(&self) -> TimeoutScale {
         self.scaler.scale
+    }
+
+    /// The scale of this node's pings and heartbeats.
+    pub(crate) fn interval_scale(&self) -> TimeoutScale {
+        self.scaler.interval_scale
     }
 
     /// The round-trip time to the slowest other voter, and the latency of this node's disk.
@@ -200,7 +209,8 @@ impl Engine {
         // A follower need not wait before it speeds up, because its leader has.
         let follows = self.leader_state.is_none() && self.leader.is_some();
         let mut wanted = own.max(others);
-        if self.leads_idle_cluster() {
+        let (leads_idle, is_fast) = (self.leads_idle_cluster(), wanted <= TimeoutScale::GIVEN);
+        if leads_idle {
             wanted = wanted.max(TimeoutScale::IDLE);
         }
         // Followers remember it too, in case they are elected.
@@ -214,7 +224,21 @@ impl Engine {
         let wakes = self.scaler.was_idle && self.leader_state.is_some();
         let next = self.scaler.next(self.now, wanted, follows || wakes);
         self.apply_scale(next);
+        self.scale_intervals(leads_idle && is_fast);
         self.publish_scale();
+    }
+
+    fn scale_intervals(&mut self, may_stretch: bool) {
+        let configured = &self.scaler.configured;
+        let stretches = may_stretch
+            && self.scaler.scale == TimeoutScale::IDLE
+            && allows_idle_intervals(configured);
+        self.scaler.interval_scale = match stretches {
+            true => TimeoutScale::IDLE_INTERVALS,
+            false => self.scaler.scale,
+        };
+        // `heartbeat` stays, because followers derive the scale from it.
+        self.config.settings.timing.ping = self.scaler.interval_scale.stretch(configured.ping);
     }
 
     fn scale_without_leader(&mut self) -> TimeoutScale {
@@ -256,9 +280,10 @@ impl Engine {
 
     fn publish_scale(&mut self) {
         let (scale, round_trip) = (self.scaler.scale, self.scaler.round_trip);
-        let (published_scale, published) = self.scaler.published;
-        if scale != published_scale || round_trip.abs_diff(published) > published / 4 {
-            self.scaler.published = (scale, round_trip);
+        let scales = [scale, self.scaler.interval_scale];
+        let (published_scales, published) = self.scaler.published;
+        if scales != published_scales || round_trip.abs_diff(published) > published / 4 {
+            self.scaler.published = (scales, round_trip);
             self.outputs
                 .push_back(Output::TimeoutScale { scale, round_trip });
         }

@@ -618,7 +618,7 @@ impl LocalMember {
 impl LocalMember {
     /// The heartbeat interval at the current timeout scale.
     fn heartbeat(&self) -> Duration {
-        self.environment.raft_span(self.timing.heartbeat)
+        self.environment.heartbeat_interval(self.timing.heartbeat)
     }
 
     /// The longest election timeout at the current timeout scale.

@@ -73,6 +73,8 @@ struct World {
     raft_pace: AtomicU32,
     raft_patience_nanos: AtomicU64,
     raft_rescaled: Arc<Notify>,
+    /// See [`Environment::set_interval_scale`].
+    interval_scale: AtomicU32,
 }
 
 type LookUp = dyn Fn(&str) -> Vec<SocketAddr> + Send + Sync;
@@ -130,6 +132,7 @@ impl Environment {
             pace: OnceLock::new(),
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
+            interval_scale: AtomicU32::new(TimeoutScale::FASTEST.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
             raft_rescaled: Arc::default(),
         })
@@ -158,6 +161,7 @@ impl Environment {
             pace: OnceLock::new(),
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
+            interval_scale: AtomicU32::new(TimeoutScale::FASTEST.hundredths()),
             raft_patience_nanos: AtomicU64::new(0),
             raft_rescaled: Arc::default(),
         })
@@ -394,6 +398,18 @@ impl Environment {
     /// How long a time of openraft's configuration takes now.
     pub(crate) fn raft_span(&self, span: Duration) -> Duration {
         self.raft_pace().stretch(span)
+    }
+
+    /// Sets the least scale of the interval between heartbeats (rule L9).
+    pub(crate) fn set_interval_scale(&self, scale: TimeoutScale) {
+        let hundredths = scale.hundredths();
+        self.0.interval_scale.store(hundredths, Ordering::Relaxed);
+    }
+
+    /// How long the configured interval between heartbeats takes now.
+    pub(crate) fn heartbeat_interval(&self, configured: Duration) -> Duration {
+        let least = TimeoutScale::from_hundredths(self.0.interval_scale.load(Ordering::Relaxed));
+        self.raft_pace().max(least).stretch(configured)
     }
 
     /// How long openraft waits for an answer for which its configuration allows this time.

@@ -32,6 +32,8 @@ impl TimeoutScale {
     pub const SLOWEST: Self = Self(3_200);
     /// The scale of a cluster that is not used (rule L9).
     pub(crate) const IDLE: Self = Self(800);
+    /// The scale of its leader's pings and heartbeats, if responses are fast.
+    pub(crate) const IDLE_INTERVALS: Self = Self(1_000);
 
     /// The smallest scale at which a heartbeat is acknowledged before the next is due, given the response time `slowness` and
     /// the configured `heartbeat` interval. [`FASTEST`](Self::FASTEST) requires a much larger margin.

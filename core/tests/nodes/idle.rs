@@ -77,6 +77,22 @@ fn l9_one_guard_on_a_follower_keeps_the_leases_short() {
 }
 
 #[test]
+fn l9_an_idle_follower_is_pinged_five_times_a_second() {
+    simulate(async {
+        let world = three(1, Timing::auto()).await;
+        sleep(IDLE).await;
+        let follower = &world.nodes[&world.followers()[0]].cluster;
+        let (mut left, mut renewals) = (u64::MAX, 0);
+        for _ in 0..400 {
+            sleep(Duration::from_millis(10)).await;
+            let before = std::mem::replace(&mut left, follower.status().lease_left_ms);
+            renewals += usize::from(left > before);
+        }
+        assert!(matches!(renewals, 19..=21), "{renewals}");
+    });
+}
+
+#[test]
 fn l9_fixed_timeouts_stay() {
     simulate(async {
         let world = three(1, Timing::lan()).await;

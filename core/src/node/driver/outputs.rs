@@ -100,7 +100,10 @@ impl Driver {
                 }
             }
             Output::TimeoutScale { scale, round_trip } => {
-                self.node.environment.set_raft_time(scale, round_trip);
+                let environment = &self.node.environment;
+                // First, because the change of scale wakes the heartbeat timer.
+                environment.set_interval_scale(self.engine.interval_scale());
+                environment.set_raft_time(scale, round_trip);
                 self.node.supervisor.set_timeout_scale(scale);
             }
             Output::Routes(routes) => {

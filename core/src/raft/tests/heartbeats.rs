@@ -1,6 +1,7 @@
-//! What an idle group does (rule L8).
+//! What an idle group does (rules L8 and L9).
 
 use super::*;
+use crate::types::timeout_scale::TimeoutScale;
 
 /// Node 1 leads, node 2 votes, and node 3 does not.
 async fn with_a_non_voter(seed: u64) -> Cluster {
@@ -78,7 +79,7 @@ fn l8_a_new_voter_gets_every_heartbeat_at_once() {
 fn l8_a_non_voter_that_does_not_follow_the_pace_keeps_its_leader() {
     simulate(async {
         let mut cluster = with_a_non_voter(5).await;
-        let pace = crate::types::timeout_scale::TimeoutScale::from_hundredths(400);
+        let pace = TimeoutScale::from_hundredths(400);
         for n in [1, 2] {
             cluster.nodes[&n]
                 .environment
@@ -87,6 +88,23 @@ fn l8_a_non_voter_that_does_not_follow_the_pace_keeps_its_leader() {
         let told = cluster.nodes[&3].told.len();
         cluster.run_for(2_000 * MS).await;
         assert_eq!(cluster.nodes[&3].told.len(), told);
+    });
+}
+
+#[test]
+fn l9_an_idle_leader_sends_five_heartbeats_a_second() {
+    simulate(async {
+        let mut cluster = with_a_non_voter(7).await;
+        for node in cluster.nodes.values() {
+            let environment = &node.environment;
+            environment.set_interval_scale(TimeoutScale::IDLE_INTERVALS);
+            environment.set_raft_time(TimeoutScale::IDLE, Duration::ZERO);
+        }
+        let told = cluster.nodes[&2].told.len();
+        cluster.run_for(4_000 * MS).await;
+        let sent = requests_to(&cluster, "n2");
+        assert!(matches!(sent, 20..=22), "{sent}");
+        assert_eq!(cluster.nodes[&2].told.len(), told);
     });
 }
 
