@@ -4,7 +4,7 @@
 FROM rust:1.95-slim-trixie AS build
 WORKDIR /source
 COPY . .
-RUN cargo install --locked --path cli --root /installed
+RUN cargo install --locked --profile dist --path cli --root /installed
 
 # The same release of Debian: the program is linked against its C library.
 FROM gcr.io/distroless/cc-debian13

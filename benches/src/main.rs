@@ -1,11 +1,11 @@
 //! Measures what funk costs beside rivals, and writes `docs/benchmarks.md`.
 //!
 //! ```sh
-//! cargo run --release -p funk-benches                           # all but the hour of load, and the page is written
-//! cargo run --release -p funk-benches -- call 100               # only lines that have all of these words
-//! cargo run --release -p funk-benches -- --only failover        # only this part
-//! cargo run --release -p funk-benches -- --quick                # a few turns of each, to see that all runs
-//! cargo run --release -p funk-benches -- --load 60              # an hour of load
+//! cargo run --profile dist -p funk-benches                           # all but the hour of load, and the page is written
+//! cargo run --profile dist -p funk-benches -- call 100               # only lines that have all of these words
+//! cargo run --profile dist -p funk-benches -- --only failover        # only this part
+//! cargo run --profile dist -p funk-benches -- --quick                # a few turns of each, to see that all runs
+//! cargo run --profile dist -p funk-benches -- --load 60              # an hour of load
 //! ```
 #![allow(clippy::disallowed_methods, reason = "it is outside the nodes")]
 

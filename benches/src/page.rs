@@ -19,9 +19,10 @@ figures, and what they mean for larger clusters.
 
 ## Method
 
-`cargo run --release -p funk-benches` measures everything and writes this page. After the build it needs nginx, wrk, Python,
-PostgreSQL, and an idle machine for about 40 minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything
-runs, and `--load 60` adds an hour of load.
+`cargo run --profile dist -p funk-benches` measures everything and writes this page. That profile is `release` with link-time
+optimisation: the program is installed with it, and the rivals and floors in Rust get it too. After the build the run needs nginx, wrk,
+Python, PostgreSQL, and an idle machine for about 40 minutes. `--only failover,idle` measures some parts, `--quick` only checks that
+everything runs, and `--load 60` adds an hour of load.
 
 Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
 fast* is the median of the turns' ratios: above 1, funk is faster. Times depend on the machine, ratios less so. Nothing is written to
