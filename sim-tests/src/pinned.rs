@@ -222,7 +222,7 @@ pub const PINNED: &[Pin] = &[
     pin(
         Simulator::Engines,
         277,
-        "own initialisations abandoned",
+        "provisional logs abandoned",
         "a founder gives up a cluster that came to nothing, for one whose terms begin anew (B3)",
     ),
     pin(
@@ -266,6 +266,12 @@ pub const PINNED: &[Pin] = &[
         731_000_928,
         "founders that left before their election",
         "the founder waited for a dismissal, and the restarted candidates waited for the founder",
+    ),
+    pin(
+        Simulator::Engines,
+        513_657_154,
+        "logs with an opened term abandoned",
+        "an elected founder crashed before it replicated, its voters changed their stores, and no leader was ever elected (B3)",
     ),
 ];
 

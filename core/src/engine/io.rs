@@ -101,8 +101,9 @@ pub enum Input {
     Initialised {
         /// The cluster it belongs to.
         cluster: ClusterId,
-        /// Whether the log holds only an initialisation: the first membership and blank entries. Reported again when that
-        /// changes; `false` if in doubt. A store that holds a log is reported before any other input.
+        /// Whether the log is provisional (rule B3): it holds only the first membership, blank entries and openings of terms,
+        /// and none is known to be committed. Reported again when that changes; `false` if in doubt. A store that holds a log
+        /// is reported before any other input.
         only_own: bool,
     },
     /// The store was rolled back: a leader knows that it has acknowledged entries which it no longer holds (rule P6).

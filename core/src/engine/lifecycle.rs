@@ -7,8 +7,9 @@ use super::*;
 /// What the raft log of this node holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LogState {
-    /// Only this node's own initialisation. Gossip does not announce such a log, and it yields to any announced cluster.
-    OnlyOwnInitialisation,
+    /// Only the initialisation and the openings of terms, none known to be committed. Gossip does not announce such a log,
+    /// and it may be abandoned (rule B3).
+    Provisional,
     /// Entries of a cluster.
     Entries,
 }
@@ -122,30 +123,38 @@ impl Engine {
         }
     }
 
-    /// Two clusters with the same name never merge. A log that holds only this node's own initialisation is not a cluster
-    /// yet, and yields. Both sides cannot yield, because such a log is never announced.
+    /// Two clusters with the same name never merge. A provisional log is not a cluster yet, and yields. Both sides
+    /// cannot yield, because such a log is never announced.
     fn meet_foreign_cluster(&mut self, node: NodeId, heard: ClusterId) {
         self.counters.add("foreign clusters refused");
         if self.yield_to_successor(heard) {
             return;
         }
         match self.log {
-            Some(LogState::OnlyOwnInitialisation) if self.cluster != Some(heard) => {
-                self.abandon_own_initialisation()
+            Some(LogState::Provisional) if self.cluster != Some(heard) => {
+                self.abandon_provisional_log()
             }
             Some(_) => self.emit(Event::ForeignClusterRefused(node)),
             None => {}
         }
     }
 
-    fn abandon_own_initialisation(&mut self) {
-        if self.log == Some(LogState::OnlyOwnInitialisation) {
-            self.counters.add("own initialisations abandoned");
+    fn abandon_provisional_log(&mut self) {
+        if self.log == Some(LogState::Provisional) {
+            self.counters.add("provisional logs abandoned");
+            if self.raft.last_index > LogIndex(0) {
+                self.counters.add("logs with an opened term abandoned");
+            }
             self.log = None;
             self.leader_state = None;
             self.abandoning = true;
             self.outputs.push_back(Output::AbandonLog);
         }
+    }
+
+    /// Whether the pending [`Output::AbandonLog`] is meant for a log that is not empty. A fence is not.
+    pub(crate) fn abandons_provisional_log(&self) -> bool {
+        self.abandoning && !self.bootstrap.is_fencing()
     }
 
     // Bootstrap.
@@ -172,7 +181,7 @@ impl Engine {
                     self.abandoning = true;
                     self.outputs.push_back(Output::AbandonLog);
                 }
-                BootstrapOutput::Abandon => self.abandon_own_initialisation(),
+                BootstrapOutput::Abandon => self.abandon_provisional_log(),
                 BootstrapOutput::Mismatch { instance, expect } => {
                     self.emit(Event::BootstrapMismatch { instance, expect })
                 }
@@ -207,11 +216,12 @@ impl Engine {
             .collect();
         let heard = self.membership.heard_cluster();
         self.bootstrap.update(self.now, &candidates, heard);
-        if self.log == Some(LogState::OnlyOwnInitialisation) {
-            if heard.is_some() && heard != self.cluster {
-                self.abandon_own_initialisation();
-            } else if let Some(voters) = self.raft.voters.last() {
-                self.bootstrap.update_own_voters(voters);
+        if self.log == Some(LogState::Provisional) {
+            match (heard, self.raft.voters.last()) {
+                (None, Some(voters)) => self.bootstrap.update_own_voters(voters),
+                (Some(_), _) if heard != self.cluster => self.abandon_provisional_log(),
+                // A cluster that exists may have replaced its first voters long ago.
+                _ => {}
             }
         }
     }
@@ -230,19 +240,23 @@ impl Engine {
         }
     }
 
-    pub(super) fn handle_initialised(&mut self, cluster: ClusterId, only_own: bool) {
+    pub(super) fn handle_initialised(&mut self, cluster: ClusterId, is_provisional: bool) {
+        // An applied entry may have overtaken this report.
+        let is_provisional = is_provisional && self.log != Some(LogState::Entries);
         self.accept(cluster);
-        self.bootstrap.handle_initialised(cluster, only_own);
-        if only_own {
-            self.log = Some(LogState::OnlyOwnInitialisation);
-        } else {
+        if !is_provisional || self.bootstrap.is_fencing() {
             // A leader's entries arrived before the store was replaced.
             self.abandoning = false;
+        }
+        self.bootstrap.handle_initialised(cluster, is_provisional);
+        if is_provisional {
+            self.log = Some(LogState::Provisional);
+        } else {
             self.establish();
         }
     }
 
-    /// The log holds more than this node's own initialisation, so gossip announces the cluster from now on.
+    /// The log is not provisional any more, so gossip announces the cluster from now on.
     pub(super) fn establish(&mut self) {
         let Some(cluster) = self.cluster.filter(|_| self.log != Some(LogState::Entries)) else {
             return;
@@ -304,16 +318,11 @@ impl Engine {
         self.bootstrap.withdraw(self.now);
         self.membership.announce_leaving(self.now);
         self.dismissed = self.log.is_none() || self.config.settings.kind == MemberKind::NonMember;
-        if self.is_unelected_founder() && !mutated(Mutant::FounderWaitsForDismissal) {
-            self.counters
-                .add("founders that left before their election");
-            self.dismissed = true;
-        }
     }
 
-    /// Only this node holds a log of its cluster, so no other can lead it, or dismiss this node.
-    fn is_unelected_founder(&self) -> bool {
-        self.log == Some(LogState::OnlyOwnInitialisation) && self.leader_state.is_none()
+    /// This node's cluster may never get a leader that could dismiss it.
+    fn is_leaderless_founder(&self) -> bool {
+        self.log == Some(LogState::Provisional) && self.leader.is_none()
     }
 
     /// The shutdown timeout has passed (rule S7).
@@ -447,6 +456,13 @@ impl Engine {
 
     /// A leaving node exits once its shards are released and it is dismissed, alone, or out of time.
     fn drive_shutdown(&mut self) {
+        if self.is_leaderless_founder()
+            && !mutated(Mutant::FounderWaitsForDismissal)
+            && !std::mem::replace(&mut self.dismissed, true)
+        {
+            self.counters
+                .add("founders that left before their election");
+        }
         let leader = self.leader_state.as_ref();
         let is_last = leader.is_some_and(|leader| leader.is_shutdown_notice_over(self.now));
         let is_alone = self.must_exit_alone();

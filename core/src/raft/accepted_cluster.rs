@@ -66,9 +66,4 @@ impl AcceptedCluster {
         }
         Ok(true)
     }
-
-    /// Whether this node initialised the log itself.
-    pub(super) fn is_own(&self) -> bool {
-        self.stores.origin().is_some_and(|origin| origin.own)
-    }
 }

@@ -123,11 +123,11 @@ pub(super) async fn run(local: Arc<LocalMember>) {
     local.record_fatal(&state.err().unwrap_or(Fatal::Panicked));
 }
 
-/// The log's cluster, and whether the log holds only this node's own initialisation. `None` if the log is empty.
+/// The log's cluster, and whether the log is provisional (rule B3). `None` if the log is empty.
 pub(super) fn initialised(local: &LocalMember, seen: &Metrics) -> Option<(ClusterId, bool)> {
-    let (last, cluster) = (seen.last_log_index?, local.accepted.cluster()?);
-    let only_own = local.accepted.is_own() && last == 0 && seen.current_leader.is_none();
-    Some((cluster, only_own))
+    let cluster = seen.last_log_index.and(local.accepted.cluster())?;
+    let is_provisional = seen.last_applied.is_none() && local.stores.is_provisional();
+    Some((cluster, is_provisional))
 }
 
 impl Reported {
@@ -150,7 +150,7 @@ impl Reported {
         }
     }
 
-    /// Reports the log's first entry, whether local or from a leader, and again when the log outgrows a local initialisation.
+    /// Reports the log's first entry, whether local or from a leader, and again when the log is no longer provisional.
     fn report_initialised(&mut self, local: &LocalMember, seen: &Metrics) {
         let Some((cluster, only_own)) = initialised(local, seen) else {
             return;

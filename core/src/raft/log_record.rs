@@ -15,7 +15,8 @@ use crate::types::ids::ClusterId;
 pub(crate) struct Origin {
     /// The cluster.
     pub(crate) cluster: ClusterId,
-    /// Whether this node initialised the log itself, rather than receiving its first entries from a leader.
+    /// Whether this node initialised the log itself, rather than receiving its first entries from a leader. Only earlier
+    /// releases read it.
     pub(crate) own: bool,
 }
 

@@ -279,6 +279,10 @@ mutants! {
     IdleLeaderDecidesAlone = "idle-leader-decides-alone",
     /// A founder that leaves before its election waits for a leader to dismiss it (rule M5).
     FounderWaitsForDismissal = "founder-waits-for-dismissal",
+    /// A log stops being provisional when its node is elected, although nothing is committed yet (rule B3).
+    ElectedFounderKeepsLog = "elected-founder-keeps-log",
+    /// A log with entries of the application or with maps counts as provisional until they are known to be committed (rule B3).
+    AnyLogIsProvisional = "any-log-is-provisional",
 }
 
 /// Whether this fault is switched on: never, in this build.

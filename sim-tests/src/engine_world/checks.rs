@@ -10,7 +10,7 @@ use super::*;
 use crate::invariants::{Final, i5_fewest_moves, i8_recovery};
 
 impl World {
-    /// A log belongs to a cluster: all to the same one, but for those that hold only their own initialisation.
+    /// A log belongs to a cluster: all to the same one, except provisional ones.
     pub(super) fn observe_cluster(&mut self, at: usize, cluster: ClusterId, only_own: bool) {
         if !only_own && *self.cluster.get_or_insert(cluster) != cluster {
             let what = format!("n{at} belongs to {cluster}, others to {:?}", self.cluster);

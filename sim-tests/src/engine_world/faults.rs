@@ -299,11 +299,11 @@ impl World {
     }
 
     /// A node whose log is empty comes back as another raft member: for a configuration that names it, its crash is the
-    /// loss of a store. A majority of those is no fault that the protocol recovers from (docs/protocol.md, section 8).
+    /// loss of a store. The protocol recovers from a majority of those only while all logs are provisional (rule B3).
     fn may_crash(&self, at: usize) -> bool {
         let process = self.nodes[at].process.as_deref();
         let holds_log = process.is_some_and(|process| !process.raft.store().log.is_empty());
-        holds_log || self.may_lose_store(at)
+        holds_log || self.cluster.is_none() || self.may_lose_store(at)
     }
 
     /// Whether every configuration that may still decide something keeps a quorum of stores without this one, and would

@@ -168,8 +168,6 @@ pub struct Store {
     pub voted: Option<Rid>,
     /// Cluster, once the log holds anything.
     pub cluster: Option<ClusterId>,
-    /// Whether this node began the log itself.
-    pub own: bool,
     /// Entries.
     pub log: Log,
     /// Newest snapshot.
@@ -179,6 +177,16 @@ pub struct Store {
 }
 
 impl Store {
+    /// Whether the log holds only an initialisation and openings of terms (rule B3).
+    pub fn is_provisional(&self) -> bool {
+        let is_opening = |(index, entry): (usize, &Entry)| match &entry.payload {
+            Payload::Blank => true,
+            Payload::Config(_) => index == 0,
+            Payload::Message(message) => matches!(**message, LogMessage::LeaderOpened { .. }),
+        };
+        self.snapshot.is_none() && self.log.entries.iter().enumerate().all(is_opening)
+    }
+
     /// The configuration in effect: the last one in the log, committed or not.
     pub fn config(&self) -> Option<&Arc<Config>> {
         let in_log = self.configs.last().map(|(_, config)| config);

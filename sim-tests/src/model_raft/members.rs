@@ -13,16 +13,12 @@ impl Raft {
             members,
         };
         self.store.cluster = Some(cluster);
-        self.store.own = true;
         self.store.push(Entry {
             term: 0,
             payload: Payload::Config(Arc::new(config)),
         });
         self.election_at = now + self.random.span(Duration::ZERO, self.options.election_min);
-        self.out.push(Out::Initialised {
-            cluster,
-            only_own: true,
-        });
+        self.report_log();
         self.out.push(Out::Members);
     }
 

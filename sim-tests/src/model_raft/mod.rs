@@ -93,7 +93,7 @@ pub enum Out {
     },
     /// A snapshot that ends with this entry replaced the state machine.
     Installed(LogIndex, Replicated),
-    /// The log holds something now, or more than its own initialisation.
+    /// The log holds something now, or is no longer provisional.
     Initialised { cluster: ClusterId, only_own: bool },
     /// Configuration or progress changed.
     Members,
@@ -188,6 +188,8 @@ pub struct Raft {
     applied: u64,
     machine: Replicated,
     shown: (u64, Option<Rid>, bool),
+    /// Whether the log was provisional when it was last reported.
+    was_provisional: Option<bool>,
     out: Vec<Out>,
 }
 
@@ -206,16 +208,12 @@ impl Raft {
             applied: 0,
             machine: Replicated::default(),
             shown: (0, None, false),
+            was_provisional: None,
             out: Vec::new(),
             store,
         };
         raft.rearm(now);
-        if let Some(cluster) = raft.store.cluster {
-            raft.out.push(Out::Initialised {
-                cluster,
-                only_own: raft.store.own && raft.store.log.len() <= 1,
-            });
-        }
+        raft.report_log();
         if let Some(snapshot) = raft.store.snapshot.clone() {
             raft.load(&snapshot);
         }
@@ -364,16 +362,16 @@ impl Raft {
         self.store.cluster.get_or_insert(cluster);
     }
 
-    /// The log held so much before: tells the node of its first entries that are not its own initialisation.
-    fn tell_of_first_entries(&mut self, had: u64) {
-        if had <= 1
-            && self.store.log.len() > had
+    /// Reports the log's first entries, and again when it is no longer provisional.
+    fn report_log(&mut self) {
+        if self.was_provisional != Some(false)
+            && !self.store.log.is_empty()
             && let Some(cluster) = self.store.cluster
         {
-            self.out.push(Out::Initialised {
-                cluster,
-                only_own: false,
-            });
+            let only_own = self.commit == 0 && self.store.is_provisional();
+            if self.was_provisional.replace(only_own) != Some(only_own) {
+                self.out.push(Out::Initialised { cluster, only_own });
+            }
         }
     }
 
@@ -396,6 +394,7 @@ impl Raft {
 
     /// Applies what is committed, and takes a snapshot when it is time.
     fn apply(&mut self, now: Time) {
+        self.report_log();
         while self.applied < self.commit {
             let index = self.applied;
             let entry = self

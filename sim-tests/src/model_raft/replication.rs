@@ -143,7 +143,7 @@ impl Raft {
             return self.answer(from, false, hint, sent_at);
         }
         let end = prev_len + entries.len() as u64;
-        let (had, had_config) = (self.store.log.len(), self.store.config().cloned());
+        let had_config = self.store.config().cloned();
         for (len, entry) in (prev_len + 1..).zip(entries) {
             if len <= self.store.log.first() || self.store.log.term_at(len) == Some(entry.term) {
                 continue;
@@ -154,7 +154,7 @@ impl Raft {
             }
             self.store.push(entry);
         }
-        self.tell_of_first_entries(had);
+        self.report_log();
         if self.store.config() != had_config.as_ref() {
             self.out.push(Out::Members);
         }
@@ -165,9 +165,8 @@ impl Raft {
 
     pub(super) fn on_install(&mut self, from: Rid, snapshot: &Arc<Snapshot>, sent_at: Time) {
         if snapshot.len > self.commit {
-            let had = self.store.log.len();
             self.store.install(snapshot);
-            self.tell_of_first_entries(had);
+            self.report_log();
             self.load(snapshot);
             self.out.push(Out::Members);
         }

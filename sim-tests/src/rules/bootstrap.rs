@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use funk::engine::bootstrap::{BootstrapMessage, Invite, Refusal};
-use funk::engine::{Engine, Input, Leadership, Message, Output};
+use funk::engine::{Engine, Input, Leadership, Message, Output, RaftMembers};
 use funk::ids::{BootId, ClusterId, RaftId, StoreId, Term};
 use funk::time::Time;
 use funk::transport::{Peer, PeerKind};
@@ -19,12 +19,23 @@ struct Candidates {
     engines: BTreeMap<usize, Engine>,
     /// What was said: from, to, what.
     said: Vec<(usize, usize, Message)>,
+    /// The nodes that have abandoned their logs.
+    abandoned: Vec<usize>,
 }
 
 /// Whether something arrives: from, to, what.
 type Passes<'a> = &'a dyn Fn(usize, usize, &Message) -> bool;
 
 impl Candidates {
+    fn new() -> Self {
+        Self {
+            now: Time(1_000_000_000),
+            engines: BTreeMap::new(),
+            said: Vec::new(),
+            abandoned: Vec::new(),
+        }
+    }
+
     /// Starts one that forms a cluster with one more, and knows that one.
     fn start(&mut self, at: usize, other: usize) {
         self.engines.insert(at, candidate(at, other, self.now));
@@ -39,6 +50,9 @@ impl Candidates {
             };
             engine.handle_input(self.now, input);
             while let Some(output) = engine.poll_output() {
+                if matches!(output, Output::AbandonLog) {
+                    self.abandoned.push(at);
+                }
                 let Output::Send { to, message } = output else {
                     continue;
                 };
@@ -88,11 +102,7 @@ fn peer(at: usize) -> Peer {
 /// n1's set has n2's promise, of which n1 may or may not have heard; then n0, who does not hear that n2 is held, invites it
 /// too.
 pub(super) fn b1_a_candidate_is_promised_to_one_set_at_a_time() {
-    let mut candidates = Candidates {
-        now: Time(1_000_000_000),
-        engines: BTreeMap::new(),
-        said: Vec::new(),
-    };
+    let mut candidates = Candidates::new();
     candidates.start(1, 2);
     candidates.start(2, 1);
     let without_promises = |_, _, message: &Message| {
@@ -164,6 +174,48 @@ pub(super) fn b3_a_leader_of_what_came_to_nothing_leads_the_next_cluster() {
         opens(&lead(ClusterId(2), Term(1)), Term(1)),
         "term 5 was another cluster's"
     );
+}
+
+/// n0 is elected in a cluster of two, and n1 changes its store before any entry reaches it. Returns who abandons a log.
+fn elect_without_quorum(is_announced: bool) -> Vec<usize> {
+    let mut candidates = Candidates::new();
+    candidates.start(0, 1);
+    candidates.start(1, 0);
+    let gone = RaftId {
+        store: StoreId(1_000),
+        ..raft_id(1)
+    };
+    let members = RaftMembers {
+        voters: vec![[raft_id(0), gone].into()],
+        ..RaftMembers::default()
+    };
+    let elected = Leadership {
+        term: Term(1),
+        leader: Some(raft_id(0)),
+        is_leader: true,
+    };
+    let initialised = |only_own| Input::Initialised {
+        cluster: CLUSTER,
+        only_own,
+    };
+    let nothing: Passes<'_> = &|_, _, _| false;
+    candidates.input(0, initialised(true), nothing);
+    candidates.input(0, Input::RaftMembers(members), nothing);
+    candidates.input(0, Input::Leadership(elected), nothing);
+    if is_announced {
+        candidates.input(1, initialised(false), nothing);
+    }
+    candidates.run(ms(2_000), &|_, _, _| true);
+    candidates.abandoned
+}
+
+pub(super) fn b3_the_log_of_an_elected_founder_gives_way_when_its_voters_are_gone() {
+    assert_eq!(elect_without_quorum(false), [0]);
+}
+
+/// That cluster may have replaced its first voters, and will send the rest of its log.
+pub(super) fn b3_a_provisional_log_of_an_announced_cluster_is_kept() {
+    assert!(elect_without_quorum(true).is_empty());
 }
 
 /// n0 formed a cluster with the others; it comes back without its memory and without addresses to join by.

@@ -58,6 +58,8 @@ macro_rules! rules {
 rules! {
     bootstrap: b1_a_candidate_is_promised_to_one_set_at_a_time,
         b3_a_leader_of_what_came_to_nothing_leads_the_next_cluster,
+        b3_the_log_of_an_elected_founder_gives_way_when_its_voters_are_gone,
+        b3_a_provisional_log_of_an_announced_cluster_is_kept,
         b5_a_founder_without_memory_finds_its_former_cluster,
         m5_a_founder_that_leaves_before_its_election_waits_for_no_leader;
     durable: checksums_are_compared,

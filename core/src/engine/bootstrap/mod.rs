@@ -31,11 +31,11 @@
 //! then expire as above and another set forms. If the initiator returns with its log:
 //!
 //! - A member that is not fenced yet queries it, receives `Initialised`, and waits for raft.
-//! - If gossip shows a quorum of the log's voters as fenced, the log cannot have committed more than its initialisation, and
-//!   the node abandons it ([`BootstrapOutput::Abandon`]). Otherwise the cluster has a quorum and continues.
+//! - If gossip shows a quorum of the log's voters as fenced, a log that is still *provisional* is abandoned
+//!   ([`BootstrapOutput::Abandon`]). Otherwise the cluster has a quorum and continues.
 //!
-//! Gossip announces only clusters with entries beyond the initialisation, and a node whose log holds nothing more yields to
-//! any announced cluster. So two clusters never wait for, or yield to, each other.
+//! A provisional log holds only its initialisation and openings of terms, none known to be committed. Gossip does not announce
+//! it, and it yields to any announced cluster. So two clusters never wait for, or yield to, each other.
 //!
 //! # Guarantee
 //!
@@ -146,7 +146,7 @@ pub enum BootstrapOutput {
     /// Replace the store, whose log is empty, by one with a new id, then call
     /// [`handle_store_replaced`](Bootstrap::handle_store_replaced).
     Fence,
-    /// Discard the log: it holds only this node's own initialisation and can never get a quorum.
+    /// Discard the log: it is provisional and can never get a quorum.
     Abandon,
     /// A candidate has a different `bootstrap_expect`. No cluster forms while it is present.
     Mismatch {
@@ -161,8 +161,9 @@ pub enum BootstrapOutput {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Log {
     cluster: ClusterId,
-    /// It holds nothing but this node's own initialisation.
-    only_own: bool,
+    is_provisional: bool,
+    /// It came from a leader, to a member of the set.
+    was_invited: bool,
 }
 
 /// One node's part in forming a cluster. See the [module](self).
@@ -233,7 +234,7 @@ impl Bootstrap {
     }
 
     /// Updates the view from gossip: all nodes (possibly including this one), and the announced cluster, if any. Called while
-    /// the log is empty or holds only this node's own initialisation.
+    /// the log is empty or provisional.
     pub fn update(
         &mut self,
         now: Time,
@@ -248,12 +249,12 @@ impl Bootstrap {
         self.drive();
     }
 
-    /// Takes the voters of this node's own initialisation from raft, and abandons the log if a quorum of them is fenced.
+    /// Takes the voters of a provisional log from raft, and abandons the log if a quorum of them is fenced.
     pub fn update_own_voters(&mut self, voters: &BTreeSet<RaftId>) {
-        let only_own = self.log.is_some_and(|log| log.only_own);
-        if only_own && !self.abandoning && self.is_without_quorum(voters.iter()) {
+        let is_provisional = self.log.is_some_and(|log| log.is_provisional);
+        if is_provisional && !self.abandoning && self.is_without_quorum(voters.iter()) {
             self.abandoning = true;
-            self.counters.add("own initialisations without a quorum");
+            self.counters.add("provisional logs without a quorum");
             self.outputs.push_back(BootstrapOutput::Abandon);
         }
     }
@@ -331,10 +332,21 @@ impl Bootstrap {
     }
 
     /// This node's log has been initialised, so it is no longer a candidate.
-    pub fn handle_initialised(&mut self, cluster: ClusterId, only_own: bool) {
-        self.log = Some(Log { cluster, only_own });
-        self.own.take_if(|own| own.cluster != cluster || !only_own);
-        self.promised = None;
+    pub fn handle_initialised(&mut self, cluster: ClusterId, is_provisional: bool) {
+        let was_invited = self.promised.take().is_some();
+        self.log = Some(Log {
+            cluster,
+            is_provisional,
+            was_invited: was_invited || self.log.is_some_and(|log| log.was_invited),
+        });
+        self.own
+            .take_if(|own| own.cluster != cluster || !is_provisional);
+        self.fencing = false;
+    }
+
+    /// Whether [`BootstrapOutput::Fence`] is pending.
+    pub(super) fn is_fencing(&self) -> bool {
+        self.fencing
     }
 
     /// The store was replaced by an empty one. The node is a candidate again, as a different raft member.
@@ -388,9 +400,9 @@ impl Bootstrap {
         self.drive_notice();
     }
 
-    /// Whether there is no cluster to form and no initialisation to abandon.
+    /// Whether there is no cluster to form and no provisional log to abandon.
     fn is_idle(&self) -> bool {
-        self.withdrawn || self.config.expect == 0 || self.log.is_some_and(|log| !log.only_own)
+        self.withdrawn || self.config.expect == 0 || self.log.is_some_and(|log| !log.is_provisional)
     }
 
     fn update_candidates(&mut self) {
@@ -458,8 +470,9 @@ impl Bootstrap {
 
     /// Whether this node is bound to a set that may never become a cluster. Other candidates should not wait for it.
     fn is_held(&self) -> bool {
-        let only_own = self.log.is_some_and(|log| log.only_own);
-        only_own
+        // The first commit usually follows at once, and the others must not form a second cluster meanwhile.
+        let is_doubtful = |log: Log| log.is_provisional && !log.was_invited && self.heard.is_none();
+        self.log.is_some_and(is_doubtful)
             || self
                 .promised
                 .as_ref()

@@ -85,7 +85,7 @@ fn there_is_never_more_than_one_real_cluster() {
         "bootstrap promises lapsed",
         "bootstrap promises given back",
         "bootstrap members fenced",
-        "own initialisations without a quorum",
+        "provisional logs without a quorum",
         "bootstrap invitations refused",
     ] {
         assert!(counters.count(name) >= 50, "{name}: {counters:?}");

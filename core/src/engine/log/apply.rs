@@ -16,6 +16,9 @@ impl Engine {
                 let spans = self.config.settings.timing.lease_spans();
                 self.leader_state = Some(LeaderState::new(leadership.term, self.now, spans));
                 self.counters.add("elected");
+                if mutated(Mutant::ElectedFounderKeepsLog) {
+                    self.establish();
+                }
             }
             _ => self.leader_state = None,
         }

@@ -385,10 +385,11 @@ impl Driver {
     /// Restarts raft with an empty log, unless a leader's entries have just arrived. The engine is then about to learn of them.
     async fn abandon_log(&mut self, inputs: &mut mpsc::UnboundedReceiver<Input>) {
         let Some(raft) = &mut self.raft else { return };
-        if raft.holds_entries() {
+        let abandons_provisional = self.engine.abandons_provisional_log();
+        if raft.holds_entries(abandons_provisional) {
             return;
         }
-        match raft.reset(inputs).await {
+        match raft.reset(inputs, abandons_provisional).await {
             Ok(store) => {
                 self.node.raft.store(Some(Arc::new(raft.handle.clone())));
                 if let Some(store) = store {

@@ -327,16 +327,12 @@ impl RaftMember {
         })
     }
 
-    /// Whether the log holds more than this node's own initialisation.
-    pub(super) fn holds_entries(&self) -> bool {
-        let found = self.handle.found();
-        matches!(
-            found,
-            Some(Input::Initialised {
-                only_own: false,
-                ..
-            })
-        )
+    /// Whether the log must not be discarded. A provisional one may be, if the engine has abandoned it knowingly.
+    pub(super) fn holds_entries(&self, abandons_provisional: bool) -> bool {
+        match self.handle.found() {
+            Some(Input::Initialised { only_own, .. }) => !(only_own && abandons_provisional),
+            _ => false,
+        }
     }
 
     pub(super) async fn record_successor(&self, successor: ClusterId) {
@@ -358,9 +354,10 @@ impl RaftMember {
     pub(super) async fn reset(
         &mut self,
         inputs: &mut mpsc::UnboundedReceiver<Input>,
+        abandons_provisional: bool,
     ) -> Result<Option<StoreId>, RaftStartError> {
         self.handle.shutdown().await;
-        let keep = self.holds_entries();
+        let keep = self.holds_entries(abandons_provisional);
         let state = self.state.clone();
         self.environment.blocking(move || state.reset()).await;
         // Releases everything that waits for entries which the old member never applied.

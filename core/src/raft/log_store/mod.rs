@@ -17,7 +17,10 @@ use super::durable::StoreImage;
 use super::journal::{Failure, Journal};
 use super::log_record::{Head, LogRecord, Origin, Replay};
 use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
+use crate::engine::log::entry::LogMessage;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
+use crate::types::versions::VersionRange;
 use crate::wal::Durability;
 
 mod snapshots;
@@ -304,11 +307,27 @@ impl Stores {
         contents.last().and(contents.origin)
     }
 
-    /// The log's cluster, unless the log holds only this node's own initialisation, which is not a cluster yet (rule B3).
-    pub(crate) fn established_cluster(&self) -> Option<ClusterId> {
+    /// Whether the log holds only an initialisation and openings of terms, and none is known to be committed (rule B3).
+    pub(super) fn is_provisional(&self) -> bool {
+        let is_opening = |entry: &LogEntry| match &entry.payload {
+            EntryPayload::Blank => true,
+            EntryPayload::Membership(_) => entry.log_id.index == 0,
+            EntryPayload::Normal(entry) => {
+                let message = entry.message(VersionRange::SPOKEN);
+                matches!(message, Ok(LogMessage::LeaderOpened { .. }))
+                    || mutated(Mutant::AnyLogIsProvisional)
+            }
+        };
         let contents = self.contents();
-        let (last, origin) = (contents.last()?, contents.origin?);
-        (!origin.own || last.index > 0).then_some(origin.cluster)
+        contents.committed.or(contents.purged).is_none()
+            && contents.snapshot.is_none()
+            && contents.entries.values().all(is_opening)
+    }
+
+    /// The log's cluster, unless the log is provisional, which is not a cluster yet.
+    pub(crate) fn established_cluster(&self) -> Option<ClusterId> {
+        let origin = self.origin()?;
+        (!self.is_provisional()).then_some(origin.cluster)
     }
 
     /// Records the cluster of a log that is about to get its first entry.

@@ -136,7 +136,7 @@ fn i9_nodes_that_stop_come_back_with_what_they_kept() {
 }
 
 #[test]
-fn only_the_own_initialisation_can_be_abandoned() {
+fn b3_a_log_is_provisional_until_its_first_commit() {
     simulate(async {
         let mut cluster = Cluster::new(16);
         for n in 1..=3 {
@@ -161,6 +161,49 @@ fn only_the_own_initialisation_can_be_abandoned() {
                 c.nodes.values().all(|n| n.only_own == Some(false))
             })
             .await;
+    });
+}
+
+#[test]
+fn b3_a_log_is_provisional_only_while_nothing_in_it_can_have_been_acknowledged() {
+    use openraft::EntryPayload::{Blank, Membership, Normal};
+    use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+
+    use super::overtaken::id;
+    use crate::raft::types::{Entry, LogEntry};
+
+    let members = || Membership(Default::default());
+    let opened = Normal(Entry::new(&LogMessage::LeaderOpened {
+        leader: Instance {
+            node: NodeId::new("n1").unwrap(),
+            boot: BootId(1),
+        },
+        spans: Timing::lan().lease_spans(),
+    }));
+    let write = Normal(Entry::new(&LogMessage::App {
+        shard: None,
+        epoch: Epoch(0),
+        bytes: Bytes::new(),
+    }));
+    simulate(async {
+        for (last, committed, is_provisional) in [
+            (Blank, None, true),
+            (opened.clone(), None, true),
+            (opened.clone(), Some(id(1)), false),
+            (write, None, false),
+            (members(), None, false),
+        ] {
+            let name = format!("{last:?}, committed: {committed:?}");
+            let payloads = (0..).zip([members(), Blank, opened.clone(), last]);
+            let entries = payloads.map(|(index, payload)| LogEntry {
+                log_id: id(index),
+                payload,
+            });
+            let mut stores = Stores::in_memory();
+            stores.blocking_append(entries).await.unwrap();
+            stores.save_committed(committed).await.unwrap();
+            assert_eq!(stores.is_provisional(), is_provisional, "{name}");
+        }
     });
 }
 

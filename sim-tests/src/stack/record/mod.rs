@@ -173,7 +173,7 @@ pub struct Record {
     acked: Acked,
     pub(super) fencing: Fencing,
     pub(super) carts: carts::Store,
-    /// By cluster: what a node wrote before it gave its own initialisation up is another log.
+    /// By cluster: what a node wrote before it abandoned a provisional log is another log.
     pub(super) logs: BTreeMap<ClusterId, RaftLogs>,
     pub(super) tally: Tally,
     /// Shards may stay where they are although balance would move them.
