@@ -12,6 +12,7 @@ pub mod keys;
 pub mod log;
 pub mod maps;
 pub mod raft;
+pub mod responses;
 pub mod scanners;
 pub mod wire;
 
@@ -19,7 +20,7 @@ pub mod wire;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets. The names are those of the files in `fuzz_targets/` and of the folders in `corpus/`.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     ("call_messages", wire::call_message),
     ("certificate_names", certificates::names),
     ("datagram", wire::datagram),
@@ -28,6 +29,7 @@ pub const TARGETS: [Target; 15] = [
     ("gossip", wire::gossip),
     ("hello", certificates::hello),
     ("http_keys", keys::extract),
+    ("http_responses", responses::decode),
     ("http_streams", scanners::boundaries),
     ("log_message", log::message),
     ("raft_rpc", raft::rpc),

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -97,14 +97,19 @@ impl Buffering {
         while let Rest::Body(body) = &mut self.rest
             && self.bytes <= WHOLE_BYTES
         {
-            match body.frame().await {
-                Some(Ok(frame)) => {
-                    self.bytes += frame.data_ref().map_or(0, Bytes::len);
-                    self.taken.push_back(frame);
-                }
-                Some(Err(error)) => self.rest = Rest::Error(error),
-                None => self.rest = Rest::End,
+            let frame = body.frame().await;
+            self.push(frame);
+        }
+    }
+
+    fn push(&mut self, frame: Option<Result<Frame<Bytes>, BoxError>>) {
+        match frame {
+            Some(Ok(frame)) => {
+                self.bytes += frame.data_ref().map_or(0, Bytes::len);
+                self.taken.push_back(frame);
             }
+            Some(Err(error)) => self.rest = Rest::Error(error),
+            None => self.rest = Rest::End,
         }
     }
 
@@ -185,11 +190,25 @@ impl http_body::Body for Buffering {
 }
 
 /// Buffers the body if it is small and has already arrived; otherwise returns it unchanged.
-pub fn at_once(body: Body) -> Result<Buffered, Body> {
+pub fn at_once(mut body: Body) -> Result<Buffered, Body> {
     if body.is_end_stream() {
         return Ok(Buffered::default());
     }
+    let first = Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop()));
+    let is_small = |data: &Bytes| data.len() <= WHOLE_BYTES;
+    let first = match first {
+        Poll::Pending => return Err(body),
+        // Most small bodies are one frame, and need no queue.
+        Poll::Ready(Some(Ok(frame)))
+            if frame.data_ref().is_some_and(is_small) && body.is_end_stream() =>
+        {
+            let (bytes, trailers) = (frame.into_data().unwrap_or_default(), None);
+            return Ok(Buffered { bytes, trailers });
+        }
+        Poll::Ready(first) => first,
+    };
     let mut buffering = Buffering::new(body);
+    buffering.push(first);
     buffering.fill().now_or_never();
     buffering.end()
 }

@@ -8,7 +8,7 @@ use funk::runtime::Task;
 use funk::transport::Stream;
 use funk::{Answer, CallError, Cluster, Metadata, NodeId};
 use http::header::UPGRADE;
-use http::{HeaderName, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -60,14 +60,9 @@ pub(crate) fn is_upgrade(request: &Request<Body>) -> bool {
 }
 
 /// Whether a request that may have been executed can be sent again.
-pub(crate) fn is_idempotent(request: &Request<Body>) -> bool {
-    let has = |name| {
-        request
-            .headers()
-            .get(name)
-            .is_some_and(|value| !value.is_empty())
-    };
-    request.method().is_idempotent() || has(IDEMPOTENCY_KEY) || has(CALL)
+pub(crate) fn is_idempotent(method: &Method, headers: &HeaderMap) -> bool {
+    let has = |name| headers.get(name).is_some_and(|value| !value.is_empty());
+    method.is_idempotent() || has(IDEMPOTENCY_KEY) || has(CALL)
 }
 
 struct Forward<'a> {
@@ -103,7 +98,7 @@ pub(crate) async fn forward(
 ) -> Result<Response<Body>, Failure> {
     let has_identity = request.headers().contains_key(CALL);
     let environment = shared.cluster.environment();
-    let is_idempotent = is_idempotent(&request);
+    let is_idempotent = is_idempotent(request.method(), request.headers());
     let (is_safe, is_grpc) = (request.method().is_safe(), is_grpc(request.headers()));
     let interim = request.extensions_mut().remove::<Interim>();
     let mut forward = Forward {

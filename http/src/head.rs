@@ -15,7 +15,7 @@ use crate::body::{Body, Buffered};
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
 /// Headers that the layer adds to a response: owner, shard and token.
-const SIGNED: usize = 3;
+pub(crate) const SIGNED: usize = 3;
 
 /// Hop-by-hop headers, besides those that `Connection` names.
 fn is_hop(name: &HeaderName) -> bool {

@@ -330,7 +330,7 @@ impl Shared {
         expiry: &mut Expiry,
     ) -> Result<Here, Failure> {
         let guard = || self.cluster.guard(self.cluster.shard_of(key)?);
-        let is_idempotent = is_idempotent(&request);
+        let is_idempotent = is_idempotent(request.method(), request.headers());
         let (request, kept) = if !is_idempotent && !self.tries_next_owner {
             (request, None)
         } else if guard().is_some() {

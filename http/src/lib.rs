@@ -50,6 +50,8 @@ mod head;
 #[cfg(feature = "health")]
 pub mod health;
 #[doc(hidden)]
+pub mod http1;
+#[doc(hidden)]
 pub mod identity;
 pub mod key;
 mod lasting;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::ShardGuard;
-use http::{Request, Response};
+use http::Response;
+use http::request::Parts;
 
 use crate::body::{Body, at_once, either};
 use crate::forward::is_idempotent;
@@ -15,7 +16,7 @@ use crate::shard::Shard;
 
 pub use crate::grpc::Flavor;
 pub use crate::head::remove_hops;
-pub use crate::outcome::{Failure, error_response, is_grpc};
+pub use crate::outcome::{Failure, add_shard, error_response, is_grpc};
 
 /// Request extension, set in front of the layer: the key and the deadline of this request, instead of the layer's.
 #[derive(Clone, Debug)]
@@ -48,14 +49,12 @@ pub fn shard(guard: ShardGuard, key: Bytes) -> Shard {
     Shard::new(guard, key)
 }
 
-/// The request, and the same once more if it may be executed twice and its body is small and here already.
-pub fn with_duplicate(request: Request<Body>) -> (Request<Body>, Option<Request<Body>>) {
-    if !is_idempotent(&request) {
-        return (request, None);
+/// The body, and the same once more if its request may be executed twice and it is small and here already.
+pub fn with_duplicate(head: &Parts, body: Body) -> (Body, Option<Body>) {
+    if !is_idempotent(&head.method, &head.headers) {
+        return (body, None);
     }
-    let (parts, body) = request.into_parts();
     let body = at_once(body);
-    let whole = body.as_ref().ok();
-    let copy = whole.map(|whole| Request::from_parts(parts.clone(), whole.clone().into()));
-    (Request::from_parts(parts, either(body)), copy)
+    let copy = body.as_ref().ok().map(|whole| whole.clone().into());
+    (either(body), copy)
 }

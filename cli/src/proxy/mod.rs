@@ -16,6 +16,7 @@ mod transfers;
 mod transport;
 mod upstream;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -129,6 +130,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let upstream = Upstream::new(client.clone(), acquired, reserved);
     let (state, state_listener) =
         State::new(arguments.state, upstream.clone(), client.host(), files).await?;
+    let state = Arc::new(state);
     let hooks = Hooks {
         upstream: upstream.clone(),
         release: arguments.release,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 
-use super::client::{HookConnection, stays_open};
+use super::client::HookConnection;
 use super::upstream::Upstream;
 
 /// Far below the keep-alive timeout of any server, so that none closes a connection just as it is reused.
@@ -68,7 +68,7 @@ impl TransferHook {
                     .map_err(|error| error.to_string())?,
             };
             let response = connection.post(headers, body, max_kept).await?;
-            if stays_open(&response) && program.acquired.keeps_connections() {
+            if connection.stays_open() && program.acquired.keeps_connections() {
                 self.clone().keep(connection);
             }
             Ok(response)

@@ -3,13 +3,10 @@
 use bytes::Bytes;
 use funk::transport::TransportError;
 use funk_http::Body;
+pub(super) use funk_http::http1::{MAX_HEAD_BYTES, MAX_HEADER_LINES};
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Largest head of a request or response, in either HTTP version. Common servers accept 8 to 64 KiB.
-pub(super) const MAX_HEAD_BYTES: u32 = 400 << 10;
-/// Most header lines in an HTTP/1 message.
-pub(super) const MAX_HEADER_LINES: usize = 1_000;
 /// Bytes of one HTTP/2 stream that may wait to be sent.
 pub(super) const SEND_BUFFER_BYTES: usize = 64 << 10;
 

@@ -4,10 +4,11 @@ use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
 use funk_http::proxy::{
-    Failure, TryNextOwner, error_response, is_grpc, remove_hops, with_duplicate,
+    Failure, TryNextOwner, add_shard, error_response, is_grpc, remove_hops, with_duplicate,
 };
-use funk_http::{Body, BoxError, EPOCH, SHARD, Shard};
+use funk_http::{Body, BoxError, Shard};
 use http::header::UPGRADE;
+use http::request::Parts;
 use http::{Request, Response, StatusCode};
 
 use super::acquired::Acquired;
@@ -46,7 +47,7 @@ impl Upstream {
 
     /// Forwards a request from the cluster to the program.
     pub(super) async fn forward(
-        self,
+        &self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
         let shard = request.extensions_mut().remove::<Shard>().map(Arc::new);
@@ -56,38 +57,42 @@ impl Upstream {
 
     /// The same under a guard that the caller may drop. Then no new attempt begins, but a response is still awaited.
     pub(super) async fn forward_under(
-        self,
+        &self,
         shard: Option<Weak<Shard>>,
-        mut request: Request<Body>,
+        request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
-        let is_grpc = is_grpc(request.headers());
+        let (mut head, body) = request.into_parts();
+        let is_grpc = is_grpc(&head.headers);
         // Here, and not where the request arrives: that proxy may have been started with other paths.
-        if self.reserved.contains(request.uri().path())
-            && request.extensions().get::<FromProxy>().is_none()
-        {
+        if self.reserved.contains(head.uri.path()) && head.extensions.get::<FromProxy>().is_none() {
             let reason = "this path is reserved for the proxy".to_owned();
             return Ok(Failure::Forbidden(reason).response(is_grpc));
         }
-        let headers = request.headers_mut();
-        decline_upgrade_to_http(headers);
-        let offers: Vec<_> = headers.get_all(UPGRADE).iter().cloned().collect();
-        remove_hops(headers);
-        headers.extend(offers.into_iter().map(|offer| (UPGRADE, offer)));
-        if let Some(shard) = shard.as_ref().and_then(Weak::upgrade) {
-            let headers = request.headers_mut();
-            headers.insert(SHARD, shard.shard().0.into());
-            headers.insert(EPOCH, shard.epoch().0.into());
+        let headers = &mut head.headers;
+        if headers.contains_key(UPGRADE) {
+            decline_upgrade_to_http(headers);
+            let offers: Vec<_> = headers.get_all(UPGRADE).iter().cloned().collect();
+            remove_hops(headers);
+            headers.extend(offers.into_iter().map(|offer| (UPGRADE, offer)));
+        } else {
+            remove_hops(headers);
         }
-        let (request, duplicate) = match request.extensions().get::<StateLifetime>() {
-            None => with_duplicate(request),
-            Some(_) => (request, None),
+        if let Some(shard) = shard.as_ref().and_then(Weak::upgrade) {
+            add_shard(headers, shard.shard(), shard.epoch());
+        }
+        let (body, duplicate) = match head.extensions.get::<StateLifetime>() {
+            None => with_duplicate(&head, body),
+            Some(_) => (body, None),
         };
-        let mut sent = self.send(request, shard.as_ref()).await;
+        let mut sent = self.send(&mut head, body, shard.as_ref()).await;
         // A restarting program closes connections that have requests in flight.
         let is_broken = matches!(sent, Err(SendError::Lost(_) | SendError::NotSent(_)));
         if let Some(duplicate) = duplicate.filter(|_| is_broken) {
             // The first error stands if this fails too: it tells whether that attempt may have been executed.
-            sent = match (sent, Box::pin(self.send(duplicate, shard.as_ref())).await) {
+            sent = match (
+                sent,
+                Box::pin(self.send(&mut head, duplicate, shard.as_ref())).await,
+            ) {
                 (Err(lost @ SendError::Lost(_)), Err(_)) => Err(lost),
                 (_, second) => second,
             };
@@ -108,7 +113,8 @@ impl Upstream {
 
     async fn send(
         &self,
-        request: Request<Body>,
+        head: &mut Parts,
+        body: Body,
         shard: Option<&Weak<Shard>>,
     ) -> Result<Response<Body>, SendError> {
         let unavailable = |reason| SendError::Connect(io::Error::other(reason));
@@ -122,7 +128,7 @@ impl Upstream {
             }
         }
         self.health.begin_request().map_err(unavailable)?;
-        let sent = self.client.send(request).await;
+        let sent = self.client.send(head, body).await;
         match &sent {
             Ok(_) | Err(SendError::Lost(_) | SendError::NotSent(_)) => {
                 self.health.record_response()

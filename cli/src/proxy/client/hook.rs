@@ -2,14 +2,15 @@
 //!
 //! They use connections of their own, from the reserve of open files, so the load of clients cannot make them fail.
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use funk_http::{Body, BoxError};
-use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, TE};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Request, Response, Version};
+use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt;
 use tokio::task::JoinHandle;
 
@@ -103,13 +104,6 @@ fn request(hook: &str, content: Option<String>) -> http::Result<Request<Body>> {
     }
 }
 
-/// Whether the response allows another request on its connection.
-pub(in crate::proxy) fn stays_open<B>(response: &Response<B>) -> bool {
-    let closes = response.headers().get(CONNECTION);
-    let closes = closes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
-    response.version() != Version::HTTP_10 && !closes
-}
-
 /// How the program responded to a hook.
 pub(in crate::proxy) struct Reply {
     /// Success, or what it responded instead.
@@ -123,19 +117,20 @@ pub(in crate::proxy) struct HookConnection {
     client: Arc<Client>,
     hook: String,
     sender: Sender,
-    /// Ends with the connection.
-    task: JoinHandle<()>,
     probe: Arc<Probe>,
 }
 
 enum Sender {
-    Http1(hyper::client::conn::http1::SendRequest<Body>),
-    Http2(h2::client::SendRequest<Bytes>),
+    Http1(Box<http1::Connection>),
+    /// The task ends with the connection.
+    Http2(h2::client::SendRequest<Bytes>, JoinHandle<()>),
 }
 
 impl Drop for HookConnection {
     fn drop(&mut self) {
-        self.task.abort();
+        if let Sender::Http2(_, task) = &self.sender {
+            task.abort();
+        }
     }
 }
 
@@ -149,21 +144,17 @@ impl HookConnection {
         };
         let mut probe = None;
         let stream = in_time(client.dialer.dial(protocol, Some(&mut probe))).await?;
-        let (sender, task) = match protocol {
-            Protocol::Http1 => {
-                let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
-                (Sender::Http1(sender), tokio::spawn(driver))
-            }
+        let sender = match protocol {
+            Protocol::Http1 => Sender::Http1(http1::Connection::new(stream, None)),
             Protocol::Http2 => {
                 let (sender, task) = in_time(http2::handshake(stream, None)).await?;
-                (Sender::Http2(sender), task)
+                Sender::Http2(sender, task)
             }
         };
         Ok(Self {
             client,
             hook: hook.to_owned(),
             sender,
-            task,
             probe: Arc::new(probe.expect("it was requested")),
         })
     }
@@ -175,8 +166,18 @@ impl HookConnection {
 
     /// Completes when the connection has closed. Cancel safe.
     pub(in crate::proxy) async fn closed(&mut self) {
-        if !self.task.is_finished() {
-            let _ = (&mut self.task).await;
+        match &mut self.sender {
+            Sender::Http1(connection) => poll_fn(|cx| connection.poll_closed(cx)).await,
+            Sender::Http2(_, task) if task.is_finished() => {}
+            Sender::Http2(_, task) => drop(task.await),
+        }
+    }
+
+    /// Whether the last response allows another request.
+    pub(in crate::proxy) fn stays_open(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(connection) => connection.is_reusable(),
+            Sender::Http2(..) => true,
         }
     }
 
@@ -191,7 +192,7 @@ impl HookConnection {
         let result = judge(&self.hook, &response, &trailers);
         Ok(Reply {
             result: result.map_err(|what| format!("{} responded with {what}", self.hook)),
-            stays_open: stays_open(&response),
+            stays_open: self.stays_open(),
         })
     }
 
@@ -217,30 +218,37 @@ impl HookConnection {
     /// The response with the beginning of its body, and the trailers.
     async fn exchange(
         &mut self,
-        mut request: Request<Body>,
+        request: Request<Body>,
         max_kept: usize,
     ) -> Result<(Response<Vec<u8>>, HeaderMap), BoxError> {
-        let response = match &mut self.sender {
-            Sender::Http1(sender) => {
-                http1::prepare(&mut request, &self.client);
-                sender.ready().await?;
-                let response = sender.send_request(request).await?;
-                response.map(|body| body.map_err(BoxError::from).boxed_unsync())
+        match &mut self.sender {
+            Sender::Http1(connection) => {
+                connection.check().await?;
+                let (head, body) = request.into_parts();
+                let response = connection.send(&self.client, &head, body).await?;
+                read(response.map(|()| &mut **connection), max_kept).await
             }
-            Sender::Http2(sender) => {
-                http2::send(&self.client, (sender.clone(), Arc::default()), request).await?
-            }
-        };
-        let (head, mut body) = response.into_parts();
-        let (mut kept, mut trailers) = (Vec::new(), HeaderMap::new());
-        while let Some(frame) = body.frame().await {
-            match frame?.into_data() {
-                Ok(data) => kept.put(data.take(max_kept - kept.len())),
-                Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
+            Sender::Http2(sender, _) => {
+                let sent = http2::send(&self.client, (sender.clone(), Arc::default()), request);
+                read(sent.await?, max_kept).await
             }
         }
-        Ok((Response::from_parts(head, kept), trailers))
     }
+}
+
+async fn read(
+    response: Response<impl hyper::body::Body<Data = Bytes, Error = BoxError> + Unpin>,
+    max_kept: usize,
+) -> Result<(Response<Vec<u8>>, HeaderMap), BoxError> {
+    let (head, mut body) = response.into_parts();
+    let (mut kept, mut trailers) = (Vec::new(), HeaderMap::new());
+    while let Some(frame) = body.frame().await {
+        match frame?.into_data() {
+            Ok(data) => kept.put(data.take(max_kept - kept.len())),
+            Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
+        }
+    }
+    Ok((Response::from_parts(head, kept), trailers))
 }
 
 fn judge(hook: &str, response: &Response<Vec<u8>>, trailers: &HeaderMap) -> Result<(), String> {

@@ -14,6 +14,7 @@ use clap::Args;
 use funk_http::Body;
 use funk_http::proxy::is_grpc;
 use http::header::UPGRADE;
+use http::request::Parts;
 use http::{Request, Response};
 
 use super::files::{FilePermit, Files};
@@ -22,7 +23,7 @@ use crate::arguments::seconds;
 use crate::failure::Failure;
 pub(super) use address::Probe;
 use address::{Address, Dialer};
-pub(super) use hook::{HookConnection, hook_path, parse_hook, parse_path, parse_ready, stays_open};
+pub(super) use hook::{HookConnection, hook_path, parse_hook, parse_path, parse_ready};
 
 /// Timeout for a new connection, including the handshakes of TLS and HTTP/2.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,14 +117,21 @@ impl Client {
     ///
     /// Interim responses go to the request's [`Interim`](funk_http::proxy::Interim). After a 101 the two connections are spliced,
     /// and the request's [`StateLifetime`](super::state::StateLifetime) lasts as long as they do.
-    /// Dropping the future, or the body of the response, cancels the request.
-    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, SendError> {
-        let headers = request.headers();
+    /// Dropping the future, or the body of the response, cancels the request. After an error `head` can be sent again.
+    pub(super) async fn send(
+        &self,
+        head: &mut Parts,
+        body: Body,
+    ) -> Result<Response<Body>, SendError> {
+        let headers = &head.headers;
         let wants_http2 = self.protocol == Protocol::Http2 || is_grpc(headers);
         match wants_http2 && !headers.contains_key(UPGRADE) {
             // Boxed, or every HTTP/1 request would move this far larger future.
-            true => Box::pin(self.http2.send(self, request)).await,
-            false => self.http1.send(self, request).await,
+            true => {
+                let request = Request::from_parts(head.clone(), body);
+                Box::pin(self.http2.send(self, request)).await
+            }
+            false => self.http1.send(self, head, body).await,
         }
     }
 

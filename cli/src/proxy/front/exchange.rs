@@ -144,7 +144,7 @@ async fn exchange(
                 let interim = peer.interims.begin().await;
                 request.extensions_mut().insert(interim);
             }
-            let Ok(mut response) = handler.handle(request).await;
+            let mut response = handler.handle(request).await;
             if version == Version::HTTP_11 {
                 peer.interims.finish().await;
             }

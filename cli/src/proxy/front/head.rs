@@ -115,7 +115,7 @@ pub(super) fn normalise<B>(
 }
 
 /// Whether the body has a transfer coding besides `chunked`. Hyper would not decode it, and the next hop would not know of it.
-pub(in crate::proxy) fn has_transfer_coding(headers: &HeaderMap) -> bool {
+fn has_transfer_coding(headers: &HeaderMap) -> bool {
     let mut codings = headers.get_all(TRANSFER_ENCODING).iter();
     let is_other = |coding: &HeaderValue| !coding.as_bytes().eq_ignore_ascii_case(b"chunked");
     codings.next().is_some_and(is_other) || codings.next().is_some()

@@ -1,4 +1,4 @@
-//! The HTTP server for clients. It normalises each request, and passes it to a tower service.
+//! The HTTP server for clients. It normalises each request, and passes it to a [`Handler`].
 
 mod access_log;
 mod connection;
@@ -9,7 +9,6 @@ mod socket;
 mod stall;
 mod tls;
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -29,7 +28,6 @@ use crate::arguments::{HostPort, host_port, seconds};
 use crate::failure::Failure;
 use crate::node::web;
 use access_log::AccessLog;
-pub(super) use head::has_transfer_coding;
 use tls::Tls;
 
 /// Backoff after the system failed to accept a connection.
@@ -71,26 +69,9 @@ fn timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// What handles the requests of clients: any tower service.
+/// What handles the requests of clients.
 pub(super) trait Handler: Clone + Send + Sync + 'static {
-    fn handle(
-        self,
-        request: Request<Body>,
-    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send;
-}
-
-impl<S> Handler for S
-where
-    S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    S: Clone + Send + Sync + 'static,
-    S::Future: Send,
-{
-    fn handle(
-        self,
-        request: Request<Body>,
-    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send {
-        tower::ServiceExt::oneshot(self, request)
-    }
+    fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
 }
 
 /// The settings that all connections share.

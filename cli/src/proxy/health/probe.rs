@@ -126,9 +126,9 @@ impl Prober {
 
     /// Sends `OPTIONS /`, which has no effect and passes through the program's handlers. Any status counts.
     async fn responds(&self) -> Result<(), Fault> {
-        let mut request = Request::new(Body::default());
-        *request.method_mut() = Method::OPTIONS;
-        if self.program.client.send(request).await.is_err() {
+        let (mut head, body) = Request::new(Body::default()).into_parts();
+        head.method = Method::OPTIONS;
+        if self.program.client.send(&mut head, body).await.is_err() {
             // Either it rejects such requests, or it has exited.
             self.closes_connection().await?;
         }

@@ -6,23 +6,20 @@ mod key;
 mod own_headers;
 mod routes;
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 use funk::Cluster;
-use funk::transport::BoxFuture;
-use funk_http::identity::boxed;
 use funk_http::key::Ambiguous;
 use funk_http::proxy::{Chosen, Failure, Flavor};
-use funk_http::{Body, BoxError, Sharded};
+use funk_http::{Body, Sharded};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use tower::Service;
 
+use super::front::Handler;
 use super::reserved::Reserved;
 use ids::{IdIn, Ids};
 use json::JsonReader;
@@ -83,12 +80,12 @@ impl Routing {
     }
 
     /// Puts the routing in front of a layer whose key is [`no_key`].
-    pub(super) fn around(self, cluster: Cluster, sharded: Sharded) -> Routed {
-        Routed {
-            routing: Arc::new(self),
+    pub(super) fn around(self, cluster: Cluster, sharded: Sharded) -> Arc<Routed> {
+        Arc::new(Routed {
+            routing: self,
             cluster,
             sharded,
-        }
+        })
     }
 }
 
@@ -98,39 +95,23 @@ pub(super) fn no_key(_: &Parts) -> Option<Bytes> {
 }
 
 /// The layer with the routing in front of it.
-#[derive(Clone)]
 pub(super) struct Routed {
-    routing: Arc<Routing>,
+    routing: Routing,
     cluster: Cluster,
     sharded: Sharded,
 }
 
-impl<B> Service<Request<B>> for Routed
-where
-    B: hyper::body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (routed, request) = (self.clone(), request.map(boxed));
-        Box::pin(async move {
-            let flavor = Flavor::of(request.headers());
-            let served = routed.serve(request).await;
-            Ok(served.unwrap_or_else(|rejection| rejection.response(flavor)))
-        })
+impl Handler for Arc<Routed> {
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
+        let flavor = Flavor::of(request.headers());
+        let served = self.serve(request).await;
+        served.unwrap_or_else(|rejection| rejection.response(flavor))
     }
 }
 
 impl Routed {
-    async fn serve(mut self, request: Request<Body>) -> Result<Response<Body>, Rejection> {
-        let (routing, environment) = (&*self.routing, self.cluster.environment());
+    async fn serve(&self, request: Request<Body>) -> Result<Response<Body>, Rejection> {
+        let (routing, environment) = (&self.routing, self.cluster.environment());
         let (mut head, mut body) = request.into_parts();
         // The owner checks this too, but many spellings of a reserved path are ambiguous and would not get that far.
         if routing.reserved.contains(head.uri.path()) {
@@ -150,7 +131,8 @@ impl Routed {
         }
         let ids = Ids::unwrap(&routing.ids, &mut head, place, key, &self.cluster);
         head.extensions.insert(Chosen::new(ids.key(), deadline));
-        let Ok(response) = self.sharded.call(Request::from_parts(head, body)).await;
+        let response = self.sharded.clone().call(Request::from_parts(head, body));
+        let Ok(response) = response.await;
         Ok(ids.wrap(response, deadline).await?)
     }
 }

@@ -1,5 +1,7 @@
 //! The request headers by which the proxy talks to the program, and which no client may set.
 
+use std::borrow::Cow;
+
 use funk_http::{Body, Shard};
 use http::header::TRAILER;
 use http::{HeaderName, HeaderValue, Request};
@@ -34,7 +36,7 @@ pub(in crate::proxy) fn pass_key(mut request: Request<Body>) -> Request<Body> {
         request.headers_mut().remove(TRAILER);
     }
     if let Some(shard) = request.extensions().get::<Shard>()
-        && let Ok(key) = HeaderValue::try_from(encode_key(shard.key()))
+        && let Ok(key) = HeaderValue::from_str(&encode_key(shard.key()))
     {
         request.headers_mut().insert(KEY, key);
     }
@@ -42,8 +44,8 @@ pub(in crate::proxy) fn pass_key(mut request: Request<Body>) -> Request<Body> {
 }
 
 /// The value of `funk-key`.
-pub(in crate::proxy) fn encode_key(key: &[u8]) -> String {
-    percent_encode(key, ESCAPED).to_string()
+pub(in crate::proxy) fn encode_key(key: &[u8]) -> Cow<'_, str> {
+    percent_encode(key, ESCAPED).into()
 }
 
 /// CGI, WSGI and PHP do not tell `funk_key` from `funk-key`.

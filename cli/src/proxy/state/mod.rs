@@ -144,14 +144,22 @@ impl State {
     }
 
     /// Forwards a request from the cluster to the program.
-    pub(super) async fn forward(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
-        match (self.mode, request.extensions().get::<Shard>().cloned()) {
+    pub(super) async fn forward(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, BoxError> {
+        match (&self.mode, request.extensions().get::<Shard>().cloned()) {
             (Mode::Durable(durable), Some(shard)) => {
                 let entity = BlobRef::new(&durable.entities, &shard);
                 Ok(Box::pin(durable.program.clone().forward(entity, shard, request)).await)
             }
             (Mode::Serial(serial), Some(shard)) => {
-                Box::pin(serial.forward(self.upstream, shard, request)).await
+                Box::pin(
+                    serial
+                        .clone()
+                        .forward(self.upstream.clone(), shard, request),
+                )
+                .await
             }
             _ => self.upstream.forward(request).await,
         }

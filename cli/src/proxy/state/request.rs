@@ -104,7 +104,10 @@ impl Program {
         request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
         let session = || self.session(entity.clone(), shard.clone());
-        let (request, duplicate) = with_duplicate(request);
+        let (head, body) = request.into_parts();
+        let (body, duplicate) = with_duplicate(&head, body);
+        let duplicate = duplicate.map(|body| Request::from_parts(head.clone(), body));
+        let request = Request::from_parts(head, body);
         let mut attempt = self.attempt(session(), request).await?;
         if let Some(request) = duplicate
             && attempt.is_lost()
@@ -129,7 +132,7 @@ impl Program {
         let guard = entity.guard().ok_or("the shard is moving")?;
         let shard = funk_http::proxy::shard(guard, entity.key().clone());
         let request = Request::post(path)
-            .header("funk-key", encode_key(entity.key()))
+            .header("funk-key", &*encode_key(entity.key()))
             .header(TIMER, name)
             .header(CONTENT_LENGTH, 0)
             .extension(shard.clone())
@@ -184,7 +187,7 @@ impl Program {
         request.headers_mut().insert(STATE, session.url.header());
         request.extensions_mut().insert(lifetime.clone());
         let is_grpc = is_grpc(request.headers());
-        let response = self.upstream.clone().forward(request);
+        let response = self.upstream.forward(request);
         let response = session.serve_until(response).await;
         let response = response.map_err(|error| Fault::lost(error.to_string()))?;
         Ok(Attempt {
