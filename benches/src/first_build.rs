@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use crate::Failure;
 use crate::compare::{Bench, Table};
@@ -12,7 +13,7 @@ use crate::processes::cargo;
 const WRAPPER: &str = r#"#!/usr/bin/env bash
 exec {errors}>&2
 TIMEFORMAT="${CARGO_PKG_NAME:-rustc} %U %S"
-{ time "$@" 2>&"$errors"; } 2>>"${0%/*}/times"
+{ time "$@" $EXTRA_FLAGS 2>&"$errors"; } 2>>"${0%/*}/times"
 "#;
 /// The unit of times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -25,28 +26,26 @@ fn seconds_of_children() -> Result<f64, Failure> {
     Ok(ticks.map(str::parse::<f64>).sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }
 
-pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
-    if bench.is_quick() || !bench.wants("first build") {
-        return Ok(());
-    }
-    let folder = Folder::new("build")?;
-    let wrapper = folder.path().join("wrapper");
+/// Builds the program in `target`, with further flags for funk's own crates. Returns the seconds of the core and of the others.
+async fn build(target: &Path, name: &str, flags: &str) -> Result<(f64, f64), Failure> {
+    // With another wrapper cargo builds these crates again, and keeps the dependencies.
+    let folder = target.join(name);
+    let wrapper = folder.join("wrapper");
+    fs::create_dir(&folder)?;
     fs::write(&wrapper, WRAPPER)?;
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
     let mut build = cargo();
     build
         .args(["build", "--release", "--locked", "--package", "funk-cli"])
-        .env("CARGO_TARGET_DIR", folder.path())
+        .env("CARGO_TARGET_DIR", target)
         .env("RUSTC_WORKSPACE_WRAPPER", wrapper)
+        .env("EXTRA_FLAGS", flags)
         .env("LC_ALL", "C");
-    let before = seconds_of_children()?;
     if !build.status().await?.success() {
         return Err("the program cannot be built".into());
     }
-    let total = seconds_of_children()? - before;
-
     let (mut core, mut others) = (0.0, 0.0);
-    for line in fs::read_to_string(folder.path().join("times"))?.lines() {
+    for line in fs::read_to_string(folder.join("times"))?.lines() {
         let (name, times) = line.split_once(' ').ok_or("malformed times")?;
         let seconds: Result<f64, _> = times.split(' ').map(str::parse::<f64>).sum();
         *(if name == "funk" {
@@ -55,8 +54,22 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             &mut others
         }) += seconds?;
     }
+    Ok((core, others))
+}
+
+pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
+    if bench.is_quick() || !bench.wants("first build") {
+        return Ok(());
+    }
+    let folder = Folder::new("build")?;
+    let before = seconds_of_children()?;
+    let (core, others) = build(folder.path(), "optimised", "").await?;
+    let total = seconds_of_children()? - before;
+    let dependencies = total - core - others;
     let bytes = fs::metadata(folder.path().join("release/funk"))?.len();
-    let minutes = [total, total - core - others, core, others];
+    let unoptimised = build(folder.path(), "unoptimised", "-C opt-level=0").await?;
+    let floor = dependencies + unoptimised.0 + unoptimised.1;
+    let minutes = [total, dependencies, core, others, floor];
     let mut row = minutes
         .map(|seconds| format!("{:.1} min", seconds / 60.0))
         .to_vec();
@@ -64,9 +77,9 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.table(Table {
         title: "The first build",
         about: "\
-Processor time of `cargo build --release` in an empty build folder, and the size of the program. The dependencies are the floor. \
-Openraft is generic, so most of it is compiled as part of the core.",
-        head: &["all", "dependencies", "the core", "funk's other crates", "the program"],
+Processor time of `cargo build --release` in an empty build folder, and the size of the program. Openraft is generic, so most \
+of it is compiled as part of the core. *The floor* is the same build without any optimisation of funk's own crates.",
+        head: &["all", "dependencies", "the core", "funk's other crates", "the floor", "the program"],
         rows: vec![row],
     });
     Ok(())

@@ -36,9 +36,9 @@ a disk unless a row says so.
   application.
 - *The sidecar* is the program `funk`, under load from wrk. Behind it, and behind its rivals, is an nginx that responds with 100 bytes.
   Each nginx is one process with persistent connections, and does not encrypt.
-- The sidecar has two pairs of floors, which add the same headers and have as many threads. *Hyper alone* and *hyper and QUIC alone*
-  only pass requests on. *Hyper and a guard* and *hyper and a call* add what strict ownership takes: timeouts, a pool of connections,
-  and a guard here or a call that carries the request to the owner. None of them parses a key, checks a request or can
+- The sidecar has two pairs of floors, with the same server, client, added headers and threads. *Hyper alone* and *hyper and QUIC
+  alone* only pass requests on. *Hyper and a guard* and *hyper and a call* add what strict ownership takes: timeouts, a pool of
+  connections, and a guard here or a call that carries the request to the owner. None of them parses a key, checks a request or can
   retry it.
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at

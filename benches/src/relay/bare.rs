@@ -8,9 +8,10 @@ use funk::ids::PeerAddr;
 use funk::transport::{Incoming, Transport};
 use funk_quic::QuicTransport;
 use http::Request;
+use http_body_util::Full;
 use hyper::body::Incoming as Body;
 use hyper_util::rt::TokioIo;
-use tokio::io::{copy_bidirectional, join};
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional, join};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
@@ -59,24 +60,26 @@ async fn serve(
     transport: Arc<QuicTransport>,
 ) -> Result<(), Failure> {
     client.set_nodelay(true)?;
-    let upstream = match via {
-        None => Upstream::new(connect(upstream).await?).await?,
-        Some(addr) => {
-            let (_, stream) = transport
-                .open_stream_for_call(&PeerAddr { node: None, addr })
-                .await?;
-            Upstream::new(join(stream.recv, stream.send)).await?
-        }
+    let Some(addr) = via else {
+        return relay(client, connect(upstream).await?).await;
     };
-    let upstream = &Mutex::new(upstream);
+    let peer = PeerAddr { node: None, addr };
+    let (_, stream) = transport.open_stream_for_call(&peer).await?;
+    relay(client, join(stream.recv, stream.send)).await
+}
+
+async fn relay(
+    client: TcpStream,
+    upstream: impl AsyncRead + AsyncWrite + Unpin,
+) -> Result<(), Failure> {
+    let upstream = &Mutex::new(Upstream::new(upstream));
     let forward = move |mut request: Request<Body>| async move {
         add(request.headers_mut(), &FROM_ORIGIN);
         add(request.headers_mut(), &TO_PROGRAM);
         let sent = upstream.lock().await.send(request.map(drop)).await;
         let mut response = sent.map_err(io::Error::other)?;
-        response.headers_mut().remove("connection");
         add(response.headers_mut(), &TO_CLIENT);
-        io::Result::Ok(response)
+        io::Result::Ok(response.map(Full::new))
     };
     let server = hyper::server::conn::http1::Builder::new();
     let connection =

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use funk::extension::Worked;
 use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest};
 use funk_config::Config;
-use http::header::CONNECTION;
 use http::{HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
@@ -40,11 +39,11 @@ pub(crate) struct GuardedRelay {
 #[derive(Clone)]
 struct Program {
     addr: SocketAddr,
-    idle: Arc<Mutex<Vec<Upstream>>>,
+    idle: Arc<Mutex<Vec<Upstream<TcpStream>>>>,
 }
 
 impl Program {
-    fn idle(&self) -> MutexGuard<'_, Vec<Upstream>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<Upstream<TcpStream>>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -53,13 +52,11 @@ impl Program {
         let idle = self.idle().pop();
         let mut upstream = match idle {
             Some(upstream) => upstream,
-            None => Upstream::new(connect(self.addr).await?).await?,
+            None => Upstream::new(connect(self.addr).await?),
         };
-        let (mut head, body) = upstream.send(request).await?.into_parts();
-        let body = body.collect().await?.to_bytes();
+        let response = upstream.send(request).await?;
         self.idle().push(upstream);
-        head.headers.remove(CONNECTION);
-        Ok(Response::from_parts(head, body))
+        Ok(response)
     }
 
     /// Returns the response and the owner that has sent it.

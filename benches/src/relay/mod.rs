@@ -4,27 +4,20 @@ mod bare;
 mod guarded;
 mod message;
 
-use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::{Arc, LazyLock};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::LazyLock;
 
 pub(crate) use bare::Relay;
-use bytes::Bytes;
-use funk::transport::BoxFuture;
-use futures_util::FutureExt;
-use futures_util::task::AtomicWaker;
+use bytes::{Bytes, BytesMut};
+use funk_http::http1::{Decoder, Encoder};
 pub(crate) use guarded::GuardedRelay;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
-use http_body_util::Empty;
-use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::Failure;
+
+const READ_BYTES: usize = 4 << 10;
 
 /// What `funk proxy` adds where a request enters the cluster.
 static FROM_ORIGIN: LazyLock<HeaderMap> = LazyLock::new(|| {
@@ -73,51 +66,38 @@ async fn connect(addr: SocketAddr) -> Result<TcpStream, Failure> {
     Ok(stream)
 }
 
-/// Avoids needless wake-ups, as in `funk proxy`.
-#[derive(Default)]
-struct User(AtomicWaker);
-
-impl Wake for User {
-    fn wake(self: Arc<Self>) {
-        self.0.wake();
-    }
+/// A connection to the program, with the framing of `funk proxy`. The request that uses it polls it.
+struct Upstream<S> {
+    stream: S,
+    encoder: Encoder,
+    decoder: Decoder,
+    input: BytesMut,
 }
 
-/// A connection to the program, which the request that uses it polls.
-struct Upstream {
-    sender: SendRequest<Empty<Bytes>>,
-    driver: BoxFuture<'static, ()>,
-    user: Arc<User>,
-}
-
-impl Upstream {
-    async fn new(
-        io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    ) -> Result<Self, Failure> {
-        let (sender, driver) = handshake(TokioIo::new(io)).await?;
-        let (driver, user) = (driver.map(drop).boxed(), Arc::default());
-        Ok(Self {
-            sender,
-            driver,
-            user,
-        })
+impl<S: AsyncRead + AsyncWrite + Unpin> Upstream<S> {
+    fn new(stream: S) -> Self {
+        Self {
+            stream,
+            encoder: Encoder::default(),
+            decoder: Decoder::default(),
+            input: BytesMut::with_capacity(READ_BYTES),
+        }
     }
 
-    /// The response is small, so its body arrives with its head.
-    async fn send(&mut self, request: Request<()>) -> Result<Response<Incoming>, Failure> {
-        let mut response = pin!(self.sender.send_request(request.map(|()| Empty::new())));
-        let waker = Waker::from(self.user.clone());
-        let response = poll_fn(|cx| {
-            self.user.0.register(cx.waker());
-            match self.driver.poll_unpin(&mut Context::from_waker(&waker)) {
-                Poll::Ready(()) => Poll::Ready(Err("the program has closed the connection".into())),
-                Poll::Pending => response
-                    .poll_unpin(&mut Context::from_waker(Waker::noop()))
-                    .map_err(Failure::from),
+    /// The response is small, so it arrives in one piece.
+    async fn send(&mut self, request: Request<()>) -> Result<Response<Bytes>, Failure> {
+        self.encoder.begin(&request.into_parts().0, Some(0), "");
+        let head = self.encoder.output().first_mut().first_mut();
+        self.stream.write_all_buf(head).await?;
+        self.input.reserve(READ_BYTES);
+        self.stream.read_buf(&mut self.input).await?;
+        let head = self.decoder.head(&mut self.input, false)?;
+        let body = self.decoder.frame(&mut self.input)?;
+        match (head, body.and_then(|frame| frame.into_data().ok())) {
+            (Some(head), Some(body)) if self.decoder.is_complete() => {
+                Ok(head.response.map(|()| body))
             }
-        });
-        let response = response.await;
-        self.user.0.take();
-        response
+            _ => Err("the program's response is incomplete".into()),
+        }
     }
 }
