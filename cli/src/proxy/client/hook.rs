@@ -225,7 +225,9 @@ impl HookConnection {
             Sender::Http1(connection) => {
                 connection.check().await?;
                 let (head, body) = request.into_parts();
-                let response = connection.send(&self.client, &head, body).await?;
+                let response = connection
+                    .send(self.client.authority(), &head, body)
+                    .await?;
                 read(response.map(|()| &mut **connection), max_kept).await
             }
             Sender::Http2(sender, _) => {

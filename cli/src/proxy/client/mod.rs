@@ -141,6 +141,11 @@ impl Client {
         address.socket.is_none().then(|| address.authority.host())
     }
 
+    /// The `Host` of requests that name none.
+    fn authority(&self) -> &str {
+        self.dialer.address.authority.as_str()
+    }
+
     /// A connection for a probe, from the reserve of open files.
     pub(super) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         in_time(self.dialer.dial(self.protocol, None)).await

@@ -74,6 +74,10 @@ fn respond(stream: &mut TcpStream, path: &str, request: &str) -> io::Result<()> 
             write(format!("{OK}\r\n"))?;
             io::copy(&mut io::repeat(0), stream)?;
         }
+        "greeting" => {
+            let upgrade = "Upgrade: chat\r\nConnection: upgrade";
+            return write(format!("HTTP/1.1 101 Go\r\n{upgrade}\r\n\r\nhello"));
+        }
         "socket" => {
             write("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n".to_owned())?;
             io::copy(&mut stream.try_clone()?, stream)?;
@@ -110,6 +114,7 @@ fn messages_are_translated_as_a_gateway_must() {
     unusual_targets_pass_or_are_rejected(&proxy);
     interim_responses_precede_their_own_final_response(&proxy);
     large_heads_pass(&proxy);
+    bytes_right_behind_a_101_reach_the_client(&proxy);
     responses_are_repaired_or_rejected(&proxy);
     run(http2_requests_become_http1(&proxy));
     websockets_over_http2_are_not_offered(&proxy);
@@ -210,6 +215,12 @@ fn large_heads_pass(proxy: &Single) {
         &with(format!("x-a: {}\r\n", "a".repeat(1 << 20))),
         &["HTTP/1.1 431"],
     );
+}
+
+fn bytes_right_behind_a_101_reach_the_client(proxy: &Single) {
+    let offer = "Host: a\r\nUpgrade: chat\r\nConnection: upgrade";
+    let mut client = proxy.send(&format!("GET /k/a/greeting HTTP/1.1\r\n{offer}\r\n\r\n"));
+    assert_has(&read_through(&mut client, "hello"), &["HTTP/1.1 101"]);
 }
 
 fn responses_are_repaired_or_rejected(proxy: &Single) {

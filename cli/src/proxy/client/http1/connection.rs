@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 
 use super::upload::{Outcome, Upload};
-use crate::proxy::client::{Client, SendError};
+use crate::proxy::client::SendError;
 use crate::proxy::files::FilePermit;
 use crate::proxy::transport::Stream;
 
@@ -89,15 +89,14 @@ impl Connection {
         }
     }
 
-    /// Sends a request, and returns the head of its final response.
+    /// Sends a request, and returns the head of its final response. `host` is for a request that names none.
     pub(in crate::proxy::client) async fn send(
         &mut self,
-        client: &Client,
+        host: &str,
         request: &Parts,
         body: Body,
     ) -> Result<Response<()>, SendError> {
         self.stays_open = false;
-        let host = client.dialer.address.authority.as_str();
         self.upload.begin(request, body, host);
         let head = poll_fn(|cx| self.poll_head(request, cx)).await?;
         (self.stays_open, self.keep_alive) = (head.stays_open, head.keep_alive);

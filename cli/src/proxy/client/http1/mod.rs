@@ -4,6 +4,8 @@
 //! together with its head, and a cancelled request closes its connection at once.
 
 mod connection;
+#[cfg(test)]
+mod tests;
 mod upload;
 
 use std::pin::Pin;
@@ -84,7 +86,7 @@ impl Pool {
             Some(connection) => connection,
             None => Box::pin(connect(client)).await?,
         };
-        let mut response = connection.send(client, head, body).await?;
+        let mut response = connection.send(client.authority(), head, body).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !head.headers.contains_key(UPGRADE) {
                 let reason = "it switched protocols without an offer";
