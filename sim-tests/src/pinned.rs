@@ -197,13 +197,13 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        338,
+        161,
         "pings of another cluster",
         "nodes are pinged by the leader of a cluster that is not theirs, again and again",
     ),
     pin(
         Simulator::Engines,
-        204,
+        160,
         "void entries",
         "dozens of entries of deposed leaders are void (P2)",
     ),
@@ -215,13 +215,13 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        520,
+        316,
         "hand-overs interrupted before the first ack",
         "the shortest phase of a hand-over, interrupted nine times",
     ),
     pin(
         Simulator::Engines,
-        277,
+        45,
         "provisional logs abandoned",
         "a founder gives up a cluster that came to nothing, for one whose terms begin anew (B3)",
     ),
@@ -263,15 +263,9 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        731_000_928,
+        1_387,
         "founders that left before their election",
         "the founder waited for a dismissal, and the restarted candidates waited for the founder",
-    ),
-    pin(
-        Simulator::Engines,
-        513_657_154,
-        "logs with an opened term abandoned",
-        "an elected founder crashed before it replicated, its voters changed their stores, and no leader was ever elected (B3)",
     ),
 ];
 

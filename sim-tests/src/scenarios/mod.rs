@@ -83,6 +83,7 @@ pub const ALL: &[Scenario] = &[
     simultaneous_start::THREE,
     simultaneous_start::FIVE,
     simultaneous_start::NINE,
+    simultaneous_start::INTERRUPTED,
     minority_restart::SCENARIO,
     all_restart::SCENARIO,
     older_copy::VOTER,

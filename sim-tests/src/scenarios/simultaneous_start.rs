@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use funk_sim::Disk;
+
 use super::Scenario;
-use super::stage::{coarse, ms};
+use super::stage::{coarse, exact, leader, ms};
 use crate::stack::{Failure, Outcome, Plan, World};
 
 /// Three at once.
@@ -30,6 +32,43 @@ pub(super) const NINE: Scenario = Scenario {
     plan: |seed| plan(seed, 9),
     play,
 };
+
+/// Rule B3.
+pub(super) const INTERRUPTED: Scenario = Scenario {
+    name: "start-interrupted",
+    about: "the other voters crash before the first leader's entries reach them: its log gives way, and a cluster forms",
+    plan: |seed| Plan {
+        bootstrap_expect: 3,
+        forms_in_peace: false,
+        ..exact(seed, 3)
+    },
+    play: interrupt,
+};
+
+/// With an odd seed the leader crashes too, and finds its log on the disk.
+fn interrupt(world: &mut World) -> Result<Outcome, Failure> {
+    world.await_that(Duration::from_secs(10), "an election", |world| {
+        world.leader().is_some()
+    })?;
+    let founder = leader(world)?;
+    let mut down: Vec<usize> = (0..3).filter(|&at| at != founder).collect();
+    for &at in &down {
+        world.crash(at);
+    }
+    world.run_for(ms(50))?;
+    if world.plan.seed % 2 == 1 {
+        world.crash(founder);
+        down.push(founder);
+        world.run_for(ms(50))?;
+    }
+    for at in down {
+        world.restart(at, Disk::Kept);
+    }
+    world.await_well(Duration::from_secs(10))?;
+    let abandoned = world.count("logs with an opened term abandoned");
+    world.require(abandoned == 1, || format!("{abandoned} logs gave way"))?;
+    world.conclude()
+}
 
 /// All expect three, or all expect all, by the seed.
 fn plan(seed: u64, nodes: usize) -> Plan {

@@ -22,6 +22,12 @@ pub(super) struct Promised {
     pub(super) asks: Backoff,
 }
 
+impl Promised {
+    pub(super) fn voters(&self) -> &[RaftId] {
+        &self.members[..self.voters]
+    }
+}
+
 impl Bootstrap {
     pub(super) fn handle_invite(&mut self, from: &Peer, invite: Invite) {
         if !self.is_well_formed(from, &invite) {
@@ -131,7 +137,7 @@ impl Bootstrap {
         let Some(promised) = self.promised.as_ref().filter(|_| self.log.is_none()) else {
             return;
         };
-        if self.is_without_quorum(promised.members[..promised.voters].iter()) {
+        if self.is_without_quorum(promised.voters().iter()) {
             self.counters.add("bootstrap promises lapsed");
             self.promised = None;
             return;

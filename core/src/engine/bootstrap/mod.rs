@@ -162,8 +162,8 @@ pub enum BootstrapOutput {
 struct Log {
     cluster: ClusterId,
     is_provisional: bool,
-    /// It came from a leader, to a member of the set.
-    was_invited: bool,
+    /// Whether it is provisional, and the voters that are present with their stores are no quorum.
+    is_stalled: bool,
 }
 
 /// One node's part in forming a cluster. See the [module](self).
@@ -251,8 +251,12 @@ impl Bootstrap {
 
     /// Takes the voters of a provisional log from raft, and abandons the log if a quorum of them is fenced.
     pub fn update_own_voters(&mut self, voters: &BTreeSet<RaftId>) {
-        let is_provisional = self.log.is_some_and(|log| log.is_provisional);
-        if is_provisional && !self.abandoning && self.is_without_quorum(voters.iter()) {
+        let Some(log) = self.log.filter(|log| log.is_provisional) else {
+            return;
+        };
+        let is_stalled = self.is_stalled(voters.iter());
+        self.log = Some(Log { is_stalled, ..log });
+        if !self.abandoning && self.is_without_quorum(voters.iter()) {
             self.abandoning = true;
             self.counters.add("provisional logs without a quorum");
             self.outputs.push_back(BootstrapOutput::Abandon);
@@ -333,12 +337,12 @@ impl Bootstrap {
 
     /// This node's log has been initialised, so it is no longer a candidate.
     pub fn handle_initialised(&mut self, cluster: ClusterId, is_provisional: bool) {
-        let was_invited = self.promised.take().is_some();
         self.log = Some(Log {
             cluster,
             is_provisional,
-            was_invited: was_invited || self.log.is_some_and(|log| log.was_invited),
+            is_stalled: false,
         });
+        self.promised = None;
         self.own
             .take_if(|own| own.cluster != cluster || !is_provisional);
         self.fencing = false;
@@ -468,15 +472,26 @@ impl Bootstrap {
         voters.filter(lives).count() < quorum
     }
 
-    /// Whether this node is bound to a set that may never become a cluster. Other candidates should not wait for it.
+    /// Whether the voters that are present with their stores are no quorum.
+    fn is_stalled<'a>(&self, voters: impl ExactSizeIterator<Item = &'a RaftId>) -> bool {
+        let (quorum, me) = (voters.len() / 2 + 1, self.raft_id());
+        let is_present = |id: &&RaftId| {
+            let view = self.view.get(&id.node);
+            **id == me || view.is_some_and(|view| view.is_present && view.store == id.store)
+        };
+        voters.filter(is_present).count() < quorum
+    }
+
+    /// Whether this node is bound to a set whose outcome depends on absent nodes. Other candidates should not wait for it then.
+    ///
+    /// With a quorum present the set soon either becomes a cluster or is fenced. The others must wait for that: one of them may be
+    /// a member that has forgotten its promise, and could help to form a second cluster.
     fn is_held(&self) -> bool {
-        // The first commit usually follows at once, and the others must not form a second cluster meanwhile.
-        let is_doubtful = |log: Log| log.is_provisional && !log.was_invited && self.heard.is_none();
-        self.log.is_some_and(is_doubtful)
-            || self
-                .promised
-                .as_ref()
-                .is_some_and(|promised| self.is_gone(promised))
+        let is_stalled = |promised: &Promised| {
+            self.is_gone(promised) && self.is_stalled(promised.voters().iter())
+        };
+        (self.heard.is_none() && self.log.is_some_and(|log| log.is_stalled))
+            || self.promised.as_ref().is_some_and(is_stalled)
     }
 
     fn drive_notice(&mut self) {
