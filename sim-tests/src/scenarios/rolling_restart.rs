@@ -51,6 +51,9 @@ fn play(world: &mut World, leave: bool) -> Result<Outcome, Failure> {
             world.expect("M5", world.owns(at) == 0, || {
                 format!("n{} left with {} shards", at + 1, world.owns(at))
             })?;
+            // A restart of the host discards its packets in flight. Those that close its connections must arrive, as they do when
+            // only a process exits.
+            world.run_for(ms(3))?;
             world.start(at);
         } else {
             world.crash(at);

@@ -54,6 +54,15 @@ fn c7_calls_to_nodes_that_leave_are_not_ambiguous() {
     storm.run(20, Transport::Tcp).unwrap();
 }
 
+/// In these seeds a client has a spare connection to a node that has left, and would use it after the restart.
+#[test]
+fn a_client_learns_that_a_node_has_closed_its_connections() {
+    let restart = scenarios::find("rolling-restart").unwrap();
+    for seed in [7, 9, 10] {
+        restart.run(seed, Transport::Tcp).unwrap();
+    }
+}
+
 /// `sim run --scenario rollouts` plays more seeds.
 #[test]
 fn rollouts_transfer_state_and_meet_bad_hooks() {

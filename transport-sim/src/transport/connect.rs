@@ -57,11 +57,14 @@ impl Inner {
         connection.send_frame(&answer).await.ok()?;
         loop {
             let closing = self.lock().running.as_ref()?.closing.clone();
+            // `close` must wait until this connection is dropped, or the peer keeps it as a spare and loses its next request.
+            let farewell = self.lock().running.as_ref()?.farewell.clone();
             let first = tokio::select! {
                 biased;
                 () = closing.notified() => return None,
                 first = connection.first() => first?,
             };
+            drop(farewell);
             let incoming = self.lock().running.as_ref()?.incoming.clone();
             let (stream, carrier) = self.open(&peer).ok()?;
             let from = peer.clone();
