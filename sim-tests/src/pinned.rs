@@ -101,7 +101,7 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         TCP,
-        47,
+        7,
         "guarded writes rejected by token",
         "owners write after their lease has expired, and only the token stops them (I3)",
     ),
@@ -217,7 +217,7 @@ pub const PINNED: &[Pin] = &[
         Simulator::Engines,
         316,
         "hand-overs interrupted before the first ack",
-        "the shortest phase of a hand-over, interrupted nine times",
+        "the shortest phase of a hand-over, interrupted seven times",
     ),
     pin(
         Simulator::Engines,
