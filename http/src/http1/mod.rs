@@ -1,7 +1,7 @@
 //! The framing of HTTP/1.1 as a client needs it (RFC 9112), without I/O. `funk proxy` talks to its program with it.
 //!
 //! Hyper's client passes each request and each frame through channels, and consumes the request, which must then be copied in case
-//! of a retry. That was a third of the proxy's work for a small request. The syntax of heads and chunk sizes is left to httparse.
+//! of a retry. With it the proxy is a tenth slower. The syntax of heads and chunk sizes is left to httparse.
 //!
 //! Hidden: it may change in any release.
 
