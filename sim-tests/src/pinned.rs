@@ -227,6 +227,12 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
+        4_031,
+        "empty logs of another cluster abandoned",
+        "a node follows the leader of a cluster that gives way, gets no entry, and must join the next cluster (B3)",
+    ),
+    pin(
+        Simulator::Engines,
         690,
         "bootstrap members fenced",
         "a founder hears from a leader and crashes before it has any entry: that was no cluster yet",

@@ -268,6 +268,10 @@ impl Engine {
 
     pub(super) fn handle_store_replaced(&mut self, store: StoreId) {
         self.config.store = store;
+        if self.log.is_none() && !self.abandoning {
+            // The store had followed a leader of another cluster than the accepted one, so its term does not count (rule B3).
+            self.term_cluster = None;
+        }
         self.log = None;
         self.cluster = None;
         self.abandoning = false;

@@ -9,8 +9,8 @@ use crate::types::ids::ClusterId;
 
 /// One per raft member. Clones share it.
 ///
-/// While the log is empty, the engine chooses the cluster and may change it. The first message that may add an entry to the log
-/// fixes the cluster for the life of the store.
+/// The engine chooses the cluster, and may change it until a leader is followed. The first message that may add an entry to the log
+/// also writes the cluster to the store.
 #[derive(Clone)]
 pub(super) struct AcceptedCluster {
     accepted: Arc<Mutex<Accepted>>,
@@ -21,6 +21,8 @@ pub(super) struct AcceptedCluster {
 struct Accepted {
     cluster: Option<ClusterId>,
     fixed: bool,
+    /// The vote names a leader of this cluster. Not stored: a node that restarts with an empty log takes a new store.
+    is_followed: bool,
 }
 
 impl AcceptedCluster {
@@ -29,6 +31,7 @@ impl AcceptedCluster {
         let accepted = Accepted {
             cluster: origin.map(|origin| origin.cluster),
             fixed: origin.is_some(),
+            is_followed: false,
         };
         Self {
             accepted: Arc::new(Mutex::new(accepted)),
@@ -44,14 +47,22 @@ impl AcceptedCluster {
         self.accepted().cluster
     }
 
-    /// Accepts messages from `cluster` only. Returns `false` if the log already belongs to another cluster.
+    /// Accepts messages from `cluster` only. Returns `false` if the store already belongs to another cluster.
     pub(super) fn accept(&self, cluster: ClusterId) -> bool {
         let mut accepted = self.accepted();
-        if accepted.fixed {
+        if accepted.fixed || accepted.is_followed {
             return accepted.cluster == Some(cluster);
         }
         accepted.cluster = Some(cluster);
         true
+    }
+
+    /// Notes that a leader of `cluster` is about to be followed. Returns `false` if that is not the accepted cluster.
+    pub(super) fn follow(&self, cluster: ClusterId) -> bool {
+        let mut accepted = self.accepted();
+        let is_accepted = accepted.cluster == Some(cluster);
+        accepted.is_followed |= is_accepted;
+        is_accepted
     }
 
     /// Binds the log to `cluster` before it gets entries. Returns `false` if that is not the accepted cluster.

@@ -440,11 +440,9 @@ impl RaftHandle {
         });
     }
 
-    /// Accepts messages from this cluster only. Has no effect once the log holds entries.
-    pub(crate) fn accept(&self, cluster: ClusterId) {
-        if !self.0.accepted.accept(cluster) {
-            tracing::warn!(%cluster, "the log belongs to another cluster");
-        }
+    /// Accepts messages from this cluster only. Returns `false`, without effect, if the store belongs to another cluster.
+    pub(crate) fn accept(&self, cluster: ClusterId) -> bool {
+        self.0.accepted.accept(cluster)
     }
 
     /// Changes the membership, by one joint change if voters change. Reports the result as [`Input::MembersChanged`].

@@ -93,6 +93,9 @@ impl LocalMember {
             }
             Call::Append(append) => {
                 check_append(&append)?;
+                if !self.accepted.follow(request.cluster) {
+                    return Err(Rejection::OtherCluster);
+                }
                 if !append.entries.is_empty() {
                     if self.application.unapplied() > self.bounds.unapplied {
                         return Err(Rejection::Busy);

@@ -283,6 +283,10 @@ mutants! {
     ElectedFounderKeepsLog = "elected-founder-keeps-log",
     /// A log with entries of the application or with maps counts as provisional until they are known to be committed (rule B3).
     AnyLogIsProvisional = "any-log-is-provisional",
+    /// A node with an empty log keeps its store for another cluster than the one whose leader it has followed (rule B3).
+    FollowerKeepsEmptyLog = "follower-keeps-empty-log",
+    /// The members of a set ask not to be waited for although a quorum of it is present (rule B3).
+    PresentSetNotAwaited = "present-set-not-awaited",
 }
 
 /// Whether this fault is switched on: never, in this build.

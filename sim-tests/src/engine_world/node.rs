@@ -1,10 +1,10 @@
 //! A node between its engine, its raft and the network.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use funk::engine::replicated::Change;
 use funk::engine::{Engine, EngineConfig, Leadership, Output, RaftMembers};
-use funk::ids::{ClusterName, StoreId, Term};
+use funk::ids::{ClusterId, ClusterName, StoreId, Term};
 use funk::log_message::LogMessage;
 use funk::settings::Settings;
 use rand_chacha::ChaCha8Rng;
@@ -448,7 +448,12 @@ impl World {
                 version,
             } => self.pull_tags(at, &from, instance, version),
             Output::Initialise { cluster, members } => {
-                let members = members.keys().filter_map(|id| self.rid_of(id)).collect();
+                let members: BTreeSet<_> =
+                    members.keys().filter_map(|id| self.rid_of(id)).collect();
+                if !members.contains(&self.nodes[at].rid) {
+                    // The store was replaced when the cluster was accepted.
+                    return;
+                }
                 trace!(
                     self,
                     "n{at} initialises the log of cluster {cluster} with {members:?}"
@@ -457,11 +462,7 @@ impl World {
                     process.raft.initialise(clock, cluster, members);
                 }
             }
-            Output::Accept(cluster) => {
-                if let Some(process) = self.process(at) {
-                    process.accepts = Some(cluster);
-                }
-            }
+            Output::Accept(cluster) => self.accept(at, cluster),
             Output::AbandonLog => self.abandon_log(at),
             Output::Propose { term, message } => self.propose(at, term, message),
             Output::ChangeMembers(change) => {
@@ -608,6 +609,19 @@ impl World {
         }
         if let Some(map) = committing.filter(|_| taken) {
             self.hand_over_deciding(map);
+        }
+    }
+
+    /// As in the driver, an empty log gives way if it has followed a leader of another cluster (rule B3).
+    fn accept(&mut self, at: usize, cluster: ClusterId) {
+        let Some(process) = self.process(at) else {
+            return;
+        };
+        process.accepts = Some(cluster);
+        let store = process.raft.store();
+        if store.log.is_empty() && store.cluster.is_some_and(|followed| followed != cluster) {
+            self.tally.add("empty logs of another cluster abandoned");
+            self.abandon_log(at);
         }
     }
 

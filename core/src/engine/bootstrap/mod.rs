@@ -479,7 +479,7 @@ impl Bootstrap {
             let view = self.view.get(&id.node);
             **id == me || view.is_some_and(|view| view.is_present && view.store == id.store)
         };
-        voters.filter(is_present).count() < quorum
+        voters.filter(is_present).count() < quorum || mutated(Mutant::PresentSetNotAwaited)
     }
 
     /// Whether this node is bound to a set whose outcome depends on absent nodes. Other candidates should not wait for it then.

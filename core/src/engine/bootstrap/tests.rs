@@ -376,6 +376,27 @@ fn a_promise_ends_when_a_member_was_never_asked() {
 }
 
 #[test]
+fn b3_a_set_is_awaited_while_a_quorum_of_it_is_present() {
+    let asks_not_to_wait = |absent: &[u16]| {
+        let invite = BootstrapMessage::Invite(invites(&mut machine(1)).remove(0));
+        let mut two = machine(2);
+        two.handle_message(NOW, &peer(&view(1, 1)), invite);
+        let views = (1..=4).map(|n| CandidateView {
+            is_present: !absent.contains(&n),
+            ..view(n, 1)
+        });
+        let views = views.map(|view| (view.instance.node.clone(), view));
+        two.update(NOW, &views.collect(), None);
+        let busy = BootstrapMessage::Busy;
+        let is_busy =
+            |output| matches!(output, BootstrapOutput::Send { message, .. } if message == busy);
+        outputs(&mut two).into_iter().any(is_busy)
+    };
+    assert!(!asks_not_to_wait(&[1]));
+    assert!(asks_not_to_wait(&[1, 3]));
+}
+
+#[test]
 fn a_smaller_candidate_in_sight_is_waited_for() {
     let mut invite = invites(&mut machine(1)).remove(1);
     let mut three = machine(3);

@@ -63,7 +63,7 @@ struct Driver {
     has_left: bool,
     /// The deadline of the shutdown.
     leave_deadline: Option<Time>,
-    /// The engine has asked to restart with an empty log.
+    /// Raft is to restart with a new, empty store.
     abandons_log: bool,
     /// The node stops because a newer incarnation of it has appeared.
     is_superseded: bool,

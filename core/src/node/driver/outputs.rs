@@ -7,6 +7,7 @@ use crate::engine::{Input, Output};
 use crate::node::routing::{Handles, ServingTable};
 use crate::node::rpc::pull_tags;
 use crate::node::{Node, moves};
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::events::Event;
 use crate::wire::encode_datagram;
 
@@ -41,8 +42,13 @@ impl Driver {
                 }
             }
             Output::Accept(cluster) => {
-                if let Some(raft) = &self.raft {
-                    raft.handle.accept(cluster);
+                // Rule B3: an empty log gives way if it has followed a leader of another cluster.
+                if let Some(raft) = &self.raft
+                    && !raft.handle.accept(cluster)
+                    && !mutated(Mutant::FollowerKeepsEmptyLog)
+                {
+                    tracing::info!(%cluster, "the store belongs to another cluster");
+                    self.abandons_log = true;
                 }
             }
             Output::AbandonLog => self.abandons_log = true,

@@ -19,6 +19,7 @@ use crate::types::state::ReplicatedState;
 
 mod durable;
 mod forgotten;
+mod giving_way;
 mod golden;
 mod guards;
 mod heartbeats;
