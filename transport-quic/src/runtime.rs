@@ -6,14 +6,17 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
-use std::time::Instant;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use funk::runtime::Environment;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
 use tokio::task::AbortHandle;
 
 use crate::batching::Writes;
+
+/// A timer that is postponed by less than this keeps its sleep. Quinn postpones it for every packet.
+const BRIEF_POSTPONEMENT: Duration = Duration::from_millis(100);
 
 /// The tasks of one transport. Cheap to clone; clones are the same set.
 #[derive(Clone)]
@@ -131,6 +134,8 @@ impl Runtime for Tasks {
         Box::pin(Timer {
             environment: self.environment.clone(),
             sleep: Box::pin(funk::runtime::Timer::new(self.environment.sleep(span))),
+            wakes_at: Some(at),
+            due: at,
         })
     }
 
@@ -150,6 +155,19 @@ impl Runtime for Tasks {
 struct Timer {
     environment: Environment,
     sleep: Pin<Box<funk::runtime::Timer>>,
+    /// When `sleep` ends. Never after `due`. `None` once it has ended.
+    wakes_at: Option<Instant>,
+    due: Instant,
+}
+
+impl Timer {
+    fn sleep_until_due(&mut self) {
+        let span = self
+            .due
+            .saturating_duration_since(self.environment.instant());
+        self.sleep.as_mut().reset(&self.environment, span);
+        self.wakes_at = Some(self.due);
+    }
 }
 
 impl fmt::Debug for Timer {
@@ -160,35 +178,58 @@ impl fmt::Debug for Timer {
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        let span = at.saturating_duration_since(self.environment.instant());
-        let this = &mut *self;
-        this.sleep.as_mut().reset(&this.environment, span);
+        self.due = at;
+        let is_brief = |wakes_at| (wakes_at..wakes_at + BRIEF_POSTPONEMENT).contains(&at);
+        if !self.wakes_at.is_some_and(is_brief) {
+            self.sleep_until_due();
+        }
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        Future::poll(self.sleep.as_mut(), cx)
+        loop {
+            ready!(Future::poll(self.sleep.as_mut(), cx));
+            if self.wakes_at.take().is_none_or(|ended| ended == self.due) {
+                return Poll::Ready(());
+            }
+            self.sleep_until_due();
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn timers_follow_the_clock_of_the_node() {
         let environment = Environment::simulated(1, 2.0, Duration::ZERO);
         let tasks = Tasks::new(environment.clone());
-        let start = environment.monotonic();
-        let mut timer = tasks.new_timer(tasks.now() + Duration::from_millis(100));
-        timer
-            .as_mut()
-            .reset(tasks.now() + Duration::from_millis(400));
+        // Brought forward, postponed briefly, and postponed for long.
+        for millis in [20, 150, 400] {
+            let (start, span) = (environment.monotonic(), Duration::from_millis(millis));
+            let mut timer = tasks.new_timer(tasks.now() + Duration::from_millis(100));
+            timer.as_mut().reset(tasks.now() + span);
+            std::future::poll_fn(|cx| timer.as_mut().poll(cx)).await;
+            let waited = environment.monotonic() - start;
+            assert!(
+                (span..span + Duration::from_millis(10)).contains(&waited),
+                "{waited:?}"
+            );
+        }
+    }
+
+    /// Quinn sets it again if the node's clock is a little behind, and would spin if it fired at once.
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn a_timer_that_has_fired_waits_if_it_is_set_to_the_same_time_again() {
+        let environment = Environment::simulated(1, 1.0, Duration::ZERO);
+        let tasks = Tasks::new(environment.clone());
+        let due = tasks.now() + Duration::from_millis(100);
+        let mut timer = tasks.new_timer(due);
         std::future::poll_fn(|cx| timer.as_mut().poll(cx)).await;
-        let waited = environment.monotonic() - start;
-        assert!(waited >= Duration::from_millis(400), "{waited:?}");
-        assert!(waited < Duration::from_millis(410), "{waited:?}");
+        environment.slept(Duration::from_millis(50));
+        timer.as_mut().reset(due);
+        std::future::poll_fn(|cx| timer.as_mut().poll(cx)).await;
+        assert!(tasks.now() >= due);
     }
 
     #[test]

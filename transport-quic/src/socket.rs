@@ -3,6 +3,7 @@
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::task::{Context, Poll};
 
@@ -19,6 +20,8 @@ pub(crate) struct Switch {
     /// Where it is bound, which tells quinn whether it is one for IPv6. Peers may reach it at another address.
     bound: SocketAddr,
     unknown_senders: Arc<UnknownSenders>,
+    /// Whether a packet was refused since the socket was last seen writable. Otherwise there is nothing to wait for.
+    is_full: AtomicBool,
 }
 
 impl Switch {
@@ -30,6 +33,7 @@ impl Switch {
             bound: socket.local_addr()?,
             socket: RwLock::new(Some(socket)),
             unknown_senders,
+            is_full: AtomicBool::new(false),
         })
     }
 
@@ -57,10 +61,11 @@ impl AsyncUdpSocket for Switch {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        match &*self.socket() {
+        let sent = match &*self.socket() {
             Some(socket) => socket.try_send(transmit),
             None => Ok(()),
-        }
+        };
+        sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))
     }
 
     fn poll_recv(
@@ -117,7 +122,8 @@ struct Poller {
 impl UdpPoller for Poller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let Some(socket) = this.switch.socket().clone() else {
+        let is_full = this.switch.is_full.load(Ordering::Relaxed);
+        let Some(socket) = is_full.then(|| this.switch.socket().clone()).flatten() else {
             this.writable = None;
             return Poll::Ready(Ok(()));
         };
@@ -126,8 +132,80 @@ impl UdpPoller for Poller {
             .get_or_insert_with(|| socket.create_io_poller());
         let ready = writable.as_mut().poll_writable(cx);
         if ready.is_ready() {
+            this.switch.is_full.store(false, Ordering::Relaxed);
             this.writable = None;
         }
         ready
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    /// A socket that accepts nothing while the flag is set.
+    #[derive(Clone, Debug, Default)]
+    struct Full(Arc<AtomicBool>);
+
+    impl UdpPoller for Full {
+        fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            match self.0.load(Ordering::Relaxed) {
+                true => Poll::Pending,
+                false => Poll::Ready(Ok(())),
+            }
+        }
+    }
+
+    impl AsyncUdpSocket for Full {
+        fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+            Box::pin(Self::clone(&self))
+        }
+
+        fn try_send(&self, _: &Transmit<'_>) -> io::Result<()> {
+            match self.0.load(Ordering::Relaxed) {
+                true => Err(io::ErrorKind::WouldBlock.into()),
+                false => Ok(()),
+            }
+        }
+
+        fn poll_recv(
+            &self,
+            _: &mut Context<'_>,
+            _: &mut [IoSliceMut<'_>],
+            _: &mut [RecvMeta],
+        ) -> Poll<io::Result<usize>> {
+            Poll::Pending
+        }
+
+        fn local_addr(&self) -> io::Result<SocketAddr> {
+            Ok(([127, 0, 0, 1], 1).into())
+        }
+    }
+
+    #[test]
+    fn a_sender_whose_packet_was_refused_waits_until_there_is_room() {
+        let socket = Full::default();
+        let switch = Switch::new(Arc::new(socket.clone()), UnknownSenders::new().0);
+        let switch = Arc::new(switch.unwrap());
+        let transmit = Transmit {
+            destination: switch.bound,
+            ecn: None,
+            contents: b"packet",
+            segment_size: None,
+            src_ip: None,
+        };
+        let (mut poller, mut cx) = (
+            switch.clone().create_io_poller(),
+            Context::from_waker(Waker::noop()),
+        );
+        for _ in 0..2 {
+            socket.0.store(true, Ordering::Relaxed);
+            assert!(switch.try_send(&transmit).is_err());
+            assert!(poller.as_mut().poll_writable(&mut cx).is_pending());
+            socket.0.store(false, Ordering::Relaxed);
+            assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
+        }
     }
 }

@@ -79,9 +79,18 @@ impl AsyncUdpSocket for SystemSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.socket.poll_recv_ready(cx))?;
-            let receive = || self.state.recv((&self.socket).into(), buffers, meta);
+            let mut received = None;
             // An error is about one earlier packet, and must not end the endpoint.
-            if let Ok(count) = self.socket.try_io(Interest::READABLE, receive) {
+            let _ = self.socket.try_io(Interest::READABLE, || {
+                let count = self.state.recv((&self.socket).into(), buffers, meta)?;
+                received = Some(count);
+                // This clears the readiness, and saves the system call that would find the queue empty.
+                match is_alone(&meta[..count], buffers.len()) {
+                    true => Err(ErrorKind::WouldBlock.into()),
+                    false => Ok(()),
+                }
+            });
+            if let Some(count) = received {
                 return Poll::Ready(Ok(count));
             }
         }
@@ -102,6 +111,14 @@ impl AsyncUdpSocket for SystemSocket {
     fn may_fragment(&self) -> bool {
         self.state.may_fragment()
     }
+}
+
+/// Whether a single packet was all that had arrived. Linux fills as many buffers as it can. After several packets more are likely
+/// to follow, and looking again is quicker than waiting for the reactor.
+fn is_alone(received: &[RecvMeta], buffers: usize) -> bool {
+    cfg!(target_os = "linux")
+        && buffers > 1
+        && matches!(received, [only] if only.len <= only.stride)
 }
 
 type Waiting = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;

@@ -542,6 +542,13 @@ impl<F: Future> Future for Gated<F> {
     }
 }
 
+/// Boxes the future that `make` returns. `Box::pin` would build it on the stack and copy all of it, also what is not initialised yet.
+#[doc(hidden)]
+#[inline(always)]
+pub fn boxed_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::new_uninit(), make()))
+}
+
 /// The span on a clock that runs at this rate, to the nearest nanosecond. Exact for a hundred days; simulations read
 /// their clocks all the time, and the standard library's `mul_f64` takes several times as long.
 fn scaled(span: Duration, rate: f64) -> Duration {

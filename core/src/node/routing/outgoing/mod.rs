@@ -4,6 +4,7 @@
 //! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 in `docs/protocol.md`.
 
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,9 +194,11 @@ pub(crate) async fn call(
 ) -> Result<Answer, CallError> {
     let caller = Caller::node(&node.instance.node);
     let span = spans::call(&caller.name, &mut request, parent);
-    let (result, stats) = call_for(node, request, caller)
-        .instrument(span.clone())
-        .await;
+    // Pinned first, here and below: each wrapper would copy the future, which has kilobytes.
+    let (result, stats) = {
+        let call = pin!(call_for(node, request, caller));
+        call.instrument(span.clone()).await
+    };
     spans::record_outcome(&span, &result, stats);
     node.record_call(&result, &stats);
     result
@@ -219,8 +222,10 @@ pub(super) async fn call_for(
         until: now + request.deadline,
         client: None,
     };
-    let delivered = deliver(node, &delivery, &mut progress);
-    let delivered = node.environment.timeout(request.deadline, delivered).await;
+    let delivered = {
+        let delivered = pin!(deliver(node, &delivery, &mut progress));
+        node.environment.timeout(request.deadline, delivered).await
+    };
     let stats = progress.stats;
     let result = match delivered {
         Some(Delivered::Result(Err(error))) if error.is_retryable() => {
@@ -491,12 +496,16 @@ async fn call_remote(
         is_exact: true,
         is_sent: &mut progress.is_sent,
     };
-    let result = tokio::select! {
-        biased;
-        result = exchange.run(node, delivery, peer, &owner, id, message) => result,
-        reason = abandoned(node, shard, &owner, peer, delivery.request.idempotent) => Err(reason),
-        () = links::rerouted(node, name, via.as_ref(), check_after) => {
-            Err(format!("the route to {name} changed"))
+    let result = {
+        let rerouted = pin!(links::rerouted(node, name, via.as_ref(), check_after));
+        let is_idempotent = delivery.request.idempotent;
+        let abandoned = pin!(abandoned(node, shard, &owner, peer, is_idempotent));
+        let exchanged = pin!(exchange.run(node, delivery, peer, &owner, id, message));
+        tokio::select! {
+            biased;
+            result = exchanged => result,
+            reason = abandoned => Err(reason),
+            () = rerouted => Err(format!("the route to {name} changed")),
         }
     };
     match (&result, &via) {
