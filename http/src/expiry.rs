@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use funk::runtime::Environment;
 use funk::time::Time;
-use http::Request;
+use http::HeaderMap;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
@@ -35,12 +35,13 @@ impl Expiry {
     /// Starts the timer. `default` applies unless a gRPC client has set its own, and no timeout exceeds `max`.
     pub(crate) fn start(
         environment: &Environment,
-        request: &mut Request<Body>,
+        headers: &HeaderMap,
+        body: &mut Body,
         flavor: Flavor,
         default: Duration,
         max: Duration,
     ) -> Self {
-        let asked = grpc::timeout(request.headers());
+        let asked = grpc::timeout(headers);
         let timeout = match asked {
             Some(asked) if flavor == Flavor::Grpc => asked,
             Some(asked) => asked.min(default),
@@ -50,17 +51,17 @@ impl Expiry {
         let until = environment.now() + timeout;
         let renewal = if asked.is_none() && flavor == Flavor::Grpc {
             Renewal::Always
-        } else if asked.is_some() || request.body().is_end_stream() {
+        } else if asked.is_some() || body.is_end_stream() {
             Renewal::None
         } else {
             let renewed = Arc::new(Mutex::new(until));
             let (shared, environment) = (renewed.clone(), environment.clone());
-            let body = std::mem::take(request.body_mut()).map_frame(move |frame| {
+            let renewing = std::mem::take(body).map_frame(move |frame| {
                 *shared.lock().unwrap_or_else(PoisonError::into_inner) =
                     environment.now() + timeout;
                 frame
             });
-            *request.body_mut() = body.boxed_unsync();
+            *body = renewing.boxed_unsync();
             Renewal::ByUpload(renewed)
         };
         Self {

@@ -8,11 +8,13 @@ use funk::runtime::Task;
 use funk::transport::Stream;
 use funk::{Answer, CallError, Cluster, Metadata, NodeId};
 use http::header::UPGRADE;
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
+use crate::application::{Lent, take};
 use crate::body::{Body, Buffered, boxed, empty};
 use crate::exchange::Exchange;
 use crate::expiry::Expiry;
@@ -23,7 +25,6 @@ use crate::identity::CALL;
 use crate::lasting::rejection;
 use crate::layer::Shared;
 use crate::outcome::{Failure, is_grpc, sign};
-use crate::proxy::Interim;
 use crate::signal::{self, Signal};
 use crate::streams::Protocol;
 use crate::trace::trace_of;
@@ -48,15 +49,15 @@ enum Upload {
     /// Nothing: the body travels with the request.
     Nothing,
     Body(Body),
-    Request(Request<Body>),
+    Request(Box<Request<Body>>),
     /// An owner has it.
     Gone,
 }
 
 /// Whether a request asks for a protocol upgrade. HTTP/2 does not count: a client that offers it also accepts HTTP/1.
-pub(crate) fn is_upgrade(request: &Request<Body>) -> bool {
-    let protocol = request.headers().get(UPGRADE);
-    request.version() == Version::HTTP_11 && protocol.is_some_and(|protocol| protocol != "h2c")
+pub(crate) fn is_upgrade(head: &Parts) -> bool {
+    let protocol = head.headers.get(UPGRADE);
+    head.version == Version::HTTP_11 && protocol.is_some_and(|protocol| protocol != "h2c")
 }
 
 /// Whether a request that may have been executed can be sent again.
@@ -92,26 +93,30 @@ struct Reply {
 pub(crate) async fn forward(
     shared: &Shared,
     key: Bytes,
-    mut request: Request<Body>,
+    Lent {
+        head,
+        body,
+        interim,
+        ..
+    }: Lent<'_>,
     expiry: Expiry,
     was_begun: &mut bool,
 ) -> Result<Response<Body>, Failure> {
-    let has_identity = request.headers().contains_key(CALL);
+    let has_identity = head.headers.contains_key(CALL);
     let environment = shared.cluster.environment();
-    let is_idempotent = is_idempotent(request.method(), request.headers());
-    let (is_safe, is_grpc) = (request.method().is_safe(), is_grpc(request.headers()));
-    let interim = request.extensions_mut().remove::<Interim>();
+    let is_idempotent = is_idempotent(&head.method, &head.headers);
+    let (is_safe, is_grpc) = (head.method.is_safe(), is_grpc(&head.headers));
     let mut forward = Forward {
         shared,
         cluster: &shared.cluster,
         key,
-        trace: trace_of(request.headers()),
+        trace: trace_of(&head.headers),
         accepts: Accepts {
             interim: interim.is_some(),
             ..Accepts::default()
         },
         expiry,
-        exchange: shared.exchanges.begin(interim),
+        exchange: shared.exchanges.begin(interim.cloned()),
         upload: Upload::Nothing,
         tunnels: Vec::new(),
         upgraded: None,
@@ -120,20 +125,18 @@ pub(crate) async fn forward(
     let id = forward.exchange.id;
     // Buffered bodies count against the limit until their requests complete.
     let mut _permit = None;
-    let (outer, message, content) = if is_upgrade(&request) {
-        let outer = hyper::upgrade::on(&mut request);
-        let (parts, body) = request.into_parts();
+    let (outer, message, content) = if is_upgrade(head) {
         let (content, whole) = (RequestContent::Upgrade, Buffered::default());
-        let message = write_request(&parts, &whole, content, id);
-        forward.upload = Upload::Request(Request::from_parts(parts, body));
+        let message = write_request(head, &whole, content, id);
+        let mut request = Request::from_parts(take(head), body);
+        let outer = hyper::upgrade::on(&mut request);
+        forward.upload = Upload::Request(Box::new(request));
         forward.accepts.credit = true;
         (Some(outer), message, content)
     } else {
-        let (parts, body) = request.into_parts();
-        let buffered =
-            shared
-                .buffers
-                .fill(&parts.headers, body, &mut forward.expiry, is_idempotent);
+        let buffered = shared
+            .buffers
+            .fill(&head.headers, body, &mut forward.expiry, is_idempotent);
         let (buffered, permit) = buffered.await?;
         _permit = permit;
         let (whole, content) = match buffered {
@@ -143,7 +146,7 @@ pub(crate) async fn forward(
                 (Buffered::default(), RequestContent::Streamed)
             }
         };
-        (None, write_request(&parts, &whole, content, id), content)
+        (None, write_request(head, &whole, content, id), content)
     };
     forward.accepts.declining = shared.tries_next_owner && content == RequestContent::Buffered;
     let is_repeatable = is_idempotent && content == RequestContent::Buffered;
@@ -276,7 +279,7 @@ impl Forward<'_> {
                 result = &mut call => return result,
                 arrival = self.exchange.arrival() => arrival,
             };
-            self.accept(tunnel, stream).await;
+            Box::pin(self.accept(tunnel, stream)).await;
         }
     }
 
@@ -286,7 +289,7 @@ impl Forward<'_> {
         let upload = match std::mem::replace(&mut self.upload, Upload::Gone) {
             Upload::Gone => return,
             Upload::Request(request) => {
-                let response = accept_upgrade(environment.clone(), stream, request);
+                let response = accept_upgrade(environment.clone(), stream, *request);
                 self.upgraded = Some(environment.spawn(response));
                 return;
             }
@@ -326,7 +329,9 @@ impl Forward<'_> {
             }
             ResponseContent::Lost => return Err(lost("answered, but cannot reach this node")),
             ResponseContent::Streamed(tunnel) => {
-                let fetched = environment.timeout(left, self.fetch(tunnel)).await;
+                let fetched = environment
+                    .timeout(left, Box::pin(self.fetch(tunnel)))
+                    .await;
                 let body = fetched.flatten();
                 let body =
                     body.ok_or_else(|| lost("answered, but its response was interrupted"))?;

@@ -17,6 +17,13 @@ const LAYOUT: u8 = 1;
 /// Headers that the layer adds to a response: owner, shard and token.
 pub(crate) const SIGNED: usize = 3;
 
+/// The addresses of the client and of the proxies that a request has passed.
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// The scheme that the client used.
+pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+/// The host that the client named.
+pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
 /// Hop-by-hop headers, besides those that `Connection` names.
 fn is_hop(name: &HeaderName) -> bool {
     // Text is compared by its length first, which is several times as fast as comparing names.
@@ -134,7 +141,13 @@ fn fields(headers: &HeaderMap) -> Fields<'_> {
 fn headers(fields: &Fields<'_>, message: &Bytes) -> Option<HeaderMap> {
     let mut headers = HeaderMap::try_with_capacity(fields.len() + SIGNED).ok()?;
     for (name, value) in fields {
-        let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
+        // The proxy adds these to every request, and other names that are not standard are allocated.
+        let name = match *name {
+            "x-forwarded-for" => FORWARDED_FOR,
+            "x-forwarded-proto" => FORWARDED_PROTO,
+            "x-forwarded-host" => FORWARDED_HOST,
+            name => HeaderName::from_bytes(name.as_bytes()).ok()?,
+        };
         let value = HeaderValue::from_maybe_shared(message.slice_ref(value)).ok()?;
         headers.try_append(name, value).ok()?;
     }

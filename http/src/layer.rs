@@ -9,14 +9,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::extension::Worked;
+use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
 use funk::{Cluster, Metadata};
+use http::request::Parts;
 use http::{Request, Response};
+use http_body::Body as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tower::{Layer, Service};
 use tracing::Instrument;
 
-use crate::application::{Application, Erased};
+use crate::application::{Application, Erased, Lent};
 use crate::body::{Body, BoxError, Buffered, boxed, either};
 use crate::buffer::Buffers;
 use crate::exchange::Exchanges;
@@ -29,7 +32,7 @@ use crate::key::Key;
 use crate::lasting::Lasting;
 use crate::outcome::{Failure, remove_own_headers, sign};
 use crate::owner::{Owner, handle};
-use crate::proxy::{Chosen, TryNextOwner};
+use crate::proxy::{Chosen, Interim, TryNextOwner};
 use crate::running::Running;
 use crate::shard::Shard;
 use crate::streams::Streams;
@@ -144,7 +147,9 @@ where
 }
 
 impl ShardLayer {
-    fn around(&self, application: Arc<dyn Application>) -> Sharded {
+    /// Like [`layer`](Layer::layer), for an application that does not need to own the heads of its requests.
+    #[doc(hidden)]
+    pub fn around(&self, application: Arc<dyn Application>) -> Sharded {
         let environment = self.cluster.environment();
         let exchanges = Exchanges::new(environment.next_seed());
         let streams = Streams::new(&self.cluster, self.manages_streams);
@@ -197,6 +202,21 @@ impl Sharded {
     }
 }
 
+impl Sharded {
+    /// Serves a request whose key and deadline are not the layer's to choose.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn serve<'a>(
+        &'a self,
+        head: &'a mut Parts,
+        body: Body,
+        chosen: Chosen,
+    ) -> BoxFuture<'a, Response<Body>> {
+        remove_own_headers(&mut head.headers);
+        boxed_in_place(|| self.0.serve(head, body, chosen))
+    }
+}
+
 pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
     application: Arc<dyn Application>,
@@ -242,76 +262,75 @@ impl Shared {
         self: Arc<Self>,
         request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        Box::pin(async move { Ok(self.serve(request).await) })
+        boxed_in_place(|| async move {
+            let (mut head, body) = request.into_parts();
+            remove_own_headers(&mut head.headers);
+            let chosen = match self.key.try_of(&head) {
+                Ok(key) => Chosen::new(key, self.deadline, None),
+                Err(reason) => {
+                    let (flavor, failure) = (Flavor::of(&head.headers), reason.to_string());
+                    let response = Failure::Invalid(failure).response(flavor == Flavor::Grpc);
+                    return Ok(flavor.finish(response));
+                }
+            };
+            Ok(self.serve(&mut head, body, chosen).await)
+        })
     }
 
-    async fn serve(&self, mut request: Request<Body>) -> Response<Body> {
-        remove_own_headers(request.headers_mut());
-        let (mut parts, body) = request.into_parts();
-        let flavor = Flavor::of(&parts.headers);
-        let fail = |failure: Failure| failure.response(flavor == Flavor::Grpc);
-        let (key, deadline) = match parts.extensions.remove() {
-            Some(Chosen { key, deadline }) => (Ok(key), deadline),
-            None => (self.key.try_of(&parts), self.deadline),
-        };
-        let key = match key {
-            Ok(key) => key,
-            Err(reason) => return flavor.finish(fail(Failure::Invalid(reason.to_string()))),
-        };
-        let mut request = Request::from_parts(parts, body);
-
-        let identify = self.identify.as_ref().filter(|_| key.is_some());
+    async fn serve(&self, head: &mut Parts, mut body: Body, chosen: Chosen) -> Response<Body> {
+        let (flavor, interim) = (Flavor::of(&head.headers), chosen.interim.as_ref());
+        let identify = self.identify.as_ref().filter(|_| chosen.key.is_some());
         let max = if identify.is_some() {
             MAX_TIMEOUT
         } else {
             FOREVER
         };
-        let expiry = Expiry::start(
-            self.cluster.environment(),
-            &mut request,
-            flavor,
-            deadline,
-            max,
-        );
-        let answer = match key {
-            None => expiry
-                .limit(self.application.answer(request))
-                .await
-                .ok_or(Failure::Late),
+        let (environment, deadline) = (self.cluster.environment(), chosen.deadline);
+        let expiry = Expiry::start(environment, &head.headers, &mut body, flavor, deadline, max);
+        let answer = match chosen.key {
+            None => {
+                let answer = self.application.answer(Lent::new(head, body, interim));
+                expiry.limit(answer).await.ok_or(Failure::Late)
+            }
             Some(key) => {
                 let _call = identify.map(|identify| {
                     let (identity, call) = identify(&key, expiry.timeout);
-                    request.headers_mut().insert(CALL, identity);
+                    head.headers.insert(CALL, identity);
                     call
                 });
-                self.answer(key, request, expiry).await
+                self.answer(key, head, body, interim, expiry).await
             }
         };
-        flavor.finish(answer.unwrap_or_else(fail))
+        flavor.finish(answer.unwrap_or_else(|failure| failure.response(flavor == Flavor::Grpc)))
     }
 
     /// Handles the request on this node, or forwards it to the owner of its shard.
     async fn answer(
         &self,
         key: Bytes,
-        mut request: Request<Body>,
+        head: &mut Parts,
+        mut body: Body,
+        interim: Option<&Interim>,
         mut expiry: Expiry,
     ) -> Result<Response<Body>, Failure> {
         let mut was_begun = false;
-        if !is_upgrade(&request) {
+        if !is_upgrade(head) {
             // The application sees the same request, whichever node received it.
-            remove_hops(request.headers_mut());
-            request = match self.here(&key, request, &mut expiry).await? {
+            remove_hops(&mut head.headers);
+            let request = Lent::new(head, body, interim);
+            body = match self.here(&key, request, &mut expiry).await? {
                 Here::Answered(response) => return Ok(response),
-                Here::NotBegun(request) => request,
-                Here::ShardLost(request) => {
+                Here::NotBegun(body) => body,
+                Here::ShardLost(body) => {
                     was_begun = true;
-                    request
+                    body
                 }
             };
         }
+        let request = Lent::new(head, body, interim);
         // Boxed, because this future is far larger than that of a request that is handled locally.
-        let mut answer = Box::pin(forward(self, key, request, expiry, &mut was_begun)).await;
+        let mut answer =
+            boxed_in_place(|| forward(self, key, request, expiry, &mut was_begun)).await;
         if was_begun {
             answer = answer.and_then(|response| mark_repeated(response, self.identify.is_some()));
         }
@@ -326,24 +345,27 @@ impl Shared {
     async fn here(
         &self,
         key: &Bytes,
-        request: Request<Body>,
+        mut request: Lent<'_>,
         expiry: &mut Expiry,
     ) -> Result<Here, Failure> {
         let guard = || self.cluster.guard(self.cluster.shard_of(key)?);
-        let is_idempotent = is_idempotent(request.method(), request.headers());
-        let (request, kept) = if !is_idempotent && !self.tries_next_owner {
-            (request, None)
+        let is_idempotent = is_idempotent(&request.head.method, &request.head.headers);
+        let kept = if !is_idempotent && !self.tries_next_owner {
+            None
+        } else if request.body.is_end_stream() {
+            Some(Replay::default())
         } else if guard().is_some() {
             // No guard is held yet: a slow upload must not hold the shard.
-            self.keep(request, expiry, is_idempotent).await?
+            self.keep(&mut request, expiry, is_idempotent).await?
         } else {
-            return Ok(Here::NotBegun(request));
+            return Ok(Here::NotBegun(request.body));
         };
         let Some(guard) = guard() else {
-            return Ok(Here::NotBegun(request));
+            return Ok(Here::NotBegun(request.body));
         };
+        request.is_kept = kept.is_some();
         let (shard, epoch) = (guard.shard(), guard.epoch());
-        let trace = || trace_of(request.headers());
+        let trace = || trace_of(&request.head.headers);
         let span = Metadata::serve_here(self.cluster.node_id(), shard, epoch, trace);
         let mut request = Some(request);
         let timeout = if expiry.is_renewable() {
@@ -351,16 +373,13 @@ impl Shared {
         } else {
             expiry.left()
         };
-        let work = self.cluster.work(guard, timeout, |guard| {
-            let request = request.take();
-            async move {
-                let request = request.expect("it is begun once");
-                let (application, shard) = (&*self.application, Shard::new(guard, key.clone()));
-                handle(application, &self.streams, request, shard).await
-            }
-        });
         let worked = {
-            let work = pin!(work.instrument(span));
+            let begin = |guard| {
+                let request = request.take().expect("it is begun once");
+                let shard = Shard::new(guard, key.clone());
+                handle(&*self.application, &self.streams, request, shard)
+            };
+            let work = pin!(self.cluster.work(guard, timeout, begin).instrument(span));
             match expiry.is_renewable() {
                 true => expiry.limit(work).await.unwrap_or(Worked::TimeUp),
                 false => work.await,
@@ -371,7 +390,7 @@ impl Shared {
                 if self.tries_next_owner
                     && response.extensions().get::<TryNextOwner>().is_some() =>
             {
-                Ok(Here::NotBegun(kept.request.map(Body::from)))
+                Ok(Here::NotBegun(kept.body.into()))
             }
             (Worked::Done(response), _) => {
                 let mut response = response.map(either);
@@ -382,50 +401,46 @@ impl Shared {
             (Worked::Panicked, _) => Err(Failure::Broken("the handler panicked".to_owned())),
             (Worked::TimeUp, _) => Err(Failure::Late),
             (Worked::ShardLost, Some(kept)) if is_idempotent => {
-                Ok(Here::ShardLost(kept.request.map(Body::from)))
+                Ok(Here::ShardLost(kept.body.into()))
             }
             (Worked::ShardLost, _) => Err(Failure::Lost(
                 "this node lost the shard while it worked on the request".to_owned(),
             )),
-            (Worked::NotBegun, _) => request.map(Here::NotBegun).ok_or(Failure::Late),
+            (Worked::NotBegun, _) => {
+                let body = request.map(|request| request.body);
+                body.map(Here::NotBegun).ok_or(Failure::Late)
+            }
         }
     }
 
-    /// Keeps a copy of a request that may have to be sent to another owner.
+    /// Keeps a copy of a body that may have to be sent to another owner.
     async fn keep(
         &self,
-        request: Request<Body>,
+        request: &mut Lent<'_>,
         expiry: &mut Expiry,
         is_idempotent: bool,
-    ) -> Result<(Request<Body>, Option<Replay>), Failure> {
-        let (parts, body) = request.into_parts();
-        let (buffered, permit) = self
-            .buffers
-            .fill(&parts.headers, body, expiry, is_idempotent)
-            .await?;
-        let whole = match buffered {
-            Ok(whole) => whole,
-            Err(body) => return Ok((Request::from_parts(parts, body), None)),
-        };
-        let kept = Replay {
-            request: Request::from_parts(parts.clone(), whole.clone()),
-            _permit: permit,
-        };
-        Ok((Request::from_parts(parts, whole.into()), Some(kept)))
+    ) -> Result<Option<Replay>, Failure> {
+        let (headers, body) = (&request.head.headers, std::mem::take(&mut request.body));
+        let filled = self.buffers.fill(headers, body, expiry, is_idempotent);
+        let (buffered, _permit) = filled.await?;
+        let copy = buffered.as_ref().ok().cloned();
+        request.body = either(buffered);
+        Ok(copy.map(|body| Replay { body, _permit }))
     }
 }
 
 /// The result of trying to handle a request locally.
 enum Here {
     Answered(Response<Body>),
-    /// The request was not executed, and is for another node.
-    NotBegun(Request<Body>),
+    /// The request with this body was not executed, and is for another node.
+    NotBegun(Body),
     /// The request is to be retried on the next owner, so it may be executed twice.
-    ShardLost(Request<Body>),
+    ShardLost(Body),
 }
 
-/// A copy of a request, for the next owner.
+/// A copy of a request's body, for the next owner.
+#[derive(Default)]
 struct Replay {
-    request: Request<Buffered>,
+    body: Buffered,
     _permit: Option<OwnedSemaphorePermit>,
 }

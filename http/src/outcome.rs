@@ -23,13 +23,16 @@ pub const EXECUTED: HeaderName = HeaderName::from_static("funk-executed");
 /// How long clients should wait before they try again, in seconds.
 const RETRY_AFTER_SECONDS: u64 = 1;
 
-/// Removes the headers that only this layer may set.
-pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
-    // One pass over the names costs less than hashing each of ours.
-    if headers
+/// One pass over the names costs less than hashing each of ours.
+fn has_own_header(headers: &HeaderMap) -> bool {
+    headers
         .keys()
         .any(|name| name.as_str().starts_with("funk-"))
-    {
+}
+
+/// Removes the headers that only this layer may set.
+pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
+    if has_own_header(headers) {
         for name in [OWNER, SHARD, EPOCH, EXECUTED, CALL] {
             headers.remove(name);
         }
@@ -39,19 +42,21 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
 /// Adds the headers that name the owner, the shard and the epoch.
 pub(crate) fn sign(response: &mut Response<Body>, owner: &NodeId, shard: ShardId, epoch: Epoch) {
     let headers = response.headers_mut();
-    // Names of nodes are DNS labels.
-    if let Ok(owner) = HeaderValue::from_str(owner.as_str()) {
-        headers.insert(OWNER, owner);
+    if has_own_header(headers) {
+        for name in [OWNER, SHARD, EPOCH] {
+            headers.remove(name);
+        }
     }
-    add_shard(headers, shard, epoch);
-}
-
-/// Adds the headers that name the shard and the epoch.
-pub fn add_shard(headers: &mut HeaderMap, shard: ShardId, epoch: Epoch) {
-    for (name, number) in [(SHARD, shard.0.into()), (EPOCH, epoch.0)] {
-        // `HeaderValue::from` takes twice as long.
-        let value = HeaderValue::from_str(itoa::Buffer::new().format::<u64>(number));
-        headers.insert(name, value.expect("digits are valid"));
+    let (mut shard_digits, mut epoch_digits) = (itoa::Buffer::new(), itoa::Buffer::new());
+    for (name, value) in [
+        (OWNER, owner.as_str()),
+        (SHARD, shard_digits.format(u64::from(shard.0))),
+        (EPOCH, epoch_digits.format(epoch.0)),
+    ] {
+        // Names of nodes are DNS labels.
+        if let Ok(value) = HeaderValue::from_str(value) {
+            headers.append(name, value);
+        }
     }
 }
 

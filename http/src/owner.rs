@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::extension::Extension;
-use funk::runtime::Task;
+use funk::runtime::{Task, boxed_in_place};
 use funk::transport::{BoxFuture, Stream};
 use funk::{ServiceError, ServiceRequest};
-use http::{Request, Response};
+use http::Response;
 
-use crate::application::Application;
+use crate::application::{Application, Lent};
 use crate::body::{Body, Buffered, at_once, boxed, either};
 use crate::exchange::Exchanges;
 use crate::head::{
@@ -41,7 +41,7 @@ impl Extension for Owner {
         self: Arc<Self>,
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
-        Box::pin(self.answer(request))
+        boxed_in_place(|| self.answer(request))
     }
 
     fn stream(self: Arc<Self>, head: Bytes, stream: Stream) -> BoxFuture<'static, ()> {
@@ -70,12 +70,15 @@ impl Extension for Owner {
 pub(crate) async fn handle(
     application: &dyn Application,
     streams: &Arc<Streams>,
-    mut request: Request<Body>,
+    mut request: Lent<'_>,
     shard: Shard,
 ) -> Response<Result<Buffered, Body>> {
-    request.extensions_mut().insert(shard.clone());
-    continue_trace(request.headers_mut());
-    let upload = Gate::before(request.body_mut(), &shard, streams);
+    continue_trace(&mut request.head.headers);
+    let upload = Gate::before(&mut request.body, &shard, streams);
+    let request = Lent {
+        shard: Some(&shard),
+        ..request
+    };
     let (head, body) = application.answer(request).await.into_parts();
     let guarded = |rest| boxed(Guarded::new(&head.headers, rest, upload, shard, streams));
     let body = at_once(body).map_err(guarded);
@@ -109,11 +112,8 @@ impl Owner {
                 exchange,
             };
             let shard = Shard::new(call.guard, call.key);
-            let future =
-                Box::pin(
-                    self.clone()
-                        .serve(received, origin, shard.clone(), accepts, time_left),
-                );
+            let (owner, held) = (self.clone(), shard.clone());
+            let future = boxed_in_place(|| owner.serve(received, origin, held, accepts, time_left));
             Handler { future, shard }
         };
         let suspend_after = accepts.suspension.then_some(time_left / 2);
@@ -130,21 +130,24 @@ impl Owner {
         accepts: Accepts,
         time_left: Duration,
     ) -> Result<Bytes, ServiceError> {
-        let (mut request, bodies) = match content {
-            RequestContent::Buffered | RequestContent::Resume => (request.map(Body::from), None),
+        let (mut head, whole) = request.into_parts();
+        let (body, bodies) = match content {
+            RequestContent::Buffered | RequestContent::Resume => (whole.into(), None),
             RequestContent::Streamed => {
                 let mut bodies = origin.bodies().await?;
                 let upload = (&mut bodies.upload).await;
                 let upload = upload.map_err(|_| "the body of the request is gone")?;
-                (request.map(|_| upload), Some(bodies))
+                (upload, Some(bodies))
             }
-            RequestContent::Upgrade => return self.upgrade(&origin, shard, accepts).await,
+            RequestContent::Upgrade => {
+                return Box::pin(self.upgrade(&origin, shard, accepts)).await;
+            }
         };
         let interims = accepts.interim.then(|| Interims::new(origin.clone()));
-        if let Some(interims) = interims.clone() {
-            let send = move |response| interims.send(response);
-            request.extensions_mut().insert(Interim(Arc::new(send)));
-        }
+        let send =
+            |interims: Arc<Interims>| Interim(Arc::new(move |response| interims.send(response)));
+        let interim = interims.clone().map(send);
+        let request = Lent::new(&mut head, body, interim.as_ref());
         let response = handle(&*self.application, &self.streams, request, shard.clone()).await;
         if let Some(interims) = interims {
             interims.flush().await;
@@ -162,7 +165,8 @@ impl Owner {
             .upgrade(shard.clone(), accepts, &self.streams)
             .await?;
         let request = tunnel.request.await;
-        let request = request.map_err(|_| "the request is gone")?;
+        let (mut head, body) = request.map_err(|_| "the request is gone")?.into_parts();
+        let request = Lent::new(&mut head, body, None);
         let response = handle(&*self.application, &self.streams, request, shard).await;
         let response = response.map(either);
         // The origin hears the response through the tunnel, or not at all.

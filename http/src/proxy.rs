@@ -14,27 +14,31 @@ use crate::body::{Body, at_once, either};
 use crate::forward::is_idempotent;
 use crate::shard::Shard;
 
+pub use crate::application::{Application, Lent};
 pub use crate::grpc::Flavor;
-pub use crate::head::remove_hops;
-pub use crate::outcome::{Failure, add_shard, error_response, is_grpc};
+pub use crate::head::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, remove_hops};
+pub use crate::outcome::{Failure, error_response, is_grpc};
 
-/// Request extension, set in front of the layer: the key and the deadline of this request, instead of the layer's.
-#[derive(Clone, Debug)]
+/// What is decided in front of the layer, for `Sharded::serve`.
 #[non_exhaustive]
 pub struct Chosen {
     pub(crate) key: Option<Bytes>,
     pub(crate) deadline: Duration,
+    pub(crate) interim: Option<Interim>,
 }
 
 impl Chosen {
     /// Without a key the request is handled on this node.
-    pub fn new(key: Option<Bytes>, deadline: Duration) -> Self {
-        Self { key, deadline }
+    pub fn new(key: Option<Bytes>, deadline: Duration, interim: Option<Interim>) -> Self {
+        Self {
+            key,
+            deadline,
+            interim,
+        }
     }
 }
 
-/// Request extension, set in front of the layer if the client accepts interim (1xx) responses. The application finds one among
-/// the extensions too, on whichever node it runs, and calls it with each interim response.
+/// Takes the interim (1xx) responses of a request whose client accepts them. The application gets one on whichever node it runs.
 #[derive(Clone)]
 pub struct Interim(pub Arc<dyn Fn(Response<()>) + Send + Sync>);
 

@@ -4,8 +4,14 @@ use bytes::Bytes;
 use funk::Metadata;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
 /// What a request's headers say of its trace.
 pub(crate) fn trace_of(headers: &HeaderMap) -> Metadata {
+    // Most requests have none, and a name that is given as text is parsed first.
+    if !headers.contains_key(TRACEPARENT) {
+        return Metadata::default();
+    }
     Metadata::of_trace(|name| {
         let values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
         let values: Vec<_> = values.collect();

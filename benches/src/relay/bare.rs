@@ -75,8 +75,11 @@ async fn relay(
     let upstream = &Mutex::new(Upstream::new(upstream));
     let forward = move |mut request: Request<Body>| async move {
         add(request.headers_mut(), &FROM_ORIGIN);
-        add(request.headers_mut(), &TO_PROGRAM);
-        let sent = upstream.lock().await.send(request.map(drop)).await;
+        let sent = upstream
+            .lock()
+            .await
+            .send(request.map(drop), TO_PROGRAM)
+            .await;
         let mut response = sent.map_err(io::Error::other)?;
         add(response.headers_mut(), &TO_CLIENT);
         io::Result::Ok(response.map(Full::new))

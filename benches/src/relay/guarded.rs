@@ -47,14 +47,13 @@ impl Program {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn send(&self, mut request: Request<()>) -> Result<Response<Bytes>, Failure> {
-        add(request.headers_mut(), &TO_PROGRAM);
+    async fn send(&self, request: Request<()>) -> Result<Response<Bytes>, Failure> {
         let idle = self.idle().pop();
         let mut upstream = match idle {
             Some(upstream) => upstream,
             None => Upstream::new(connect(self.addr).await?),
         };
-        let response = upstream.send(request).await?;
+        let response = upstream.send(request, TO_PROGRAM).await?;
         self.idle().push(upstream);
         Ok(response)
     }

@@ -29,13 +29,11 @@ static FROM_ORIGIN: LazyLock<HeaderMap> = LazyLock::new(|| {
     ])
 });
 /// What it adds on the owner.
-static TO_PROGRAM: LazyLock<HeaderMap> = LazyLock::new(|| {
-    header_map(&[
-        ("funk-key", "1"),
-        ("funk-shard", "1234"),
-        ("funk-epoch", "1798000000000000"),
-    ])
-});
+const TO_PROGRAM: &[(&str, &str)] = &[
+    ("funk-key", "1"),
+    ("funk-shard", "1234"),
+    ("funk-epoch", "1798000000000000"),
+];
 /// What it adds to a response.
 static TO_CLIENT: LazyLock<HeaderMap> = LazyLock::new(|| {
     header_map(&[
@@ -85,8 +83,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Upstream<S> {
     }
 
     /// The response is small, so it arrives in one piece.
-    async fn send(&mut self, request: Request<()>) -> Result<Response<Bytes>, Failure> {
-        self.encoder.begin(&request.into_parts().0, Some(0), "");
+    async fn send(
+        &mut self,
+        request: Request<()>,
+        added: &[(&str, &str)],
+    ) -> Result<Response<Bytes>, Failure> {
+        self.encoder
+            .begin(&request.into_parts().0, Some(0), "", added);
         let head = self.encoder.output().first_mut().first_mut();
         self.stream.write_all_buf(head).await?;
         self.input.reserve(READ_BYTES);

@@ -7,6 +7,7 @@ mod front;
 mod health;
 mod hooks;
 mod moves;
+mod own_headers;
 mod reserved;
 mod routing;
 pub(crate) mod settings;
@@ -23,7 +24,6 @@ use clap::Args;
 use funk::runtime::Environment;
 use funk::{Event, Events, NodeState, Notice};
 use funk_http::ShardLayer;
-use tower::Layer;
 
 use crate::arguments::{HostPort, host_port_or_port, seconds};
 use crate::failure::Failure;
@@ -37,7 +37,7 @@ use health::HealthArgs;
 use hooks::Hooks;
 use moves::{MoveArgs, Moves};
 use reserved::Reserved;
-use routing::{Routing, RoutingArgs, no_key, pass_key};
+use routing::{Routing, RoutingArgs, no_key};
 use state::{State, StateArgs};
 use upstream::Upstream;
 
@@ -154,10 +154,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
                 .try_next_owner()
                 .manage_streams();
             state.start(cluster, state_listener);
-            let state = state.clone();
-            let application =
-                tower::service_fn(move |request| state.clone().forward(pass_key(request)));
-            let sharded = routing.around(cluster.clone(), layer.layer(application));
+            let sharded = routing.around(cluster.clone(), layer.around(state.clone()));
             let address = front.address;
             let serve = front.serve(sharded, leaving(cluster.events()));
             server = Some(cluster.spawn_supervised("the HTTP server", serve));

@@ -4,16 +4,17 @@ use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
 use funk_http::proxy::{
-    Failure, TryNextOwner, add_shard, error_response, is_grpc, remove_hops, with_duplicate,
+    Failure, Interim, TryNextOwner, error_response, is_grpc, remove_hops, with_duplicate,
 };
-use funk_http::{Body, BoxError, Shard};
+use funk_http::{Body, Shard};
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 
 use super::acquired::Acquired;
-use super::client::{Client, HookConnection, SendError};
+use super::client::{Client, Extras, HookConnection, SendError};
 use super::health::Health;
+use super::own_headers::ShardHeaders;
 use super::reserved::{Reserved, decline_upgrade_to_http};
 use super::state::{FromProxy, StateLifetime};
 use super::throttle::Throttle;
@@ -26,6 +27,30 @@ pub(super) struct Upstream {
     pub(super) acquired: Arc<Acquired>,
     reserved: Arc<Reserved>,
     failures: Arc<Throttle>,
+}
+
+/// The guard under which a request is forwarded.
+#[derive(Clone, Copy)]
+pub(super) enum Guard<'a> {
+    /// The request has no key.
+    None,
+    Held(&'a Shard),
+    /// The caller may drop it. Then no new attempt begins, but a response is still awaited.
+    Weak(&'a Weak<Shard>),
+}
+
+impl<'a> Guard<'a> {
+    pub(super) fn held(shard: Option<&'a Shard>) -> Self {
+        shard.map_or(Self::None, Self::Held)
+    }
+
+    fn shard(self) -> Option<Shard> {
+        match self {
+            Self::None => None,
+            Self::Held(shard) => Some(shard.clone()),
+            Self::Weak(shard) => shard.upgrade().map(Arc::unwrap_or_clone),
+        }
+    }
 }
 
 impl fmt::Display for Upstream {
@@ -45,28 +70,37 @@ impl Upstream {
         }
     }
 
-    /// Forwards a request from the cluster to the program.
-    pub(super) async fn forward(
-        &self,
-        mut request: Request<Body>,
-    ) -> Result<Response<Body>, BoxError> {
-        let shard = request.extensions_mut().remove::<Shard>().map(Arc::new);
-        self.forward_under(shard.as_ref().map(Arc::downgrade), request)
+    /// Forwards a request to the program, under the shard among its extensions.
+    pub(super) async fn forward(&self, mut request: Request<Body>) -> Response<Body> {
+        let shard = request.extensions_mut().remove::<Shard>();
+        self.forward_under(Guard::held(shard.as_ref()), request)
             .await
     }
 
-    /// The same under a guard that the caller may drop. Then no new attempt begins, but a response is still awaited.
     pub(super) async fn forward_under(
         &self,
-        shard: Option<Weak<Shard>>,
+        guard: Guard<'_>,
         request: Request<Body>,
-    ) -> Result<Response<Body>, BoxError> {
+    ) -> Response<Body> {
         let (mut head, body) = request.into_parts();
+        let interim = head.extensions.remove::<Interim>();
+        self.forward_head(&mut head, body, guard, interim.as_ref())
+            .await
+    }
+
+    /// Afterwards `head` can be forwarded again, here or on another node.
+    pub(super) async fn forward_head(
+        &self,
+        head: &mut Parts,
+        body: Body,
+        guard: Guard<'_>,
+        interim: Option<&Interim>,
+    ) -> Response<Body> {
         let is_grpc = is_grpc(&head.headers);
         // Here, and not where the request arrives: that proxy may have been started with other paths.
         if self.reserved.contains(head.uri.path()) && head.extensions.get::<FromProxy>().is_none() {
             let reason = "this path is reserved for the proxy".to_owned();
-            return Ok(Failure::Forbidden(reason).response(is_grpc));
+            return Failure::Forbidden(reason).response(is_grpc);
         }
         let headers = &mut head.headers;
         if headers.contains_key(UPGRADE) {
@@ -77,58 +111,64 @@ impl Upstream {
         } else {
             remove_hops(headers);
         }
-        if let Some(shard) = shard.as_ref().and_then(Weak::upgrade) {
-            add_shard(headers, shard.shard(), shard.epoch());
-        }
+        let shard = guard.shard().map(|shard| ShardHeaders::of(&shard));
+        let extras = Extras {
+            shard: shard.as_ref(),
+            interim,
+        };
         let (body, duplicate) = match head.extensions.get::<StateLifetime>() {
-            None => with_duplicate(&head, body),
+            None => with_duplicate(head, body),
             Some(_) => (body, None),
         };
-        let mut sent = self.send(&mut head, body, shard.as_ref()).await;
+        let mut sent = self.send(head, body, guard, extras).await;
         // A restarting program closes connections that have requests in flight.
         let is_broken = matches!(sent, Err(SendError::Lost(_) | SendError::NotSent(_)));
         if let Some(duplicate) = duplicate.filter(|_| is_broken) {
             // The first error stands if this fails too: it tells whether that attempt may have been executed.
             sent = match (
                 sent,
-                Box::pin(self.send(&mut head, duplicate, shard.as_ref())).await,
+                Box::pin(self.send(head, duplicate, guard, extras)).await,
             ) {
                 (Err(lost @ SendError::Lost(_)), Err(_)) => Err(lost),
                 (_, second) => second,
             };
         }
-        let shard = shard.as_ref().and_then(Weak::upgrade);
-        let tries_next_owner = match (&sent, &shard) {
-            (Err(SendError::Connect(_) | SendError::NotSent(_)), Some(shard)) => {
-                Box::pin(self.health.is_giving_up(shard)).await
+        let error = match sent {
+            Ok(response) => return response,
+            Err(error) => error,
+        };
+        let tries_next_owner = match (&error, guard.shard()) {
+            (SendError::Connect(_) | SendError::NotSent(_), Some(shard)) => {
+                Box::pin(self.health.is_giving_up(&shard)).await
             }
             _ => false,
         };
-        let mut response = sent.unwrap_or_else(|error| self.failure(error, is_grpc));
+        let mut response = self.failure(error, is_grpc);
         if tries_next_owner {
             response.extensions_mut().insert(TryNextOwner);
         }
-        Ok(response)
+        response
     }
 
     async fn send(
         &self,
         head: &mut Parts,
         body: Body,
-        shard: Option<&Weak<Shard>>,
+        guard: Guard<'_>,
+        extras: Extras<'_>,
     ) -> Result<Response<Body>, SendError> {
         let unavailable = |reason| SendError::Connect(io::Error::other(reason));
-        if let Some(shard) = shard {
+        if !matches!(guard, Guard::None) {
             self.acquired
                 .comes_up_to_date(self)
                 .await
                 .map_err(unavailable)?;
-            if shard.strong_count() == 0 {
+            if matches!(guard, Guard::Weak(shard) if shard.strong_count() == 0) {
                 return Err(SendError::Connect(io::Error::other("the shard was lost")));
             }
         }
         self.health.begin_request().map_err(unavailable)?;
-        let sent = self.client.send(head, body).await;
+        let sent = self.client.send(head, body, extras).await;
         match &sent {
             Ok(_) | Err(SendError::Lost(_) | SendError::NotSent(_)) => {
                 self.health.record_response()

@@ -66,11 +66,12 @@ impl Default for Encoder {
 
 impl Encoder {
     /// Encodes the head of a request of any version, whose target is a path. `length` is that of the body, if known, and `host` is
-    /// for a request that names none. The framing and `Connection` are decided here, whatever the headers say.
-    pub fn begin(&mut self, head: &Parts, length: Option<u64>, host: &str) {
+    /// for a request that names none. The framing and `Connection` are decided here, whatever the headers say. `added` are further
+    /// headers, which the caller must know to be valid.
+    pub fn begin(&mut self, head: &Parts, length: Option<u64>, host: &str, added: &[(&str, &str)]) {
         let out = self.output.first_mut().first_mut();
         let target = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        out.reserve(target.len() + 64 * (head.headers.len() + 2));
+        out.reserve(target.len() + 64 * (head.headers.len() + added.len() + 2));
         for part in [head.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
             out.extend_from_slice(part.as_bytes());
         }
@@ -93,6 +94,9 @@ impl Encoder {
                 _ => {}
             }
             put_field(out, name.as_str(), value.as_bytes());
+        }
+        for (name, value) in added {
+            put_field(out, name, value.as_bytes());
         }
         if !has_host {
             put_field(out, "host", host.as_bytes());
@@ -198,7 +202,7 @@ mod tests {
             request = request.header(name, value);
         }
         let (mut encoder, mut bytes) = (Encoder::default(), Vec::new());
-        encoder.begin(&request.body(()).unwrap().into_parts().0, length, "h");
+        encoder.begin(&request.body(()).unwrap().into_parts().0, length, "h", &[]);
         for data in body {
             encoder.data(Bytes::from(*data)).ok()?;
             bytes::BufMut::put(&mut bytes, encoder.output());

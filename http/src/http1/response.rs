@@ -266,9 +266,9 @@ fn interpret(
             "content-length" => {
                 let (found, is_first) = (content_length(bytes), length.is_none());
                 length = Some(found.filter(|_| is_first || length == Some(found)));
-                if let Some(Some(length)) = length {
+                if let Some(Some(length)) = length.filter(|_| is_first) {
                     let is_list = bytes.contains(&b',');
-                    headers.insert(name, if is_list { length.into() } else { value });
+                    headers.append(name, if is_list { length.into() } else { value });
                 }
                 continue;
             }

@@ -195,12 +195,9 @@ fn a_request_can_have_a_deadline_of_its_own() {
     simulate(async {
         let (world, key, _) = start().await;
         for asked in &world.nodes[..2] {
-            let chosen = Chosen::new(Some(key.clone().into()), DEADLINE * 20);
-            let request = Request::get(format!("/slow/{key}")).extension(chosen);
-            assert_eq!(
-                text(asked.ask(request.body(body("")).unwrap()).await).await,
-                "late"
-            );
+            let chosen = Chosen::new(Some(key.clone().into()), DEADLINE * 20, None);
+            let response = asked.ask_with(&format!("/slow/{key}"), chosen).await;
+            assert_eq!(text(response).await, "late");
         }
     });
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use axum::routing::any;
 use axum::{Extension, Router};
-use funk_http::proxy::{Failure, Interim, TryNextOwner};
+use funk_http::proxy::{Chosen, Failure, Interim, TryNextOwner};
 use funk_http::{EXECUTED, OWNER};
 use http::{Request, Response, StatusCode};
 use tower::ServiceExt;
@@ -38,11 +38,10 @@ fn interim_responses_arrive_in_order_before_the_final_one() {
                     .unwrap()
                     .push(response.headers()["link"].clone())
             };
-            let request = Request::get(format!("/page/{key}")).extension(Interim(Arc::new(record)));
-            assert_eq!(
-                asked.ask(request.body(body("")).unwrap()).await.status(),
-                200
-            );
+            let interim = Some(Interim(Arc::new(record)));
+            let chosen = Chosen::new(Some(key.clone().into()), PATIENCE, interim);
+            let response = asked.ask_with(&format!("/page/{key}"), chosen).await;
+            assert_eq!(response.status(), 200);
             assert_eq!(*links.lock().unwrap(), ["a", "b", "c"]);
         }
     });

@@ -12,6 +12,7 @@ use funk::runtime::Environment;
 use funk::transport::Transport;
 use funk::transport::memory::{MemoryNetwork, MemoryTransport};
 use funk::{Cluster, NodeState};
+use funk_http::proxy::Chosen;
 use funk_http::{Body, ShardLayer, Sharded, key};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -148,6 +149,12 @@ impl Node {
     pub(crate) async fn ask(&self, request: Request<Body>) -> Response<Body> {
         let answered = self.app.clone().oneshot(request).await;
         answered.unwrap_or_else(|never| match never {})
+    }
+
+    /// Asks as `funk proxy` does.
+    pub(crate) async fn ask_with(&self, path: &str, chosen: Chosen) -> Response<Body> {
+        let (mut head, ()) = Request::get(path).body(()).unwrap().into_parts();
+        self.app.serve(&mut head, body(""), chosen).await
     }
 
     pub(crate) async fn get(&self, path: &str) -> Response<Body> {

@@ -226,7 +226,7 @@ impl HookConnection {
                 connection.check().await?;
                 let (head, body) = request.into_parts();
                 let response = connection
-                    .send(self.client.authority(), &head, body)
+                    .send(self.client.authority(), &head, body, Default::default())
                     .await?;
                 read(response.map(|()| &mut **connection), max_kept).await
             }

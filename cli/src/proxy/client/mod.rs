@@ -12,12 +12,13 @@ use std::{fmt, io};
 
 use clap::Args;
 use funk_http::Body;
-use funk_http::proxy::is_grpc;
+use funk_http::proxy::{Interim, is_grpc};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 
 use super::files::{FilePermit, Files};
+use super::own_headers::ShardHeaders;
 use super::transport::Stream;
 use crate::arguments::seconds;
 use crate::failure::Failure;
@@ -73,6 +74,34 @@ pub(super) enum SendError {
     Upload,
 }
 
+/// What belongs to a request besides its head, which stays as it is for a retry.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Extras<'a> {
+    pub(super) shard: Option<&'a ShardHeaders>,
+    pub(super) interim: Option<&'a Interim>,
+}
+
+impl Extras<'_> {
+    fn with_headers(self, write: impl FnOnce(&[(&'static str, &str)])) {
+        match self.shard {
+            Some(shard) => shard.with(write),
+            None => write(&[]),
+        }
+    }
+
+    fn add_to(self, request: &mut Request<Body>) {
+        self.with_headers(|headers| {
+            for &(name, value) in headers {
+                let value = HeaderValue::from_str(value).expect("it is valid");
+                request.headers_mut().insert(name, value);
+            }
+        });
+        if let Some(interim) = self.interim {
+            request.extensions_mut().insert(interim.clone());
+        }
+    }
+}
+
 pub(super) struct Client {
     dialer: Dialer,
     /// For everything but gRPC and upgrades.
@@ -115,23 +144,25 @@ impl Client {
 
     /// Sends a request whose target is a path, and which has no hop-by-hop headers except `Upgrade` and `TE`.
     ///
-    /// Interim responses go to the request's [`Interim`](funk_http::proxy::Interim). After a 101 the two connections are spliced,
+    /// After a 101 the two connections are spliced,
     /// and the request's [`StateLifetime`](super::state::StateLifetime) lasts as long as they do.
     /// Dropping the future, or the body of the response, cancels the request. After an error `head` can be sent again.
     pub(super) async fn send(
         &self,
         head: &mut Parts,
         body: Body,
+        extras: Extras<'_>,
     ) -> Result<Response<Body>, SendError> {
         let headers = &head.headers;
         let wants_http2 = self.protocol == Protocol::Http2 || is_grpc(headers);
         match wants_http2 && !headers.contains_key(UPGRADE) {
             // Boxed, or every HTTP/1 request would move this far larger future.
             true => {
-                let request = Request::from_parts(head.clone(), body);
+                let mut request = Request::from_parts(head.clone(), body);
+                extras.add_to(&mut request);
                 Box::pin(self.http2.send(self, request)).await
             }
-            false => self.http1.send(self, head, body).await,
+            false => self.http1.send(self, head, body, extras).await,
         }
     }
 

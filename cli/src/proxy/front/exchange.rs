@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
 use funk_http::proxy::{is_grpc, remove_hops};
 use funk_http::{Body, BoxError};
@@ -112,7 +113,7 @@ impl<H: Handler> hyper::service::Service<Request<Incoming>> for Exchanges<H> {
     type Future = BoxFuture<'static, Result<Response<Outgoing>, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        Box::pin(exchange(self.peer.clone(), self.handler.clone(), request))
+        boxed_in_place(|| exchange(self.peer.clone(), self.handler.clone(), request))
     }
 }
 
@@ -140,11 +141,12 @@ async fn exchange(
     };
     let mut response = match checked {
         Ok(()) => {
-            if version == Version::HTTP_11 {
-                let interim = peer.interims.begin().await;
-                request.extensions_mut().insert(interim);
-            }
-            let mut response = handler.handle(request).await;
+            let interim = match version {
+                Version::HTTP_11 => Some(peer.interims.begin().await),
+                _ => None,
+            };
+            let (mut head, body) = request.into_parts();
+            let mut response = handler.handle(&mut head, body, interim).await;
             if version == Version::HTTP_11 {
                 peer.interims.finish().await;
             }

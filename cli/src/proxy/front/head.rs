@@ -6,17 +6,15 @@
 use std::net::IpAddr;
 
 use funk_http::Body;
-use funk_http::proxy::{error_response, remove_hops};
+use funk_http::proxy::{
+    FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, error_response, remove_hops,
+};
 use http::header::{
     CONNECTION, COOKIE, EXPECT, FORWARDED, HOST, MAX_FORWARDS, TRANSFER_ENCODING, UPGRADE, VIA,
 };
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
 };
-
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Why the proxy responds to a request itself.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -68,14 +66,17 @@ impl Forwarded {
             let claims: Vec<_> = headers.keys().filter(is_claim).cloned().collect();
             claims.iter().for_each(|name| drop(headers.remove(name)));
         }
-        // For these four, and three `funk-` headers. It fails only if the map is full, which the limit on lines prevents.
-        let _ = headers.try_reserve(7);
+        // For these four. It fails only if the map is full, which the limit on lines prevents.
+        let _ = headers.try_reserve(4);
         append_to_list(headers, FORWARDED_FOR, self.client.clone());
         // A load balancer in front knows better what the client used.
-        let scheme = headers.entry(FORWARDED_PROTO);
-        scheme.or_insert_with(|| self.scheme.clone());
-        if let Some(host) = headers.get(HOST).cloned() {
-            headers.entry(FORWARDED_HOST).or_insert(host);
+        if !headers.contains_key(FORWARDED_PROTO) {
+            headers.append(FORWARDED_PROTO, self.scheme.clone());
+        }
+        if !headers.contains_key(FORWARDED_HOST)
+            && let Some(host) = headers.get(HOST).cloned()
+        {
+            headers.append(FORWARDED_HOST, host);
         }
         let via = match version {
             Version::HTTP_2 => "2 funk",

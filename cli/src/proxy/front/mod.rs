@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use clap::Args;
 use funk_http::Body;
-use http::{Request, Response};
+use funk_http::proxy::Interim;
+use http::Response;
+use http::request::Parts;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -71,7 +73,13 @@ fn timeout(text: &str) -> Result<Duration, String> {
 
 /// What handles the requests of clients.
 pub(super) trait Handler: Clone + Send + Sync + 'static {
-    fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
+    /// `interim` is `None` if the client accepts no interim responses.
+    fn handle(
+        &self,
+        head: &mut Parts,
+        body: Body,
+        interim: Option<Interim>,
+    ) -> impl Future<Output = Response<Body>> + Send;
 }
 
 /// The settings that all connections share.

@@ -128,7 +128,13 @@ impl Prober {
     async fn responds(&self) -> Result<(), Fault> {
         let (mut head, body) = Request::new(Body::default()).into_parts();
         head.method = Method::OPTIONS;
-        if self.program.client.send(&mut head, body).await.is_err() {
+        if self
+            .program
+            .client
+            .send(&mut head, body, Default::default())
+            .await
+            .is_err()
+        {
             // Either it rejects such requests, or it has exited.
             self.closes_connection().await?;
         }

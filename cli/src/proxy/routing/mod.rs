@@ -3,7 +3,6 @@
 mod ids;
 mod json;
 mod key;
-mod own_headers;
 mod routes;
 
 use std::sync::Arc;
@@ -13,18 +12,16 @@ use bytes::Bytes;
 use clap::Args;
 use funk::Cluster;
 use funk_http::key::Ambiguous;
-use funk_http::proxy::{Chosen, Failure, Flavor};
+use funk_http::proxy::{Chosen, Failure, Flavor, Interim};
 use funk_http::{Body, Sharded};
 use http::request::Parts;
-use http::{Request, Response, StatusCode};
-use tower::Service;
+use http::{Response, StatusCode};
 
 use super::front::Handler;
 use super::reserved::Reserved;
 use ids::{IdIn, Ids};
 use json::JsonReader;
 use key::KeyIn;
-pub(super) use own_headers::{encode_key, pass_key};
 use routes::{Route, Routes};
 
 /// The arguments that decide where a request goes.
@@ -102,25 +99,34 @@ pub(super) struct Routed {
 }
 
 impl Handler for Arc<Routed> {
-    async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        let flavor = Flavor::of(request.headers());
-        let served = self.serve(request).await;
+    async fn handle(
+        &self,
+        head: &mut Parts,
+        body: Body,
+        interim: Option<Interim>,
+    ) -> Response<Body> {
+        let flavor = Flavor::of(&head.headers);
+        let served = self.serve(head, body, interim).await;
         served.unwrap_or_else(|rejection| rejection.response(flavor))
     }
 }
 
 impl Routed {
-    async fn serve(&self, request: Request<Body>) -> Result<Response<Body>, Rejection> {
+    async fn serve(
+        &self,
+        head: &mut Parts,
+        mut body: Body,
+        interim: Option<Interim>,
+    ) -> Result<Response<Body>, Rejection> {
         let (routing, environment) = (&self.routing, self.cluster.environment());
-        let (mut head, mut body) = request.into_parts();
         // The owner checks this too, but many spellings of a reserved path are ambiguous and would not get that far.
         if routing.reserved.contains(head.uri.path()) {
             return Err(
                 Failure::Forbidden("this path is reserved for the proxy".to_owned()).into(),
             );
         }
-        let (place, mut deadline) = routing.routes.find(&head)?;
-        let mut key = place.in_head(&head)?;
+        let (place, mut deadline) = routing.routes.find(head)?;
+        let mut key = place.in_head(head)?;
         if let KeyIn::Json(field) = place {
             let start = environment.now();
             let read = routing
@@ -129,11 +135,13 @@ impl Routed {
             (key, body) = Box::pin(read).await?;
             deadline = deadline.saturating_sub(environment.now().since(start));
         }
-        let ids = Ids::unwrap(&routing.ids, &mut head, place, key, &self.cluster);
-        head.extensions.insert(Chosen::new(ids.key(), deadline));
-        let response = self.sharded.clone().call(Request::from_parts(head, body));
-        let Ok(response) = response.await;
-        Ok(ids.wrap(response, deadline).await?)
+        let ids = Ids::unwrap(&routing.ids, head, place, key, &self.cluster);
+        let chosen = Chosen::new(ids.key(), deadline, interim);
+        let response = self.sharded.serve(head, body, chosen).await;
+        match routing.ids.is_empty() {
+            true => Ok(response),
+            false => Ok(Box::pin(ids.wrap(response, deadline)).await?),
+        }
     }
 }
 

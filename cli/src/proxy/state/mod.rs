@@ -21,16 +21,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use funk::runtime::boxed_in_place;
+use funk::transport::BoxFuture;
 use funk::{Builder, Cluster};
-use funk_http::{Body, BoxError, Shard};
+use funk_http::Body;
+use funk_http::proxy::{Application, Lent};
 use funk_state::Entities;
 use funk_state::blob::BlobRef;
-use http::{HeaderName, Request, Response};
+use http::{HeaderName, Response};
 use tokio::net::TcpListener;
 
 use super::client::parse_path;
 use super::files::Files;
-use super::upstream::Upstream;
+use super::own_headers::remove_forged;
+use super::upstream::{Guard, Upstream};
 use crate::arguments::seconds;
 use crate::failure::Failure;
 use request::Program;
@@ -142,26 +146,29 @@ impl State {
             cluster.spawn_supervised("the task that compares --state", compare);
         }
     }
+}
 
-    /// Forwards a request from the cluster to the program.
-    pub(super) async fn forward(
-        self: Arc<Self>,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, BoxError> {
-        match (&self.mode, request.extensions().get::<Shard>().cloned()) {
+/// Forwards a request from the cluster to the program.
+impl Application for State {
+    fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        remove_forged(&mut request.head.headers);
+        match (&self.mode, request.shard) {
             (Mode::Durable(durable), Some(shard)) => {
-                let entity = BlobRef::new(&durable.entities, &shard);
-                Ok(Box::pin(durable.program.clone().forward(entity, shard, request)).await)
+                let (program, entity) = (
+                    durable.program.clone(),
+                    BlobRef::new(&durable.entities, shard),
+                );
+                Box::pin(program.forward(entity, shard.clone(), request.into_request()))
             }
             (Mode::Serial(serial), Some(shard)) => {
-                Box::pin(
-                    serial
-                        .clone()
-                        .forward(self.upstream.clone(), shard, request),
-                )
-                .await
+                let (serial, upstream) = (serial.clone(), self.upstream.clone());
+                Box::pin(serial.forward(upstream, shard.clone(), request.into_request()))
             }
-            _ => self.upstream.forward(request).await,
+            (_, shard) => boxed_in_place(|| {
+                let guard = Guard::held(shard);
+                self.upstream
+                    .forward_head(request.head, request.body, guard, request.interim)
+            }),
         }
     }
 }

@@ -22,7 +22,6 @@ use super::fault::Fault;
 use super::session::{Call, Operation, Phase, Session};
 use super::urls::{self, Urls};
 use super::{STATE, TIMER};
-use crate::proxy::routing::encode_key;
 use crate::proxy::upstream::Upstream;
 
 /// How long a response of unknown length may take to end before it counts as a stream.
@@ -132,7 +131,6 @@ impl Program {
         let guard = entity.guard().ok_or("the shard is moving")?;
         let shard = funk_http::proxy::shard(guard, entity.key().clone());
         let request = Request::post(path)
-            .header("funk-key", &*encode_key(entity.key()))
             .header(TIMER, name)
             .header(CONTENT_LENGTH, 0)
             .extension(shard.clone())
@@ -189,7 +187,6 @@ impl Program {
         let is_grpc = is_grpc(request.headers());
         let response = self.upstream.forward(request);
         let response = session.serve_until(response).await;
-        let response = response.map_err(|error| Fault::lost(error.to_string()))?;
         Ok(Attempt {
             session,
             response,

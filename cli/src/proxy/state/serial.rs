@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk_http::proxy::{Failure, is_grpc};
-use funk_http::{Body, BoxError, Shard};
+use funk_http::{Body, Shard};
 use funk_state::limits::MAX_WAITING;
 use http::{Request, Response};
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use crate::proxy::upstream::Upstream;
+use crate::proxy::upstream::{Guard, Upstream};
 
 type Lock = Arc<tokio::sync::Mutex<()>>;
 
@@ -69,11 +69,11 @@ impl Serial {
         upstream: Upstream,
         shard: Shard,
         mut request: Request<Body>,
-    ) -> Result<Response<Body>, BoxError> {
+    ) -> Response<Body> {
         let is_grpc = is_grpc(request.headers());
         let Some((lock, ticket)) = self.enqueue(shard.key()) else {
             let text = format!("{MAX_WAITING} requests are waiting for this key; retry later");
-            return Ok(Failure::NotExecuted(text).response(is_grpc));
+            return Failure::NotExecuted(text).response(is_grpc);
         };
         let locked = lock.lock_owned().await;
         request.extensions_mut().remove::<Shard>();
@@ -82,7 +82,8 @@ impl Serial {
         let task = async move {
             let _held = (locked, ticket);
             let (shard, environment) = (Arc::new(shard), Environment::current());
-            let response = upstream.forward_under(Some(Arc::downgrade(&shard)), request);
+            let weak = Arc::downgrade(&shard);
+            let response = upstream.forward_under(Guard::Weak(&weak), request);
             let mut response = pin!(environment.timeout(self.lock_timeout, response));
             tokio::select! {
                 biased;
@@ -99,6 +100,6 @@ impl Serial {
             Ok(None) => "the program did not respond within --lock-timeout",
             Err(_) => "this node lost the shard while it worked on the request",
         };
-        Ok(Failure::Lost(reason.to_owned()).response(is_grpc))
+        Failure::Lost(reason.to_owned()).response(is_grpc)
     }
 }

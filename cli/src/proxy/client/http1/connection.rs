@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 
 use super::upload::{Outcome, Upload};
-use crate::proxy::client::SendError;
+use crate::proxy::client::{Extras, SendError};
 use crate::proxy::files::FilePermit;
 use crate::proxy::transport::Stream;
 
@@ -95,10 +95,11 @@ impl Connection {
         host: &str,
         request: &Parts,
         body: Body,
+        extras: Extras<'_>,
     ) -> Result<Response<()>, SendError> {
         self.stays_open = false;
-        self.upload.begin(request, body, host);
-        let head = poll_fn(|cx| self.poll_head(request, cx)).await?;
+        extras.with_headers(|added| self.upload.begin(request, body, host, added));
+        let head = poll_fn(|cx| self.poll_head(request, extras.interim, cx)).await?;
         (self.stays_open, self.keep_alive) = (head.stays_open, head.keep_alive);
         if self.upload.outcome.is_none()
             && head.response.status() != StatusCode::SWITCHING_PROTOCOLS
@@ -111,10 +112,11 @@ impl Connection {
     fn poll_head(
         &mut self,
         request: &Parts,
+        interim: Option<&Interim>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Head, SendError>> {
         let uploaded = self.upload.poll(&mut self.stream, cx);
-        let polled = self.poll_final_head(request, cx);
+        let polled = self.poll_final_head(request, interim, cx);
         match (uploaded, polled) {
             (Poll::Ready(Outcome::Broken), _) => Poll::Ready(Err(SendError::Upload)),
             (_, polled) => polled.map_err(|error| SendError::Lost(error.to_string())),
@@ -124,6 +126,7 @@ impl Connection {
     fn poll_final_head(
         &mut self,
         request: &Parts,
+        interim: Option<&Interim>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Head, BoxError>> {
         loop {
@@ -139,7 +142,7 @@ impl Connection {
             match head.response.status().as_u16() {
                 100 => {}
                 102..200 => {
-                    if let Some(Interim(interim)) = request.extensions.get() {
+                    if let Some(Interim(interim)) = interim {
                         interim(head.response);
                     }
                 }

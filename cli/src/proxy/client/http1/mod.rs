@@ -23,7 +23,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, SizeHint};
 use hyper::upgrade::OnUpgrade;
 
-use super::{Client, Protocol, SendError};
+use super::{Client, Extras, Protocol, SendError};
 use crate::proxy::state::StateLifetime;
 pub(super) use connection::Connection;
 
@@ -81,12 +81,15 @@ impl Pool {
         client: &Client,
         head: &mut Parts,
         body: Body,
+        extras: Extras<'_>,
     ) -> Result<Response<Body>, SendError> {
         let mut connection = match self.take().await {
             Some(connection) => connection,
             None => Box::pin(connect(client)).await?,
         };
-        let mut response = connection.send(client.authority(), head, body).await?;
+        let mut response = connection
+            .send(client.authority(), head, body, extras)
+            .await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !head.headers.contains_key(UPGRADE) {
                 let reason = "it switched protocols without an offer";

@@ -36,7 +36,10 @@ async fn a_connection_is_not_reused_after_a_close_or_surplus_bytes() {
     const DONE: &str = "HTTP/1.1 204 No Content\r\n\r\n";
     for (surplus, later) in [("x", None), ("", Some("x")), ("", Some(""))] {
         let (mut connection, mut program) = connection(&format!("{DONE}{surplus}")).await;
-        connection.send("h", &put(), Body::default()).await.unwrap();
+        connection
+            .send("h", &put(), Body::default(), Default::default())
+            .await
+            .unwrap();
         if let Some(later) = later {
             connection.check().await.unwrap();
             match later {
@@ -57,7 +60,9 @@ async fn the_response_of_a_program_that_refuses_an_upload_is_read() {
     let (mut connection, program) =
         connection("HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await;
     drop(program);
-    let response = connection.send("h", &put(), Body::default()).await;
+    let response = connection
+        .send("h", &put(), Body::default(), Default::default())
+        .await;
     assert_eq!(response.unwrap().status(), 413);
     assert!(!connection.is_reusable());
 }
@@ -67,12 +72,14 @@ async fn a_broken_upload_fails_its_request_or_the_response_that_has_begun() {
     let ((mut early, _program), (client, body)) = (connection("").await, upload());
     client.send(Err("broken".into())).unwrap();
     assert!(matches!(
-        early.send("h", &put(), body).await,
+        early.send("h", &put(), body, Default::default()).await,
         Err(SendError::Upload)
     ));
 
     let ((mut late, mut program), (client, body)) = (connection(BEGUN).await, upload());
-    late.send("h", &put(), body).await.unwrap();
+    late.send("h", &put(), body, Default::default())
+        .await
+        .unwrap();
     client.send(Err("broken".into())).unwrap();
     let mut received = String::new();
     program.read_to_string(&mut received).await.unwrap();
@@ -89,7 +96,10 @@ async fn a_broken_upload_fails_its_request_or_the_response_that_has_begun() {
 async fn an_upload_outlasts_its_response_only_if_that_is_complete() {
     for is_complete in [false, true] {
         let ((mut connection, mut program), (client, body)) = (connection(BEGUN).await, upload());
-        connection.send("h", &put(), body).await.unwrap();
+        connection
+            .send("h", &put(), body, Default::default())
+            .await
+            .unwrap();
         if is_complete {
             program.write_all(b"b").await.unwrap();
             (&mut connection).collect().await.unwrap();

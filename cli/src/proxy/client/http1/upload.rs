@@ -39,12 +39,12 @@ impl Upload {
         }
     }
 
-    pub(super) fn begin(&mut self, head: &Parts, body: Body, host: &str) {
+    pub(super) fn begin(&mut self, head: &Parts, body: Body, host: &str, added: &[(&str, &str)]) {
         let length = match body.is_end_stream() {
             true => Some(0),
             false => body.size_hint().exact(),
         };
-        self.encoder.begin(head, length, host);
+        self.encoder.begin(head, length, host, added);
         (self.body, self.outcome) = (body, None);
     }
 

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
-use funk_http::{Body, Shard};
+use bytes::Bytes;
+use funk::{Epoch, ShardId};
+use funk_http::Shard;
 use http::header::TRAILER;
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderMap, HeaderName};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-/// The key by which the request was routed, percent-encoded.
-const KEY: HeaderName = HeaderName::from_static("funk-key");
 /// What follows `funk-` in the names of the headers that the proxy adds for the program.
 const RESERVED: [&str; 5] = ["key", "shard", "epoch", "state", "timer"];
 /// All but the unreserved characters of RFC 3986, so that every percent-decoder returns the key.
@@ -18,34 +18,51 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// Removes a client's versions of the proxy's headers, and adds `funk-key`.
+/// Removes a client's versions of the proxy's headers.
 ///
 /// This runs beside the program, because the node that received the request may be of a release that does not know them all.
-pub(in crate::proxy) fn pass_key(mut request: Request<Body>) -> Request<Body> {
-    let names = request.headers().keys();
-    let forged: Vec<HeaderName> = names.filter(|name| is_reserved(name)).cloned().collect();
-    for name in forged {
-        request.headers_mut().remove(name);
+pub(super) fn remove_forged(headers: &mut HeaderMap) {
+    while let Some(forged) = headers.keys().find(|name| is_reserved(name)) {
+        headers.remove(forged.clone());
     }
     // Some HTTP/1 servers merge trailers into the headers. Only announced trailers are sent to them.
-    let lines = request.headers().get_all(TRAILER).iter();
+    let lines = headers.get_all(TRAILER).iter();
     let mut announced = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b','));
     if announced
         .any(|name| HeaderName::from_bytes(name.trim_ascii()).is_ok_and(|name| is_reserved(&name)))
     {
-        request.headers_mut().remove(TRAILER);
+        headers.remove(TRAILER);
     }
-    if let Some(shard) = request.extensions().get::<Shard>()
-        && let Ok(key) = HeaderValue::from_str(&encode_key(shard.key()))
-    {
-        request.headers_mut().insert(KEY, key);
-    }
-    request
 }
 
-/// The value of `funk-key`.
-pub(in crate::proxy) fn encode_key(key: &[u8]) -> Cow<'_, str> {
-    percent_encode(key, ESCAPED).into()
+/// What the program is told about the shard of a request. It holds no guard.
+pub(super) struct ShardHeaders {
+    key: Bytes,
+    shard: ShardId,
+    epoch: Epoch,
+}
+
+impl ShardHeaders {
+    pub(super) fn of(shard: &Shard) -> Self {
+        Self {
+            key: shard.key().clone(),
+            shard: shard.shard(),
+            epoch: shard.epoch(),
+        }
+    }
+
+    /// Passes their names and values, which are valid, to `write`.
+    pub(super) fn with(&self, write: impl FnOnce(&[(&'static str, &str)])) {
+        let key: Cow<'_, str> = percent_encode(&self.key, ESCAPED).into();
+        write(&[
+            ("funk-key", &key),
+            (
+                "funk-shard",
+                itoa::Buffer::new().format(u64::from(self.shard.0)),
+            ),
+            ("funk-epoch", itoa::Buffer::new().format(self.epoch.0)),
+        ]);
+    }
 }
 
 /// CGI, WSGI and PHP do not tell `funk_key` from `funk-key`.
