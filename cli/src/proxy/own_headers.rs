@@ -35,7 +35,7 @@ pub(super) fn remove_forged(headers: &mut HeaderMap) {
     }
 }
 
-/// What the program is told about the shard of a request. It holds no guard.
+/// The headers that give the program the key, shard and epoch of a request. It holds no guard.
 pub(super) struct ShardHeaders {
     key: Bytes,
     shard: ShardId,
