@@ -131,10 +131,10 @@ mod tests {
     const ROUNDS: usize = 2_000;
 
     /// How many turns a driver has when so many tasks write at once, again and again.
-    async fn duplicate_names(tasks: usize, is_gathered: bool) -> usize {
-        let (writes, duplicate_names) = (Writes::default(), Writes::default());
+    async fn turns(tasks: usize, is_gathered: bool) -> usize {
+        let (writes, turns) = (Writes::default(), Writes::default());
         let waker: Arc<Mutex<Option<Waker>>> = Arc::default();
-        let (woken, counted) = (waker.clone(), duplicate_names.clone());
+        let (woken, counted) = (waker.clone(), turns.clone());
         let driver: Driver = Box::pin(poll_fn(move |cx| {
             *woken.lock().unwrap() = Some(cx.waker().clone());
             counted.add();
@@ -165,18 +165,18 @@ mod tests {
             have_turns().await;
         }
         driver.abort();
-        duplicate_names.count()
+        turns.count()
     }
 
     /// One worker, which runs a task next that was woken by the last one, as tokio does in production.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_driver_takes_together_what_all_have_written() {
         let compared = Environment::current().spawn(async {
-            let alone = duplicate_names(1, true).await;
+            let alone = turns(1, true).await;
             assert_eq!(alone, 1 + ROUNDS, "one for each message");
             (
-                duplicate_names(10, true).await,
-                duplicate_names(10, false).await,
+                turns(10, true).await,
+                turns(10, false).await,
             )
         });
         let (gathered, hasty) = compared.await.unwrap();
