@@ -174,10 +174,7 @@ mod tests {
         let compared = Environment::current().spawn(async {
             let alone = turns(1, true).await;
             assert_eq!(alone, 1 + ROUNDS, "one for each message");
-            (
-                turns(10, true).await,
-                turns(10, false).await,
-            )
+            (turns(10, true).await, turns(10, false).await)
         });
         let (gathered, hasty) = compared.await.unwrap();
         assert!(
