@@ -45,6 +45,7 @@ mod own_address;
 #[cfg(test)]
 mod pair_tests;
 mod pem;
+mod readiness;
 mod refusal;
 mod reset;
 mod runtime;

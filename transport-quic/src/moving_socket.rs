@@ -18,7 +18,7 @@ type Registered = Arc<dyn AsyncUdpSocket>;
 /// An overloaded runtime reports late that a socket is ready, so the standby registers the same socket with its own reactor.
 #[derive(Debug)]
 pub(crate) struct MovingSocket {
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     small_mtus: Arc<SmallMtus>,
     at_home: Registered,
     /// Only while the standby runs the tasks. Otherwise each packet would wake its thread.
@@ -28,8 +28,9 @@ pub(crate) struct MovingSocket {
 impl MovingSocket {
     /// Must be called within the runtime.
     pub(crate) fn wrap(socket: UdpSocket, small_mtus: Arc<SmallMtus>) -> io::Result<Registered> {
+        let socket = Arc::new(socket);
         Ok(Arc::new(Self {
-            at_home: SystemSocket::wrap(socket.try_clone()?, small_mtus.clone())?,
+            at_home: SystemSocket::wrap(socket.clone(), small_mtus.clone())?,
             socket,
             small_mtus,
             on_standby: Mutex::new(None),
@@ -47,7 +48,7 @@ impl MovingSocket {
         }
         let mut registered = self.on_standby();
         if registered.is_none() {
-            let register = || SystemSocket::wrap(self.socket.try_clone()?, self.small_mtus.clone());
+            let register = || SystemSocket::wrap(self.socket.clone(), self.small_mtus.clone());
             *registered = on_local_reactor(register).ok();
         }
         // Without a free file descriptor, a late packet is better than none.

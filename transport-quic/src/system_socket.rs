@@ -1,19 +1,17 @@
 //! The operating system's UDP socket for quinn. Quinn's own hides the error that reveals too small an MTU.
 
-use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use tokio::io::Interest;
-use tokio::net::UdpSocket;
 use tracing::debug;
 
 use crate::mtu::SmallMtus;
+use crate::readiness::Watched;
 
 /// `EMSGSIZE`, for which the standard library has no [`ErrorKind`].
 const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "android")) {
@@ -26,7 +24,7 @@ const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "andr
 
 #[derive(Debug)]
 pub(crate) struct SystemSocket {
-    socket: UdpSocket,
+    watched: Arc<Watched>,
     state: UdpSocketState,
     small_mtus: Arc<SmallMtus>,
 }
@@ -34,13 +32,13 @@ pub(crate) struct SystemSocket {
 impl SystemSocket {
     /// Must be called within the runtime.
     pub(crate) fn wrap(
-        socket: std::net::UdpSocket,
+        socket: Arc<UdpSocket>,
         small_mtus: Arc<SmallMtus>,
     ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         // Also makes the socket non-blocking.
-        let state = UdpSocketState::new((&socket).into())?;
+        let state = UdpSocketState::new((&*socket).into())?;
         Ok(Arc::new(Self {
-            socket: UdpSocket::from_std(socket)?,
+            watched: Watched::new(socket)?,
             state,
             small_mtus,
         }))
@@ -49,17 +47,14 @@ impl SystemSocket {
 
 impl AsyncUdpSocket for SystemSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writable {
-            socket: self,
-            waiting: None,
-        })
+        self.watched.clone().poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let send = || self.state.try_send((&self.socket).into(), transmit);
+        let send = |socket: &UdpSocket| self.state.try_send(socket.into(), transmit);
         let to = transmit.destination;
         let bytes = transmit.segment_size.unwrap_or(transmit.contents.len());
-        match self.socket.try_io(Interest::WRITABLE, send) {
+        match self.watched.try_send(send) {
             Ok(()) => self.small_mtus.sent(to, bytes),
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(error),
             Err(error) if error.raw_os_error() == Some(MESSAGE_TOO_LONG) => {
@@ -78,18 +73,17 @@ impl AsyncUdpSocket for SystemSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.socket.poll_recv_ready(cx))?;
             let mut received = None;
             // An error is about one earlier packet, and must not end the endpoint.
-            let _ = self.socket.try_io(Interest::READABLE, || {
-                let count = self.state.recv((&self.socket).into(), buffers, meta)?;
+            ready!(self.watched.poll_receive(cx, |socket| {
+                let count = self.state.recv(socket.into(), buffers, meta)?;
                 received = Some(count);
                 // This clears the readiness, and saves the system call that would find the queue empty.
                 match is_alone(&meta[..count], buffers.len()) {
                     true => Err(ErrorKind::WouldBlock.into()),
                     false => Ok(()),
                 }
-            });
+            }))?;
             if let Some(count) = received {
                 return Poll::Ready(Ok(count));
             }
@@ -97,7 +91,7 @@ impl AsyncUdpSocket for SystemSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.watched.socket().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
@@ -119,36 +113,4 @@ fn is_alone(received: &[RecvMeta], buffers: usize) -> bool {
     cfg!(target_os = "linux")
         && buffers > 1
         && matches!(received, [only] if only.len <= only.stride)
-}
-
-type Waiting = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
-
-/// One for each connection. Tokio's `poll_send_ready` would wake only the last of them.
-struct Writable {
-    socket: Arc<SystemSocket>,
-    waiting: Option<Waiting>,
-}
-
-impl fmt::Debug for Writable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Writable")
-    }
-}
-
-impl UdpPoller for Writable {
-    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, waiting } = &mut *self;
-        // Usually it is, and then no future has to be allocated.
-        if socket.socket.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
-            *waiting = None;
-            return Poll::Ready(Ok(()));
-        }
-        let future = waiting.get_or_insert_with(|| {
-            let socket = socket.clone();
-            Box::pin(async move { socket.socket.writable().await })
-        });
-        let result = ready!(future.as_mut().poll(cx));
-        *waiting = None;
-        Poll::Ready(result)
-    }
 }
