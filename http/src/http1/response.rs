@@ -16,6 +16,8 @@ use crate::head::SIGNED;
 
 /// Longest line that begins a chunk, with its extensions.
 const MAX_CHUNK_LINE_BYTES: usize = 16 << 10;
+/// A head with more lines is parsed on the heap. Space for the most would take eight pages of the stack, each touched at every poll.
+const USUAL_HEADER_LINES: usize = 32;
 
 /// What is wrong with a response. Its connection cannot be used any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,13 +98,17 @@ impl Decoder {
         let Some(block) = self.take_fields(input)? else {
             return Ok(None);
         };
-        let mut fields = [MaybeUninit::uninit(); MAX_HEADER_LINES];
+        let (mut few, mut many) = ([MaybeUninit::uninit(); USUAL_HEADER_LINES], None);
+        let fields: &mut [_] = match memchr::memchr_iter(b'\n', &block).count() {
+            ..=USUAL_HEADER_LINES => &mut few,
+            lines => many.insert(Box::new_uninit_slice(lines.min(MAX_HEADER_LINES))),
+        };
         let mut parsed = httparse::Response::new(&mut []);
         let status = ParserConfig::default()
             // A gateway repairs these (RFC 9112, 5.1 and 5.2).
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
-            .parse_response_with_uninit_headers(&mut parsed, &block, &mut fields)?;
+            .parse_response_with_uninit_headers(&mut parsed, &block, fields)?;
         if status != Status::Complete(block.len()) {
             return Err(BAD_HEADER);
         }

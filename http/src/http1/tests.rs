@@ -130,6 +130,15 @@ fn malformed_responses_are_rejected_however_they_arrive() {
 }
 
 #[test]
+fn a_head_may_have_any_number_of_lines_up_to_the_limit() {
+    for lines in (0..70).chain([MAX_HEADER_LINES]) {
+        let response = format!("HTTP/1.1 200 OK|{}|", "a: b|".repeat(lines));
+        let (head, _) = decode(&wire(&response), usize::MAX).unwrap();
+        assert_eq!(head.response.headers().len(), lines);
+    }
+}
+
+#[test]
 fn a_connection_stays_open_only_if_both_sides_agree_on_the_end_of_the_response() {
     for (response, stays_open) in [
         ("HTTP/1.1 200 OK|content-length: 0||", true),
