@@ -39,7 +39,7 @@ a disk unless a row says so.
 - The sidecar has two pairs of floors, with the same server, client, added headers and threads. *Hyper alone* and *hyper and QUIC
   alone* only pass requests on. *Hyper and a guard* and *hyper and a call* add what strict ownership takes: timeouts, a pool of
   connections, and a guard here or a call that carries the request to the owner. None of them parses a key, checks a request or can
-  retry it.
+  retry it. Unlike the program, they are linked without an [order of functions](scale.md#what-limits-the-speed).
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
   once as there are in flight, and flush them to the disk.
