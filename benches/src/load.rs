@@ -80,7 +80,7 @@ pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> 
     bench.table(Table {
         title: TITLE,
         about: "\
-A run of its own: `--only load --load 60`. Three nodes with 10,000 shards and 500 calls a second for 10,000 counters, half of which write to the log: calls since the row before, and the memory of each \
+A run of its own, not necessarily on the machine above: `--only load --load 60`. Three nodes with 10,000 shards and 500 calls a second for 10,000 counters, half of which write to the log: calls since the row before, and the memory of each \
 node.",
         head: &["minutes", "answered", "failed", "n0", "n1", "n2"],
         rows,
