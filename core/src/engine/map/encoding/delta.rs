@@ -3,7 +3,7 @@
 use super::parts::{put_members, symbols_of, worker_of};
 use super::symbols::{Reader, put_number};
 use super::{DELTA, MapDecodeError, SHORT_DELTA};
-use crate::types::ids::{LogIndex, ShardId};
+use crate::types::ids::{LogIndex, ShardId, WorkerId};
 use crate::types::limits::MAX_WORKERS;
 use crate::types::shard_map::{Assignment, AssignmentError, MapMember, ShardMap};
 
@@ -27,7 +27,7 @@ fn put_member_changes(out: &mut Vec<u8>, before: &[MapMember], after: &[MapMembe
     put_members(out, &new.cloned().collect::<Vec<_>>());
 }
 
-/// Encodes the delta. If `is_short`, the member list is a delta too.
+/// Encodes the delta against a map with as many shards. If `is_short`, the member list is a delta too.
 pub(super) fn encode(assignment: &Assignment, base: &ShardMap, is_short: bool) -> Vec<u8> {
     // The short form needs sorted members: the decoder sorts them, and owners are written as positions in that list.
     let is_short = is_short
@@ -41,35 +41,36 @@ pub(super) fn encode(assignment: &Assignment, base: &ShardMap, is_short: bool) -
         false => put_members(&mut out, &assignment.members),
     }
     let symbols = symbols_of(&assignment.members);
-    let mut shard = 0;
-    let mut last_end = 0;
-    let owners = &assignment.owners;
-    while shard < owners.len() {
-        if owners[shard] == base.owners()[shard] {
-            shard += 1;
-            continue;
-        }
-        let start = shard;
-        while shard < owners.len()
-            && owners[shard] == owners[start]
-            && owners[shard] != base.owners()[shard]
-        {
-            shard += 1;
-        }
-        put_number(&mut out, (start - last_end) as u64);
-        put_number(&mut out, (shard - start) as u64);
-        put_number(
-            &mut out,
-            u64::from(
-                symbols
-                    .get(usize::from(owners[start].0))
-                    .copied()
-                    .unwrap_or(0),
-            ),
-        );
-        last_end = shard;
+    let (mut before, mut after) = (base.owners(), &assignment.owners[..]);
+    loop {
+        let gap = common_prefix(before, after);
+        let Some(&owner) = after.get(gap) else {
+            return out;
+        };
+        let pairs = before[gap..].iter().zip(&after[gap..]);
+        let run = pairs
+            .take_while(|&(old, new)| *new == owner && new != old)
+            .count();
+        let symbol = symbols.get(usize::from(owner.0)).copied().unwrap_or(0);
+        put_number(&mut out, gap as u64);
+        put_number(&mut out, run as u64);
+        put_number(&mut out, u64::from(symbol));
+        (before, after) = (&before[gap + run..], &after[gap + run..]);
     }
-    out
+}
+
+/// The number of leading shards that have the same owner in both lists.
+fn common_prefix(before: &[WorkerId], after: &[WorkerId]) -> usize {
+    // Most shards stay. A block without an early exit is compared in a few vector instructions.
+    const BLOCK: usize = 32;
+    let is_same = |(old, new): &(&[WorkerId; BLOCK], &[WorkerId; BLOCK])| {
+        let pairs = old.iter().zip(*new);
+        pairs.fold(0, |bits, (old, new)| bits | (old.0 ^ new.0)) == 0
+    };
+    let blocks = before.as_chunks().0.iter().zip(after.as_chunks().0);
+    let start = blocks.take_while(is_same).count() * BLOCK;
+    let rest = before[start..].iter().zip(&after[start..]);
+    start + rest.take_while(|(old, new)| old == new).count()
 }
 
 impl Reader<'_> {

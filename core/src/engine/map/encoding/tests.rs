@@ -86,6 +86,18 @@ fn the_bytes_of_a_short_delta_stand_still() {
 }
 
 #[test]
+fn a_single_move_is_found_wherever_it_is() {
+    let map = scattered(100, 4);
+    for shard in 0..100 {
+        let mut next = map.assignment();
+        next.owners[shard] = WorkerId(0);
+        let bytes = encode_assignment_in(SHORT_DELTA_SINCE, &next, Some(&map));
+        // Form and base; no member goes or comes; one run of one shard without an owner.
+        assert_eq!(bytes[..], [2, 7, 0, 0, shard as u8, 1, 0]);
+    }
+}
+
+#[test]
 fn a_delta_against_another_map_is_refused() {
     let map = scattered(2_000, 20);
     let next = place(&map, 0, &nodes(19), &BTreeSet::new());
