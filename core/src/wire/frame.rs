@@ -13,6 +13,8 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 /// The initial buffer size for a frame. A larger frame grows as its bytes arrive, so that a peer cannot force a large allocation
 /// merely by claiming a length.
 const FIRST_ALLOCATION: usize = 64 << 10;
+/// A full buffer grows by this factor. Each step may copy all that has arrived, so there are few.
+const GROWTH: usize = 16;
 
 /// Frames up to this size are copied into one write with their header. Larger ones are not copied.
 const MAX_COALESCED_BYTES: usize = 4 << 10;
@@ -61,7 +63,7 @@ where
     while content.len() < len {
         let left = len - content.len();
         if content.len() == content.capacity() {
-            content.reserve(left.min(content.len().max(FIRST_ALLOCATION)));
+            content.reserve(left.min(content.len().saturating_mul(GROWTH - 1)));
         }
         if recv.read_buf(&mut (&mut content).limit(left)).await? == 0 {
             return Err(FrameError::CutOff);
@@ -230,7 +232,8 @@ mod tests {
             FIRST_ALLOCATION - 1,
             FIRST_ALLOCATION,
             FIRST_ALLOCATION + 1,
-            MAX,
+            FIRST_ALLOCATION * GROWTH,
+            FIRST_ALLOCATION * GROWTH + 1,
         ] {
             let content: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
             let mut written = Vec::new();
@@ -239,35 +242,48 @@ mod tests {
                 bytes: &written,
                 step: 10_000,
             };
-            assert!(read_frame(&mut whole, MAX).await.unwrap() == content);
+            assert!(read_frame(&mut whole, len).await.unwrap() == content);
             assert!(whole.bytes.is_empty());
         }
     }
 
-    /// Claims a frame of almost 16 MiB, then ends, and records how much the reader allocated for it.
-    struct CallLimits(usize);
+    /// Claims a frame of almost 16 MiB, ends early, and records the most room that the reader offered.
+    struct Truncated {
+        left: usize,
+        room: usize,
+    }
 
-    impl AsyncRead for CallLimits {
+    impl AsyncRead for Truncated {
         fn poll_read(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
             buf: &mut ReadBuf<'_>,
         ) -> Poll<io::Result<()>> {
-            self.0 = self.0.max(buf.remaining());
+            self.room = self.room.max(buf.remaining());
             if buf.remaining() <= FRAME_HEADER_BYTES {
                 let missing = buf.remaining();
                 buf.put_slice(&[0xff, 0xff, 0xff, 0x00][FRAME_HEADER_BYTES - missing..]);
+            } else {
+                let count = self.left.min(buf.remaining());
+                buf.put_slice(&vec![7; count]);
+                self.left -= count;
             }
             Poll::Ready(Ok(()))
         }
     }
 
     #[tokio::test]
-    async fn a_length_alone_does_not_allocate() {
-        let mut room = CallLimits(0);
-        let cut = read_frame(&mut room, usize::MAX).await;
-        assert_eq!(cut, Err(FrameError::CutOff));
-        assert!(room.0 <= FIRST_ALLOCATION, "{} bytes were offered", room.0);
+    async fn the_buffer_grows_with_what_has_arrived_and_not_with_the_claimed_length() {
+        for (left, max) in [
+            (0, FIRST_ALLOCATION),
+            (FIRST_ALLOCATION - 100, FIRST_ALLOCATION),
+            (FIRST_ALLOCATION, 1 << 20),
+        ] {
+            let mut stream = Truncated { left, room: 0 };
+            let cut = read_frame(&mut stream, usize::MAX).await;
+            assert_eq!(cut, Err(FrameError::CutOff));
+            assert!(stream.room <= max, "{} bytes were offered", stream.room);
+        }
     }
 
     proptest! {
