@@ -21,6 +21,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, Server, 
 
 use crate::Failure;
 use crate::compare::Bench;
+use crate::congestion::Congestion;
 use crate::echoes::{Echoes, Load};
 use crate::world::time_each;
 
@@ -322,6 +323,7 @@ fn tune(endpoint: &mut EndpointConfig, transport: &mut TransportConfig) -> Resul
         .mtu_discovery_config(Some(discovery))
         .stream_receive_window((4_u32 << 20).into())
         .send_window(16 << 20)
+        .congestion_controller_factory(Arc::<Congestion>::default())
         .send_fairness(false);
     Ok(())
 }

@@ -11,6 +11,9 @@
 
 mod calls;
 mod compare;
+#[path = "../../transport-quic/src/congestion.rs"]
+#[allow(dead_code, reason = "the floor closes no connection")]
+mod congestion;
 mod departure;
 mod echoes;
 mod encrypted;

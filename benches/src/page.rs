@@ -30,7 +30,7 @@ a disk unless a row says so.
 
 - Guards of *different nodes* are the floor for two threads: the same work, without any shared memory.
 - *tonic over TLS* is gRPC with mutual TLS, as nodes use it. *QUIC alone* is quinn, which funk uses, with one stream for each call and
-  nothing on top. *Tuned,* it also has funk's packet size, windows and socket buffers: that is the floor for large bodies.
+  nothing on top. *Tuned,* it also has funk's packet size, windows, congestion control and socket buffers.
 - *A plain proxy* is hyper and axum with persistent connections. It does not encrypt, and it knows where the application is, whereas
   funk forwards over mutual TLS to a node that checks that it owns the shard. *A proxy that encrypts* also uses mutual TLS to reach the
   application.

@@ -1,17 +1,32 @@
-//! Quinn's congestion control, changed so that a connection's close frame is always sent.
+//! Quinn's congestion control, with two changes.
 //!
-//! Quinn holds the frame that closes a connection back like any other packet, as long as there is something to be sent and the
+//! **The window is no larger than the path needs.** Cubic grows until packets are lost, but quinn queues what it receives without
+//! a bound, so a fast path loses none. Megabytes would wait in that queue, ahead of heartbeats and small calls, and would have left
+//! the processor's cache by the time they are decrypted.
+//!
+//! **A connection's close frame is always sent.** Quinn holds it back like any other packet while there is data to send and the
 //! congestion window is full. A closed connection takes no acknowledgements any more, so its window stays full, and the peer
 //! would wait for its idle timeout.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn::{Connection, VarInt};
 use quinn_proto::RttEstimator;
+
+/// The window may always grow to this size, which keeps both ends of a short path busy.
+const SHORT_PATH_WINDOW_BYTES: u64 = 320 << 10;
+/// On a longer path it may grow until it carries this rate: 10 Gbit/s, about what the one task of a connection can encrypt.
+const MAX_BYTES_PER_MICROSECOND: u64 = 1_250;
+
+/// The largest useful window on a path whose shortest round trip, without any queue, takes this long.
+pub(crate) fn max_window(min_rtt: Duration) -> u64 {
+    let micros = u64::try_from(min_rtt.as_micros()).unwrap_or(u64::MAX);
+    SHORT_PATH_WINDOW_BYTES.max(micros.saturating_mul(MAX_BYTES_PER_MICROSECOND))
+}
 
 /// Makes the controllers of new connections.
 #[derive(Debug, Default)]
@@ -21,6 +36,7 @@ impl ControllerFactory for Congestion {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         Box::new(Control {
             inner: self.0.clone().build(now, current_mtu),
+            max_window: SHORT_PATH_WINDOW_BYTES,
             is_closed: Arc::default(),
         })
     }
@@ -44,6 +60,7 @@ pub(crate) fn close(connection: &Connection, code: u32, reason: &[u8]) {
 
 struct Control {
     inner: Box<dyn Controller>,
+    max_window: u64,
     /// Shared by all copies: quinn hands out no other access to the one that it uses.
     is_closed: Arc<AtomicBool>,
 }
@@ -61,6 +78,9 @@ impl Controller for Control {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
+        self.max_window = max_window(rtt.min());
+        // Cubic must not grow beyond the cap, or it would take many losses to shrink the window.
+        let app_limited = app_limited || self.inner.window() >= self.max_window;
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -93,7 +113,7 @@ impl Controller for Control {
     fn window(&self) -> u64 {
         match self.is_closed.load(Ordering::Relaxed) {
             true => u64::MAX,
-            false => self.inner.window(),
+            false => self.inner.window().min(self.max_window),
         }
     }
 
@@ -104,6 +124,7 @@ impl Controller for Control {
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             inner: self.inner.clone_box(),
+            max_window: self.max_window,
             is_closed: self.is_closed.clone(),
         })
     }
@@ -114,5 +135,18 @@ impl Controller for Control {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cap_grows_with_the_round_trip() {
+        assert_eq!(max_window(Duration::ZERO), SHORT_PATH_WINDOW_BYTES);
+        assert_eq!(max_window(Duration::from_millis(1)), 1_250_000);
+        assert_eq!(max_window(Duration::from_millis(100)), 125_000_000);
+        assert_eq!(max_window(Duration::MAX), u64::MAX);
     }
 }

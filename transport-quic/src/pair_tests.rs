@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
+use crate::congestion::max_window;
 use crate::connections::Origin;
 use crate::{Authority, QuicConfig, QuicTransport};
 
@@ -312,4 +313,31 @@ async fn large_messages_that_nobody_reads_leave_room_for_small_ones() {
     for message in read {
         assert_eq!(soon(message).await.unwrap(), LARGE);
     }
+}
+
+#[tokio::test]
+async fn a_long_transfer_does_not_grow_the_window_beyond_what_the_path_needs() {
+    let authority = Authority::new().unwrap();
+    let idle = Duration::from_secs(60);
+    let a = Node::start(&authority, "a", idle);
+    let mut b = Node::start(&authority, "b", idle);
+    let to_b = b.to();
+    let (mut opened, mut accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    for _ in 0..100 {
+        answer(&mut opened, &mut accepted).await;
+    }
+    let link = a.transport.endpoint().kept(&to_b).unwrap();
+    let before = link.quic.stats().path;
+    let (message, mut received) = (vec![7; 2 << 20], vec![0; 2 << 20]);
+    let mut largest = 0;
+    for _ in 0..16 {
+        let (write, read) = (
+            opened.send.write_all(&message),
+            accepted.recv.read_exact(&mut received),
+        );
+        soon(async { tokio::try_join!(write, read) }).await.unwrap();
+        largest = largest.max(link.quic.stats().path.cwnd);
+    }
+    // The shortest round trip can only have become shorter.
+    assert!(largest <= max_window(before.min_rtt), "{largest} bytes");
 }
