@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
 use crate::pings::start_transport;
+use crate::threads::pace_burst;
 
 /// Passes HTTP requests to `upstream`, or to the relay at `via`, which only copies their bytes there.
 #[derive(clap::Args)]
@@ -74,6 +75,7 @@ async fn relay(
 ) -> Result<(), Failure> {
     let upstream = &Mutex::new(Upstream::new(upstream));
     let forward = move |mut request: Request<Body>| async move {
+        pace_burst().await;
         add(request.headers_mut(), &FROM_ORIGIN);
         let sent = upstream
             .lock()

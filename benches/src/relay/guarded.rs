@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::message::{decode_request, decode_response, encode_request, encode_response};
 use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
+use crate::threads::pace_burst;
 
 /// As in `funk proxy`.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(65);
@@ -112,6 +113,7 @@ async fn serve(client: TcpStream, cluster: Cluster, program: Program) -> Result<
     client.set_nodelay(true)?;
     let (cluster, program) = (&cluster, &program);
     let forward = move |request: Request<Incoming>| async move {
+        pace_burst().await;
         let routed = program.route(cluster, request.map(drop)).await;
         let (mut response, owner) = routed.ok_or(io::ErrorKind::Other)?;
         add(response.headers_mut(), &TO_CLIENT);

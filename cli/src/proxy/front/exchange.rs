@@ -22,6 +22,7 @@ use super::head::{self, Forwarded, Rejection};
 use super::interim::Interims;
 use super::stall::{Responding, Upload, set_waiting};
 use super::{Handler, Settings};
+use crate::threads::pace_burst;
 
 /// Largest piece of an HTTP/2 response. Progress shows only between pieces, so a slow client needs small ones.
 const PIECE_BYTES: usize = 16 << 10;
@@ -135,6 +136,7 @@ async fn exchange(
     });
     let log = peer.settings.access_log.as_ref();
     let mut entry = log.map(|log| log.begin(peer.address, &request));
+    pace_burst().await;
     let checked = match peer.rejection {
         Some(rejection) => Err(rejection),
         None => head::normalise(&mut request, &peer.forwarded),
