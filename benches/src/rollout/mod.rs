@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::measure::machine::Ticker;
-use crate::processes::program;
+use crate::processes::{program, until};
 use callers::Callers;
 use fleet::Fleet;
 
@@ -60,8 +60,8 @@ impl Case {
     async fn measure(self, funk: PathBuf) -> Result<Vec<String>, Failure> {
         let mut fleet = Fleet::start(self, funk).await?;
         let callers = Callers::new(self.program, fleet.client.clone(), fleet.ready.subscribe());
-        // The first calls wait for the shards to be built.
-        callers.read_all().await?;
+        // The first calls wait for the shards to be built, which on a slow machine outlasts their deadline.
+        until(async || callers.read_all().await).await?;
         // Building all of them at once can starve a node, which then loses its shards and gets them back.
         fleet.reset_moves().await?;
         let (stop, stopped) = oneshot::channel::<()>();
