@@ -15,7 +15,7 @@ use crate::compare::Bench;
 use crate::folder::Folder;
 use crate::processes::{free_addresses, own_program, program, spawn, until};
 
-const TURNS: usize = 11;
+const TURNS: usize = 15;
 
 /// One process that serves `location` at `addr`, and keeps connections to `upstream`.
 async fn nginx(

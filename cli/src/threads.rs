@@ -1,7 +1,9 @@
 //! How many threads a node or a proxy runs, and how a single thread takes on a burst of requests.
 
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::io;
+use std::task::Poll;
 use std::thread::available_parallelism;
 
 use tokio::runtime::{Builder, Runtime};
@@ -14,6 +16,8 @@ const FIRST_BATCH: usize = 16;
 thread_local! {
     /// Requests that have arrived since this thread last ran out of tasks. `None` if the runtime has several threads.
     static BURST: Cell<Option<usize>> = const { Cell::new(None) };
+    /// Whether it has written a request or a response since then. `None` likewise.
+    static HAS_WRITTEN: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
 /// The runtime of a node. `TOKIO_WORKER_THREADS` overrides the choice.
@@ -31,7 +35,10 @@ pub(crate) fn runtime() -> io::Result<Runtime> {
 
 fn single_threaded() -> io::Result<Runtime> {
     Builder::new_current_thread()
-        .on_thread_park(|| BURST.set(Some(0)))
+        .on_thread_park(|| {
+            BURST.set(Some(0));
+            HAS_WRITTEN.set(Some(false));
+        })
         .enable_all()
         .build()
 }
@@ -49,17 +56,43 @@ pub(crate) async fn pace_burst() {
     }
 }
 
+/// Lets the other ready tasks run before this one writes a request or a response, unless it is the first of a burst.
+///
+/// Each write wakes the process at the other end, which often preempts this thread and evicts its code from the processor's cache.
+/// Writes that follow each other directly share that cost.
+pub(crate) async fn group_write() {
+    let earlier = HAS_WRITTEN.get();
+    HAS_WRITTEN.set(earlier.map(|_| true));
+    let mut must_yield = earlier == Some(true);
+    // Not `yield_now`, which would also wait for the tasks that the kernel's next events wake.
+    poll_fn(|cx| {
+        if !std::mem::take(&mut must_yield) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use futures_util::FutureExt;
+    use futures_util::future::join_all;
 
     use super::*;
 
-    /// How many requests of a burst begin at once.
-    async fn begun(requests: usize) -> usize {
-        // Like a request, this arrives through the reactor, which the thread asks when it has run out of tasks.
+    /// Like a request, this arrives through the reactor, which the thread asks when it has run out of tasks.
+    async fn next_burst() {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.writable().await.unwrap();
+    }
+
+    /// How many requests of a burst begin at once.
+    async fn begun(requests: usize) -> usize {
+        next_burst().await;
         let begun = (0..requests).filter_map(|_| pace_burst().now_or_never());
         begun.count()
     }
@@ -74,5 +107,34 @@ mod tests {
             single.block_on(tokio::task::yield_now());
             assert_eq!(single.block_on(begun(requests)), expected);
         }
+    }
+
+    /// The order in which three tasks prepare (`p`) and write (`w`).
+    async fn steps() -> String {
+        next_burst().await;
+        let (done, steps) = mpsc::channel();
+        let task = |done: mpsc::Sender<char>| async move {
+            done.send('p').unwrap();
+            group_write().await;
+            done.send('w').unwrap();
+        };
+        join_all([(); 3].map(|()| tokio::spawn(task(done.clone())))).await;
+        steps.try_iter().collect()
+    }
+
+    #[test]
+    fn a_single_thread_makes_the_first_write_of_each_burst_at_once_and_the_others_together() {
+        let single = single_threaded().unwrap();
+        for _ in 0..2 {
+            assert_eq!(single.block_on(steps()), "pwppww");
+        }
+    }
+
+    #[test]
+    fn several_threads_write_at_once() {
+        let writes = async { [(); 3].map(|()| group_write().now_or_never()) };
+        let several = Runtime::new().unwrap();
+        let written = several.block_on(several.spawn(writes)).unwrap();
+        assert_eq!(written, [Some(()); 3]);
     }
 }

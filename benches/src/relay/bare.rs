@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
 use crate::pings::start_transport;
-use crate::threads::pace_burst;
+use crate::threads::{group_write, pace_burst};
 
 /// Passes HTTP requests to `upstream`, or to the relay at `via`, which only copies their bytes there.
 #[derive(clap::Args)]
@@ -84,6 +84,7 @@ async fn relay(
             .await;
         let mut response = sent.map_err(io::Error::other)?;
         add(response.headers_mut(), &TO_CLIENT);
+        group_write().await;
         io::Result::Ok(response.map(Full::new))
     };
     let server = hyper::server::conn::http1::Builder::new();

@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::message::{decode_request, decode_response, encode_request, encode_response};
 use super::{FROM_ORIGIN, TO_CLIENT, TO_PROGRAM, Upstream, add, connect};
 use crate::Failure;
-use crate::threads::pace_burst;
+use crate::threads::{group_write, pace_burst};
 
 /// As in `funk proxy`.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(65);
@@ -119,6 +119,7 @@ async fn serve(client: TcpStream, cluster: Cluster, program: Program) -> Result<
         add(response.headers_mut(), &TO_CLIENT);
         let owner = HeaderValue::from_str(owner.as_str()).map_err(io::Error::other)?;
         response.headers_mut().insert(funk_http::OWNER, owner);
+        group_write().await;
         io::Result::Ok(response.map(Full::new))
     };
     let mut server = Builder::new();

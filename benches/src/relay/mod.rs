@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::Failure;
+use crate::threads::group_write;
 
 const READ_BYTES: usize = 4 << 10;
 
@@ -90,6 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Upstream<S> {
     ) -> Result<Response<Bytes>, Failure> {
         self.encoder
             .begin(&request.into_parts().0, Some(0), "", added);
+        group_write().await;
         let head = self.encoder.output().first_mut().first_mut();
         self.stream.write_all_buf(head).await?;
         self.input.reserve(READ_BYTES);

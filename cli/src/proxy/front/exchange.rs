@@ -22,7 +22,7 @@ use super::head::{self, Forwarded, Rejection};
 use super::interim::Interims;
 use super::stall::{Responding, Upload, set_waiting};
 use super::{Handler, Settings};
-use crate::threads::pace_burst;
+use crate::threads::{group_write, pace_burst};
 
 /// Largest piece of an HTTP/2 response. Progress shows only between pieces, so a slow client needs small ones.
 const PIECE_BYTES: usize = 16 << 10;
@@ -180,6 +180,7 @@ async fn exchange(
     if let Some(entry) = &mut entry {
         entry.responds(&response);
     }
+    group_write().await;
     Ok(response.map(|body| Outgoing {
         body,
         entry,

@@ -23,6 +23,7 @@ use super::upload::{Outcome, Upload};
 use crate::proxy::client::{Extras, SendError};
 use crate::proxy::files::FilePermit;
 use crate::proxy::transport::Stream;
+use crate::threads::group_write;
 
 /// The size of the read buffer. It doubles while reads fill it, and halves while they do not.
 const MIN_READ_BYTES: usize = 8 << 10;
@@ -99,6 +100,7 @@ impl Connection {
     ) -> Result<Response<()>, SendError> {
         self.stays_open = false;
         extras.with_headers(|added| self.upload.begin(request, body, host, added));
+        group_write().await;
         let head = poll_fn(|cx| self.poll_head(request, extras.interim, cx)).await?;
         (self.stays_open, self.keep_alive) = (head.stays_open, head.keep_alive);
         if self.upload.outcome.is_none()
