@@ -13,8 +13,6 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 /// The initial buffer size for a frame. A larger frame grows as its bytes arrive, so that a peer cannot force a large allocation
 /// merely by claiming a length.
 const FIRST_ALLOCATION: usize = 64 << 10;
-/// A full buffer grows by this factor. Each step may copy all that has arrived, so there are few.
-const GROWTH: usize = 16;
 
 /// Frames up to this size are copied into one write with their header. Larger ones are not copied.
 const MAX_COALESCED_BYTES: usize = 4 << 10;
@@ -63,7 +61,8 @@ where
     while content.len() < len {
         let left = len - content.len();
         if content.len() == content.capacity() {
-            content.reserve(left.min(content.len().saturating_mul(GROWTH - 1)));
+            // Larger steps would copy less, but let a peer reserve far more memory than it has sent.
+            content.reserve(left.min(content.len()));
         }
         if recv.read_buf(&mut (&mut content).limit(left)).await? == 0 {
             return Err(FrameError::CutOff);
@@ -232,8 +231,8 @@ mod tests {
             FIRST_ALLOCATION - 1,
             FIRST_ALLOCATION,
             FIRST_ALLOCATION + 1,
-            FIRST_ALLOCATION * GROWTH,
-            FIRST_ALLOCATION * GROWTH + 1,
+            FIRST_ALLOCATION * 16,
+            FIRST_ALLOCATION * 16 + 1,
         ] {
             let content: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
             let mut written = Vec::new();
@@ -277,7 +276,8 @@ mod tests {
         for (left, max) in [
             (0, FIRST_ALLOCATION),
             (FIRST_ALLOCATION - 100, FIRST_ALLOCATION),
-            (FIRST_ALLOCATION, 1 << 20),
+            (FIRST_ALLOCATION, FIRST_ALLOCATION),
+            (1 << 20, 1 << 20),
         ] {
             let mut stream = Truncated { left, room: 0 };
             let cut = read_frame(&mut stream, usize::MAX).await;
