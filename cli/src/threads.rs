@@ -16,7 +16,7 @@ const FIRST_BATCH: usize = 16;
 thread_local! {
     /// Requests that have arrived since this thread last ran out of tasks. `None` if the runtime has several threads.
     static BURST: Cell<Option<usize>> = const { Cell::new(None) };
-    /// Whether it has written a request or a response since then. `None` likewise.
+    /// Whether this thread has written a request or a response since then. `None` if the runtime has several threads.
     static HAS_WRITTEN: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn runtime() -> io::Result<Runtime> {
     }
 }
 
-fn single_threaded() -> io::Result<Runtime> {
+pub(crate) fn single_threaded() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .on_thread_park(|| {
             BURST.set(Some(0));

@@ -112,7 +112,9 @@ impl Upstream {
             remove_hops(headers);
         }
         let shard = guard.shard().map(|shard| ShardHeaders::of(&shard));
+        let is_shard_lost = || matches!(guard, Guard::Weak(shard) if shard.strong_count() == 0);
         let extras = Extras {
+            is_shard_lost: Some(&is_shard_lost),
             shard: shard.as_ref(),
             interim,
         };
@@ -163,9 +165,7 @@ impl Upstream {
                 .comes_up_to_date(self)
                 .await
                 .map_err(unavailable)?;
-            if matches!(guard, Guard::Weak(shard) if shard.strong_count() == 0) {
-                return Err(SendError::Connect(io::Error::other("the shard was lost")));
-            }
+            extras.check_shard()?;
         }
         self.health.begin_request().map_err(unavailable)?;
         let sent = self.client.send(head, body, extras).await;

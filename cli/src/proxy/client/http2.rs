@@ -27,7 +27,7 @@ use hyper::body::{Body as _, Frame};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{AbortHandle, JoinHandle};
 
-use super::{Client, Protocol, SendError, in_time};
+use super::{Client, Extras, Protocol, SendError, in_time};
 use crate::proxy::files::FilePermit;
 use crate::proxy::transport::{MAX_HEAD_BYTES, SEND_BUFFER_BYTES, Stream};
 
@@ -218,6 +218,7 @@ impl Pool {
         &self,
         client: &Client,
         request: Request<Body>,
+        extras: Extras<'_>,
     ) -> Result<Response<Body>, SendError> {
         let slot = match self.reserve() {
             Some(slot) => slot,
@@ -226,6 +227,7 @@ impl Pool {
                 .await
                 .map_err(SendError::Connect)??,
         };
+        extras.check_shard()?;
         send(client, slot, request).await
     }
 }

@@ -79,9 +79,19 @@ pub(super) enum SendError {
 pub(super) struct Extras<'a> {
     pub(super) shard: Option<&'a ShardHeaders>,
     pub(super) interim: Option<&'a Interim>,
+    /// For a request that is not cancelled when its shard is lost.
+    pub(super) is_shard_lost: Option<&'a (dyn Fn() -> bool + Sync)>,
 }
 
 impl Extras<'_> {
+    /// Fails if the request may not begin any more. Nothing may be awaited between the last check and the sending.
+    pub(super) fn check_shard(self) -> Result<(), SendError> {
+        match self.is_shard_lost.is_some_and(|is_lost| is_lost()) {
+            true => Err(SendError::Connect(io::Error::other("the shard was lost"))),
+            false => Ok(()),
+        }
+    }
+
     fn with_headers(self, write: impl FnOnce(&[(&'static str, &str)])) {
         match self.shard {
             Some(shard) => shard.with(write),
@@ -160,7 +170,7 @@ impl Client {
             true => {
                 let mut request = Request::from_parts(head.clone(), body);
                 extras.add_to(&mut request);
-                Box::pin(self.http2.send(self, request)).await
+                Box::pin(self.http2.send(self, request, extras)).await
             }
             false => self.http1.send(self, head, body, extras).await,
         }

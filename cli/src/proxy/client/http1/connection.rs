@@ -101,6 +101,7 @@ impl Connection {
         self.stays_open = false;
         extras.with_headers(|added| self.upload.begin(request, body, host, added));
         group_write().await;
+        extras.check_shard()?;
         let head = poll_fn(|cx| self.poll_head(request, extras.interim, cx)).await?;
         (self.stays_open, self.keep_alive) = (head.stays_open, head.keep_alive);
         if self.upload.outcome.is_none()
@@ -247,5 +248,42 @@ impl hyper::body::Body for Connection {
     fn size_hint(&self) -> SizeHint {
         let remaining = self.decoder.remaining();
         remaining.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use futures_util::FutureExt;
+    use http::Request;
+
+    use super::*;
+    use crate::threads::single_threaded;
+
+    #[test]
+    fn a_request_is_not_written_if_its_shard_is_lost_while_it_waits_for_other_tasks() {
+        single_threaded().unwrap().block_on(async {
+            // The thread runs out of tasks, and makes the first write of the next burst.
+            let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            socket.writable().await.unwrap();
+            group_write().await;
+
+            let (stream, mut program) = tokio::io::duplex(1 << 10);
+            let mut connection = Connection::new(Box::new(stream), None);
+            let lost = AtomicBool::new(false);
+            let extras = Extras {
+                is_shard_lost: Some(&|| lost.load(Ordering::Relaxed)),
+                ..Extras::default()
+            };
+            let (head, ()) = Request::new(()).into_parts();
+            let mut sending = pin!(connection.send("program", &head, Body::default(), extras));
+            assert!((&mut sending).now_or_never().is_none());
+            lost.store(true, Ordering::Relaxed);
+            let sent = sending.now_or_never();
+            let received = program.read_u8().now_or_never();
+            assert!(received.is_none(), "the program got the request");
+            assert!(matches!(sent, Some(Err(SendError::Connect(_)))));
+        });
     }
 }
