@@ -2,12 +2,13 @@
 
 use serde_json::Value;
 
-use crate::common::{Scratch, until};
+use crate::common::{Scratch, heavy, until};
 
 const SHARDS: u64 = 1 << 20;
 
 #[test]
 fn three_nodes_serve_a_million_shards() {
+    let _alone = heavy();
     let scratch = Scratch::new("many-shards");
     let nodes = scratch.three(SHARDS as u32);
     let addr = nodes[0].addr.to_string();
@@ -22,18 +23,22 @@ fn three_nodes_serve_a_million_shards() {
     let pace = ["--count", "500", "--rate", "100", "--concurrency", "8"];
     let call = ["call", "--connect", &addr, "--deadline", "30"];
     scratch.funk(&[&call[..], &load, &pace].concat()).succeeds();
-    // A slow machine may lose a node for a moment, and give it its part again.
-    let nodes = || scratch.funk(&["ctl", "nodes", "--connect", &addr, "--json"]);
-    until(
-        || nodes().json(),
-        |nodes| {
-            let owned = nodes.iter().filter_map(|node| node["shards"].as_u64());
-            let owned: Vec<u64> = owned.collect();
-            let is_alive = |node: &Value| node["state"] == "alive";
-            owned.len() == 3
-                && !owned.contains(&0)
-                && owned.iter().sum::<u64>() == SHARDS
-                && nodes.iter().all(is_alive)
-        },
-    );
+    // A slow machine may lose a node for a moment, and give it its part again. The node that is asked may be the one that stalls.
+    let nodes = || {
+        let ran = scratch.funk(&["ctl", "nodes", "--connect", &addr, "--json"]);
+        match ran.err.contains("no node could be reached") {
+            true => Err(ran.err),
+            false => Ok(ran.json()),
+        }
+    };
+    until(nodes, |nodes| nodes.as_deref().is_ok_and(share_all_shards)).unwrap();
+}
+
+fn share_all_shards(nodes: &[Value]) -> bool {
+    let owned = nodes.iter().filter_map(|node| node["shards"].as_u64());
+    let owned: Vec<u64> = owned.collect();
+    owned.len() == 3
+        && !owned.contains(&0)
+        && owned.iter().sum::<u64>() == SHARDS
+        && nodes.iter().all(|node| node["state"] == "alive")
 }
