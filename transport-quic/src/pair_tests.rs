@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::congestion::max_window;
 use crate::connections::Origin;
+use crate::link::Sent;
 use crate::{Authority, QuicConfig, QuicTransport};
 
 /// Ends what would hang; no test measures time.
@@ -239,14 +240,10 @@ fn a_peer_hears_of_the_end_however_much_is_on_its_way_to_it() {
     // From here on nobody polls the peer.
     ours.block_on(async {
         let link = a.transport.endpoint().kept(&b.to()).unwrap();
-        let sent = || link.quic.stats().udp_tx.bytes;
-        let before = sent();
         soon(opened.send.write_all(&[7; 1 << 20])).await.unwrap();
-        eventually(|| {
-            let path = link.quic.stats().path;
-            sent() - before + u64::from(path.current_mtu) >= path.cwnd
-        })
-        .await;
+        // Datagrams pile up only when the window's reserve is used, too.
+        let datagram = Bytes::from_static(&[7; 1_000]);
+        eventually(|| matches!(link.send_datagram(&datagram), Sent::Full)).await;
         soon(a.transport.close()).await;
     });
     theirs.block_on(async {
@@ -336,8 +333,30 @@ async fn a_long_transfer_does_not_grow_the_window_beyond_what_the_path_needs() {
             accepted.recv.read_exact(&mut received),
         );
         soon(async { tokio::try_join!(write, read) }).await.unwrap();
-        largest = largest.max(link.quic.stats().path.cwnd);
+        largest = largest.max(link.quic.congestion_state().metrics().congestion_window);
     }
     // The shortest round trip can only have become shorter.
     assert!(largest <= max_window(before.min_rtt), "{largest} bytes");
+}
+
+/// The clock is paused, so it advances only when both ends wait for a timer.
+#[tokio::test(start_paused = true)]
+async fn two_ends_that_fill_their_windows_at_once_do_not_wait_for_a_timeout() {
+    // Several times the first window, and little enough for the smallest socket buffers.
+    const BYTES: usize = 96 << 10;
+    let authority = Authority::new().unwrap();
+    let idle = Duration::from_secs(60);
+    let a = Node::start(&authority, "a", idle);
+    let mut b = Node::start(&authority, "b", idle);
+    let to_b = b.to();
+    let (mut opened, mut accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    // Until nothing is left to acknowledge.
+    Environment::current().sleep(Duration::from_secs(1)).await;
+    let exchange = async |stream: &mut Stream| {
+        stream.send.write_all(&[7; BYTES]).await.unwrap();
+        stream.recv.read_exact(&mut vec![0; BYTES]).await.unwrap();
+    };
+    let began = Environment::current().instant();
+    soon(async { tokio::join!(exchange(&mut opened), exchange(&mut accepted)) }).await;
+    assert_eq!(Environment::current().instant() - began, Duration::ZERO);
 }
