@@ -103,6 +103,16 @@ async fn eventually(mut holds: impl FnMut() -> bool) {
     .await;
 }
 
+/// Two nodes, and their ends of a stream that the first has opened.
+async fn pair_with_stream(idle: Duration) -> (Node, Node, Stream, Stream) {
+    let authority = Authority::new().unwrap();
+    let a = Node::start(&authority, "a", idle);
+    let mut b = Node::start(&authority, "b", idle);
+    let to_b = b.to();
+    let (opened, accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    (a, b, opened, accepted)
+}
+
 async fn answer(from: &mut Stream, to: &mut Stream) {
     soon(async {
         from.send.write_all(b"y").await.unwrap();
@@ -255,12 +265,8 @@ fn a_peer_hears_of_the_end_however_much_is_on_its_way_to_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_stream_keeps_its_connection_alive_however_silent_it_is() {
-    let authority = Authority::new().unwrap();
     let idle = Duration::from_secs(1);
-    let a = Node::start(&authority, "a", idle);
-    let mut b = Node::start(&authority, "b", idle);
-    let to_b = b.to();
-    let (mut opened, mut accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    let (_a, mut b, mut opened, mut accepted) = pair_with_stream(idle).await;
     Environment::current().sleep(idle * 3).await;
     answer(&mut accepted, &mut opened).await;
     assert!(
@@ -314,19 +320,14 @@ async fn large_messages_that_nobody_reads_leave_room_for_small_ones() {
 
 #[tokio::test]
 async fn a_long_transfer_does_not_grow_the_window_beyond_what_the_path_needs() {
-    let authority = Authority::new().unwrap();
-    let idle = Duration::from_secs(60);
-    let a = Node::start(&authority, "a", idle);
-    let mut b = Node::start(&authority, "b", idle);
-    let to_b = b.to();
-    let (mut opened, mut accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    let (a, b, mut opened, mut accepted) = pair_with_stream(Duration::from_secs(60)).await;
     for _ in 0..100 {
         answer(&mut opened, &mut accepted).await;
     }
-    let link = a.transport.endpoint().kept(&to_b).unwrap();
+    let link = a.transport.endpoint().kept(&b.to()).unwrap();
     let before = link.quic.stats().path;
     let (message, mut received) = (vec![7; 2 << 20], vec![0; 2 << 20]);
-    let mut largest = 0;
+    let (mut largest, mut with_reserve) = (0, 0);
     for _ in 0..16 {
         let (write, read) = (
             opened.send.write_all(&message),
@@ -334,9 +335,12 @@ async fn a_long_transfer_does_not_grow_the_window_beyond_what_the_path_needs() {
         );
         soon(async { tokio::try_join!(write, read) }).await.unwrap();
         largest = largest.max(link.quic.congestion_state().metrics().congestion_window);
+        with_reserve = with_reserve.max(link.quic.stats().path.cwnd);
     }
     // The shortest round trip can only have become shorter.
-    assert!(largest <= max_window(before.min_rtt), "{largest} bytes");
+    let cap = max_window(before.min_rtt);
+    assert!(largest <= cap, "{largest} bytes");
+    assert!(with_reserve <= cap + cap / 2, "{with_reserve} bytes");
 }
 
 /// The clock is paused, so it advances only when both ends wait for a timer.
@@ -344,12 +348,7 @@ async fn a_long_transfer_does_not_grow_the_window_beyond_what_the_path_needs() {
 async fn two_ends_that_fill_their_windows_at_once_do_not_wait_for_a_timeout() {
     // Several times the first window, and little enough for the smallest socket buffers.
     const BYTES: usize = 96 << 10;
-    let authority = Authority::new().unwrap();
-    let idle = Duration::from_secs(60);
-    let a = Node::start(&authority, "a", idle);
-    let mut b = Node::start(&authority, "b", idle);
-    let to_b = b.to();
-    let (mut opened, mut accepted) = soon(async { tokio::join!(a.open(&to_b), b.accept()) }).await;
+    let (_a, _b, mut opened, mut accepted) = pair_with_stream(Duration::from_secs(60)).await;
     // Until nothing is left to acknowledge.
     Environment::current().sleep(Duration::from_secs(1)).await;
     let exchange = async |stream: &mut Stream| {
