@@ -87,9 +87,15 @@ impl QuicConfig {
         self.idle_timeout.max(MIN_IDLE_TIMEOUT)
     }
 
-    pub(crate) fn transport(&self) -> Arc<TransportConfig> {
+    /// The settings of a connection to a loopback address, or to any other.
+    pub(crate) fn transport(&self, is_loopback: bool) -> Arc<TransportConfig> {
         let mut mtu_discovery = MtuDiscoveryConfig::default();
         mtu_discovery.upper_bound(LARGEST_PACKET_BYTES);
+        if is_loopback {
+            // With so coarse a step the only probe is of the largest size. A search takes nine, whose padding quinn parses byte by
+            // byte: when many nodes start on one machine, that load can keep them from forming a cluster.
+            mtu_discovery.minimum_change(LARGEST_PACKET_BYTES / 2);
+        }
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(self.max_streams.min(FIRST_STREAMS).into())

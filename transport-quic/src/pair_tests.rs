@@ -11,9 +11,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
+use crate::config::LARGEST_PACKET_BYTES;
 use crate::congestion::max_window;
 use crate::connections::Origin;
 use crate::link::Sent;
+use crate::tls::Tls;
 use crate::{Authority, QuicConfig, QuicTransport};
 
 /// Ends what would hang; no test measures time.
@@ -358,4 +360,33 @@ async fn two_ends_that_fill_their_windows_at_once_do_not_wait_for_a_timeout() {
     let began = Environment::current().instant();
     soon(async { tokio::join!(exchange(&mut opened), exchange(&mut accepted)) }).await;
     assert_eq!(Environment::current().instant() - began, Duration::ZERO);
+}
+
+#[tokio::test]
+async fn both_ends_find_the_packet_size_of_loopback_without_a_search() {
+    let (a, b, _opened, _accepted) = pair_with_stream(Duration::from_secs(60)).await;
+    for (own, peer) in [(&a, &b), (&b, &a)] {
+        let link = own.transport.endpoint().kept(&peer.to()).unwrap();
+        let path = || link.quic.stats().path;
+        eventually(|| path().current_mtu == LARGEST_PACKET_BYTES).await;
+        assert_eq!(path().sent_plpmtud_probes - path().lost_plpmtud_probes, 1);
+    }
+}
+
+/// Without the search, a network with an MTU of 1,500 would carry packets of only 1,200 bytes.
+#[test]
+fn any_other_address_gets_the_search() {
+    let name = NodeId::new("a").unwrap();
+    let credentials = Authority::new().unwrap().node_credentials(&name).unwrap();
+    let tls = Tls::new(credentials, &QuicConfig::default()).unwrap();
+    for (peer, searches) in [
+        ("192.0.2.1:1", true),
+        ("[2001:db8::1]:1", true),
+        ("[::1]:1", false),
+        ("[::ffff:127.0.0.1]:1", false),
+    ] {
+        // Quinn has no getters.
+        let settings = format!("{:?}", tls.server(peer.parse().unwrap()).transport);
+        assert_eq!(settings.contains("minimum_change: 20,"), searches, "{peer}");
+    }
 }

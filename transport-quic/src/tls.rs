@@ -1,6 +1,7 @@
 //! TLS configurations for mutual authentication: each side checks the name in the other's certificate.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use funk::ids::NodeId;
@@ -33,6 +34,11 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// What the two ends of a connection are configured with, for one set of credentials.
 pub(crate) struct Tls {
     pub(crate) credentials: Credentials,
+    loopback: Ends,
+    network: Ends,
+}
+
+struct Ends {
     server: Arc<quinn::ServerConfig>,
     client: quinn::ClientConfig,
 }
@@ -54,7 +60,6 @@ impl Tls {
             ))
         };
         let provider = provider();
-        let transport = config.transport();
         let verifier = credentials.verifier.clone();
 
         let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
@@ -83,25 +88,43 @@ impl Tls {
         let server = QuicServerConfig::try_from(server).map_err(|error| unusable(&error))?;
         let client = QuicClientConfig::try_from(client).map_err(|error| unusable(&error))?;
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(server));
-        server.transport_config(transport.clone());
         // A node's address is part of what its peers agree on; it does not change under a connection.
         server.migration(false);
         server.max_incoming(MAX_INCOMING);
-        let mut client = quinn::ClientConfig::new(Arc::new(client));
-        client.transport_config(transport);
+        let client = quinn::ClientConfig::new(Arc::new(client));
+        let [loopback, network] = [true, false].map(|is_loopback| {
+            let (mut server, mut client) = (server.clone(), client.clone());
+            let transport = config.transport(is_loopback);
+            server.transport_config(transport.clone());
+            client.transport_config(transport);
+            let server = Arc::new(server);
+            Ends { server, client }
+        });
         Ok(Self {
             credentials,
-            server: Arc::new(server),
-            client,
+            loopback,
+            network,
         })
     }
 
-    pub(crate) fn server(&self) -> Arc<quinn::ServerConfig> {
-        self.server.clone()
+    fn ends(&self, peer: SocketAddr) -> &Ends {
+        match peer.ip().to_canonical().is_loopback() {
+            true => &self.loopback,
+            false => &self.network,
+        }
     }
 
-    pub(crate) fn client(&self) -> quinn::ClientConfig {
-        self.client.clone()
+    /// The settings that apply before a connection is accepted.
+    pub(crate) fn listener(&self) -> quinn::ServerConfig {
+        (*self.network.server).clone()
+    }
+
+    pub(crate) fn server(&self, peer: SocketAddr) -> Arc<quinn::ServerConfig> {
+        self.ends(peer).server.clone()
+    }
+
+    pub(crate) fn client(&self, peer: SocketAddr) -> quinn::ClientConfig {
+        self.ends(peer).client.clone()
     }
 }
 

@@ -95,7 +95,7 @@ impl Endpoint {
             return self.shed(incoming);
         };
         let (tls, began) = (self.tls(), self.monotonic());
-        let connecting = incoming.accept_with(tls.server());
+        let connecting = incoming.accept_with(tls.server(remote));
         *worked += self.monotonic().saturating_sub(began);
         drop(worked);
         let answered = async {

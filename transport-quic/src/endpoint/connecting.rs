@@ -94,7 +94,7 @@ impl Endpoint {
         let tls = self.tls();
         let connecting = self
             .quic
-            .connect_with(tls.client(), to.addr, &name)
+            .connect_with(tls.client(to.addr), to.addr, &name)
             .map_err(|error| Failure::Unreachable(error.to_string()))?;
         let quic = connecting.await.map_err(|error| Failure::from(&error))?;
         let unfinished = Unfinished(Some(&quic));

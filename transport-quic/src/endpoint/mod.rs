@@ -141,7 +141,7 @@ impl Endpoint {
             let quic = quinn::Endpoint::new_with_abstract_socket(
                 endpoint_config,
                 // Each connection is accepted with the credentials of that moment; this says that there are any.
-                (local.kind == PeerKind::Node).then(|| (*tls.server()).clone()),
+                (local.kind == PeerKind::Node).then(|| tls.listener()),
                 switch.clone(),
                 Arc::new(tasks.clone()),
             )?;
