@@ -2,13 +2,14 @@
 #
 #   docker build -f deploy/Dockerfile -t funk .
 FROM rust:1.95-slim-trixie AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends nginx wrk && rustup component add llvm-tools
 WORKDIR /source
 COPY . .
-RUN cargo install --locked --profile dist --path cli --root /installed
+RUN cli/profiled
 
 # The same release of Debian: the program is linked against its C library.
 FROM gcr.io/distroless/cc-debian13
-COPY --from=build /installed/bin/funk /usr/local/bin/funk
+COPY --from=build /source/target/profiled/funk /usr/local/bin/funk
 # An unprivileged user: the data directory must be writable for this user.
 USER 65532:65532
 # Nodes and clients talk over UDP; probes and monitoring over TCP.
