@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Upstream<S> {
         }
     }
 
-    /// The response is small, so it arrives in one piece.
+    /// The response must have a length. Even a small one can arrive in pieces, when QUIC divides it between two packets.
     async fn send(
         &mut self,
         request: Request<()>,
@@ -94,15 +94,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Upstream<S> {
         group_write().await;
         let head = self.encoder.output().first_mut().first_mut();
         self.stream.write_all_buf(head).await?;
-        self.input.reserve(READ_BYTES);
-        self.stream.read_buf(&mut self.input).await?;
-        let head = self.decoder.head(&mut self.input, false)?;
-        let body = self.decoder.frame(&mut self.input)?;
-        match (head, body.and_then(|frame| frame.into_data().ok())) {
-            (Some(head), Some(body)) if self.decoder.is_complete() => {
-                Ok(head.response.map(|()| body))
+        let head = loop {
+            self.read().await?;
+            if let Some(head) = self.decoder.head(&mut self.input, false)? {
+                break head;
             }
-            _ => Err("the program's response is incomplete".into()),
+        };
+        let length = self.decoder.remaining().ok_or("a response has no length")?;
+        while (self.input.len() as u64) < length {
+            self.read().await?;
+        }
+        let body = self.decoder.frame(&mut self.input)?;
+        let body = body.and_then(|frame| frame.into_data().ok());
+        Ok(head.response.map(|()| body.unwrap_or_default()))
+    }
+
+    async fn read(&mut self) -> Result<(), Failure> {
+        self.input.reserve(READ_BYTES);
+        match self.stream.read_buf(&mut self.input).await? {
+            0 => Err("the program has closed the connection".into()),
+            _ => Ok(()),
         }
     }
 }
