@@ -219,7 +219,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         let head = |what: &str| vec![nodes.to_string(), timing.to_owned(), what.to_owned()];
         let mut felt = Vec::new();
         // The other sizes are measured all the same.
-        if let Err(error) = measure(&program().await?, size, &mut felt).await {
+        if let Err(error) = measure(&program(bench).await?, size, &mut felt).await {
             eprintln!("{cluster}: {error}");
             rows.push(head(&format!("given up: {error}")));
             failed += 1;

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use tokio::process::Command;
+
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::folder::Folder;
@@ -26,6 +28,21 @@ fn seconds_of_children() -> Result<f64, Failure> {
     Ok(ticks.map(str::parse::<f64>).sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }
 
+fn release_build(target: &Path) -> Command {
+    let mut build = cargo();
+    build
+        .args(["build", "--release", "--locked", "--package", "funk-cli"])
+        .env("CARGO_TARGET_DIR", target);
+    build
+}
+
+async fn succeed(build: &mut Command) -> Result<(), Failure> {
+    match build.status().await?.success() {
+        true => Ok(()),
+        false => Err("the program cannot be built".into()),
+    }
+}
+
 /// Builds the program in `target`, with further flags for funk's own crates. Returns the seconds of the core and of the others.
 async fn build(target: &Path, name: &str, flags: &str) -> Result<(f64, f64), Failure> {
     // With another wrapper cargo builds these crates again, and keeps the dependencies.
@@ -34,16 +51,12 @@ async fn build(target: &Path, name: &str, flags: &str) -> Result<(f64, f64), Fai
     fs::create_dir(&folder)?;
     fs::write(&wrapper, WRAPPER)?;
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
-    let mut build = cargo();
+    let mut build = release_build(target);
     build
-        .args(["build", "--release", "--locked", "--package", "funk-cli"])
-        .env("CARGO_TARGET_DIR", target)
         .env("RUSTC_WORKSPACE_WRAPPER", wrapper)
         .env("EXTRA_FLAGS", flags)
         .env("LC_ALL", "C");
-    if !build.status().await?.success() {
-        return Err("the program cannot be built".into());
-    }
+    succeed(&mut build).await?;
     let (mut core, mut others) = (0.0, 0.0);
     for line in fs::read_to_string(folder.join("times"))?.lines() {
         let (name, times) = line.split_once(' ').ok_or("malformed times")?;
@@ -57,6 +70,13 @@ async fn build(target: &Path, name: &str, flags: &str) -> Result<(f64, f64), Fai
     Ok((core, others))
 }
 
+/// The seconds of a first build with the lowest level of optimisation.
+async fn least_optimised() -> Result<f64, Failure> {
+    let (folder, before) = (Folder::new("least")?, seconds_of_children()?);
+    succeed(release_build(folder.path()).env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1")).await?;
+    Ok(seconds_of_children()? - before)
+}
+
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     if bench.is_quick() || !bench.wants("first build") {
         return Ok(());
@@ -68,8 +88,9 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let dependencies = total - core - others;
     let bytes = fs::metadata(folder.path().join("release/funk"))?.len();
     let unoptimised = build(folder.path(), "unoptimised", "-C opt-level=0").await?;
-    let floor = dependencies + unoptimised.0 + unoptimised.1;
-    let minutes = [total, dependencies, core, others, floor];
+    let unoptimised = dependencies + unoptimised.0 + unoptimised.1;
+    let least = least_optimised().await?;
+    let minutes = [total, dependencies, core, others, least, unoptimised];
     let mut row = minutes
         .map(|seconds| format!("{:.1} min", seconds / 60.0))
         .to_vec();
@@ -78,8 +99,9 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         title: "The first build",
         about: "\
 Processor time of `cargo build --release` in an empty build folder, and the size of the program. Openraft is generic, so most \
-of it is compiled as part of the core. *The floor* is the same build without any optimisation of funk's own crates.",
-        head: &["all", "dependencies", "the core", "funk's other crates", "the floor", "the program"],
+of it is compiled as part of the core. *Least optimised* is the floor for a release build: the same with `opt-level = 1` instead of 3. *Unoptimised* keeps the \
+dependencies as they are, and does not optimise funk's own crates at all.",
+        head: &["all", "dependencies", "the core", "funk's other crates", "least optimised", "unoptimised", "the program"],
         rows: vec![row],
     });
     Ok(())

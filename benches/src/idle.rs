@@ -61,7 +61,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         return Ok(());
     }
     let mut rows = Vec::new();
-    let funk = program().await?;
+    let funk = program(bench).await?;
     if !bench.is_quick() {
         let (nodes, shards) = CLUSTERS[0];
         println!("{nodes} idle nodes with the default timing");

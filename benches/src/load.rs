@@ -41,7 +41,7 @@ fn row(begun: Instant, processes: &Processes, calls: &Calls) -> Result<Vec<Strin
 }
 
 pub(crate) async fn run(bench: &mut Bench, minutes: u64) -> Result<(), Failure> {
-    let funk = program().await?;
+    let funk = program(bench).await?;
     let processes = Processes::start(&funk, NODES, SHARDS, None)?;
     processes.settled().await?;
     let seeds: Vec<_> = processes.seeds().map(|addr| addr.to_string()).collect();

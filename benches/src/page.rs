@@ -20,9 +20,10 @@ figures, and what they mean for larger clusters.
 ## Method
 
 `cargo run --profile dist -p funk-benches` measures everything and writes this page. That profile is `release` with link-time
-optimisation: the program is installed with it, and the rivals and floors in Rust get it too. After the build the run needs nginx, wrk,
-Python, PostgreSQL, and an idle machine for about 40 minutes. `--only failover,idle` measures some parts, `--quick` only checks that
-everything runs, and `--load 60` adds an hour of load.
+optimisation, for the library and for its rivals and floors in Rust. Processes of the program `funk` are those of the image, built
+[with profile-guided optimisation](production.md#the-fastest-program) as well. After the builds the run needs nginx, wrk, Python,
+PostgreSQL, and an idle machine for about 45 minutes. `--only failover,idle` measures some parts, `--quick` only checks that everything
+runs, and `--load 60` adds an hour of load.
 
 Both sides of a comparison run on one machine in the same run, and take turns to go first. A time is the median of all turns. *Times as
 fast* is the median of the turns' ratios: above 1, funk is faster. Times depend on the machine, ratios less so. Nothing is written to
@@ -35,11 +36,12 @@ a disk unless a row says so.
   funk forwards over mutual TLS to a node that checks that it owns the shard. *A proxy that encrypts* also uses mutual TLS to reach the
   application.
 - *The sidecar* is the program `funk`, under load from wrk. Behind it, and behind its rivals, is an nginx that responds with 100 bytes.
-  Each nginx is one process with persistent connections, and does not encrypt.
+  Each nginx is one process with persistent connections, and does not encrypt. *Its plain build* is what `cargo install --profile dist`
+  builds, without profile-guided optimisation.
 - The sidecar has two pairs of floors, with the same server, client, added headers and threads. *Hyper alone* and *hyper and QUIC
   alone* only pass requests on. *Hyper and a guard* and *hyper and a call* add what strict ownership takes: timeouts, a pool of
   connections, and a guard here or a call that carries the request to the owner. None of them parses a key, checks a request or can
-  retry it. Unlike the program, they are linked without an [order of functions](scale.md#what-limits-the-speed).
+  retry it. They are floors for the plain build, but lack its [order of functions](scale.md#what-limits-the-speed).
 - *A client's call* goes straight to the owner. *A call over one hop* is made on a node that does not own the shard.
 - *Entries* of 100 bytes are proposed on the leader, and count once they are applied there. *Appends to a file* write as many entries at
   once as there are in flight, and flush them to the disk.

@@ -13,6 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
 use crate::Failure;
+use crate::compare::Bench;
 
 /// A node is told of so many others; the rest it learns from them.
 const SEEDS: usize = 16;
@@ -20,6 +21,7 @@ const FOUNDERS: usize = 3;
 /// Fifty processes on two processors take their time to find each other.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// This program. Building `funk` beside it may have replaced the file that it was started from.
 pub(crate) fn own_program() -> Result<PathBuf, Failure> {
@@ -29,14 +31,12 @@ pub(crate) fn own_program() -> Result<PathBuf, Failure> {
 /// Cargo in this workspace. It is killed when it is dropped.
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
-        .kill_on_drop(true);
+    cargo.current_dir(WORKSPACE).kill_on_drop(true);
     cargo
 }
 
 /// Builds the program `funk` with the same profile as this one, and returns its path.
-pub(crate) async fn program() -> Result<PathBuf, Failure> {
+pub(crate) async fn plain_program() -> Result<PathBuf, Failure> {
     let own = own_program()?;
     let folder = own.parent().and_then(Path::file_name);
     let profile = match folder.and_then(OsStr::to_str) {
@@ -62,6 +62,21 @@ pub(crate) async fn program() -> Result<PathBuf, Failure> {
         true => Ok(funk),
         false => Err(format!("{} is missing: measure with `cargo run`", funk.display()).into()),
     }
+}
+
+/// Builds the program `funk` as the image has it, with profile-guided optimisation, and returns its path. A quick run does not wait
+/// for that.
+pub(crate) async fn program(bench: &Bench) -> Result<PathBuf, Failure> {
+    if bench.is_quick() {
+        return plain_program().await;
+    }
+    let mut script = Command::new(Path::new(WORKSPACE).join("cli/profiled"));
+    // Not killed on drop: it stops its own processes. `output` would capture the progress, too.
+    let script = script.stdout(Stdio::piped()).spawn()?;
+    let output = script.wait_with_output().await?;
+    let output = String::from_utf8(output.stdout)?;
+    let path = output.trim_end().strip_prefix("built: ");
+    Ok(path.ok_or("cli/profiled has failed")?.into())
 }
 
 /// Loopback addresses whose ports are free for TCP and UDP. They are below the range from which connections take theirs.

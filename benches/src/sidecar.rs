@@ -13,11 +13,14 @@ use tokio::process::{Child, Command};
 use crate::Failure;
 use crate::compare::Bench;
 use crate::folder::Folder;
-use crate::processes::{free_addresses, own_program, program, spawn, until};
+use crate::processes::{free_addresses, own_program, plain_program, program, spawn, until};
 
 const TURNS: usize = 15;
+/// Single turns vary by a quarter, so the rows of the shipped program get more.
+const HEADLINE_TURNS: usize = 31;
 
-/// One process that serves `location` at `addr`, and keeps connections to `upstream`.
+/// One process that serves `location` at `addr`, and keeps connections to `upstream`. It closes no idle connection during a run,
+/// because the floors would not notice.
 async fn nginx(
     folder: &Folder,
     addr: SocketAddr,
@@ -29,7 +32,7 @@ async fn nginx(
         .map(|kind| format!("{kind}_temp_path .;"));
     let config = format!(
         "daemon off; master_process off; pid {port}.pid; events {{}}
-         http {{ access_log off; keepalive_requests 1000000000; {}
+         http {{ access_log off; keepalive_requests 1000000000; keepalive_timeout 1h; {}
            upstream next {{ server {upstream}; keepalive 64; keepalive_requests 1000000000; }}
            server {{ listen {addr}; location / {{ {location} }} }} }}",
         temporary.concat()
@@ -94,10 +97,11 @@ async fn path_of_second(addr: SocketAddr) -> Result<String, Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("The sidecar");
-    if !bench.wants("funk proxy, hyper alone, hyper and QUIC alone, hyper and a guard, hyper and a call, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
+    if !bench.wants("funk proxy, its plain build, hyper alone, hyper and QUIC alone, hyper and a guard, hyper and a call, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
         return Ok(());
     }
-    let (funk, folder) = (program().await?, Folder::new("sidecar")?);
+    let (funk, plain) = (program(bench).await?, plain_program().await?);
+    let folder = Folder::new("sidecar")?;
     let [
         app,
         near,
@@ -108,7 +112,9 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         far_floor,
         far_call,
         near_call,
-    ] = free_addresses(9)[..]
+        far_plain,
+        near_plain,
+    ] = free_addresses(11)[..]
     else {
         unreachable!()
     };
@@ -124,12 +130,10 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         nginx(&folder, near, app, pass).await?,
         nginx(&folder, far, near, pass).await?,
     ];
+    let proxy = "proxy --key path:1 --upstream http://";
     for (program, role, [first, second]) in [
-        (
-            funk,
-            "proxy --key path:1 --upstream http://",
-            [elsewhere, here],
-        ),
+        (funk, proxy, [elsewhere, here]),
+        (plain, proxy, [far_plain, near_plain]),
         (
             own_program()?,
             "guarded-relay --upstream ",
@@ -152,23 +156,30 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         until(async || Ok(TcpStream::connect(addr).await?)).await?;
     }
     let path = until(async || path_of_second(elsewhere).await).await?;
+    let owned = until(async || path_of_second(far_plain).await).await?;
     let called = until(async || path_of_second(far_call).await).await?;
     let (one, two) = (("nginx", near), ("two nginx in a row", far));
     for in_flight in [1, 32] {
         for (what, ours, path, (rival, theirs)) in [
             ("funk proxy, owner here", here, &path, one),
+            ("its plain build, owner here", near_plain, &owned, one),
             ("hyper and a guard", near_call, &called, one),
             ("hyper alone", near_floor, &path, one),
             ("funk proxy, forwarded", elsewhere, &path, two),
+            ("its plain build, forwarded", far_plain, &owned, two),
             ("hyper and a call", far_call, &called, two),
             ("hyper and QUIC alone", far_floor, &path, two),
         ] {
+            let turns = match what.starts_with("funk proxy") {
+                true => HEADLINE_TURNS,
+                false => TURNS,
+            };
             let ours = async || wrk(ours, path, in_flight).await;
             let theirs = async || wrk(theirs, path, in_flight).await;
             bench
                 .compare(
                     format!("{what}, {in_flight} in flight"),
-                    TURNS,
+                    turns,
                     ours,
                     rival,
                     theirs,

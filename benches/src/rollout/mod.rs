@@ -143,7 +143,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     };
     let mut rows = Vec::new();
     for case in cases.filter(is_wanted) {
-        rows.push(case.measure(program().await?).await?);
+        rows.push(case.measure(program(bench).await?).await?);
         println!("rollout: {}", rows[rows.len() - 1].join(" | "));
     }
     bench.table(Table {
