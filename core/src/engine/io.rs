@@ -9,6 +9,7 @@ use super::log::entry::LogMessage;
 use super::log::state::{Change, Replicated};
 use super::membership::Tags;
 use super::message::Message;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::cordons::{Cordon, Cordons};
 use crate::types::events::Event;
 use crate::types::ids::{
@@ -208,10 +209,11 @@ impl RaftMembers {
         self.named(node).next().is_some()
     }
 
-    /// Whether the member could vote without delaying commits.
+    /// Whether the member could vote without delaying commits (rule M3).
     pub fn has_caught_up(&self, id: &RaftId) -> bool {
-        let matched = self.matched.get(id).copied().unwrap_or(LogIndex(0));
-        self.last_index.0.saturating_sub(matched.0) <= CAUGHT_UP_LAG
+        let assumed = mutated(Mutant::PromotedBeforeFirstAck).then_some(&LogIndex(0));
+        let matched = self.matched.get(id).or(assumed);
+        matched.is_some_and(|matched| self.last_index.0.saturating_sub(matched.0) <= CAUGHT_UP_LAG)
     }
 
     /// Whether a leader would decide the same from either value. Ignores ordinary replication progress, which changes

@@ -207,6 +207,8 @@ mutants! {
     DismissedWithoutQuorum = "dismissed-without-quorum",
     /// A newcomer fills a vacancy instead of replacing a dead voter (rule M3).
     FreePlaceBeforeDeadVoter = "free-place-before-dead-voter",
+    /// While the log is short, a member that has acknowledged nothing counts as caught up (rule M3).
+    PromotedBeforeFirstAck = "promoted-before-first-ack",
     /// Absent voters keep their votes although that raises the quorum (rule M3a).
     AbsentVotersKept = "absent-voters-kept",
     /// A cluster counts as settled regardless of its fault tolerance (rule M17).

@@ -98,6 +98,7 @@ pub const ALL: &[Scenario] = &[
     ordinary_operations::FOLLOWERS_CUT_APART,
     ordinary_operations::VOTERS_LOST,
     ordinary_operations::STOPPED_IN_TURN,
+    ordinary_operations::RETURN_TO_SOLE_VOTER,
     ordinary_operations::CUT_FROM_LEADER,
     rolling_upgrade::SCENARIO,
     rollouts::SCENARIO,

@@ -88,6 +88,18 @@ pub(super) const STOPPED_IN_TURN: Scenario = Scenario {
     play: stop_in_turn,
 };
 
+pub(super) const RETURN_TO_SOLE_VOTER: Scenario = Scenario {
+    name: "return-to-sole-voter",
+    about: "two of three nodes leave and one returns: the third keeps its lease",
+    plan: |seed| {
+        let mut plan = coarse(seed, 3);
+        // So few entries that even an empty log is not far behind.
+        plan.load.every = ms(2_000);
+        plan
+    },
+    play: return_to_sole_voter,
+};
+
 pub(super) const CUT_FROM_LEADER: Scenario = Scenario {
     name: "follower-cannot-reach-leader",
     about: "the link between the leader and one follower is cut: the follower names the leader",
@@ -167,6 +179,31 @@ fn stop_in_turn(world: &mut World) -> Result<Outcome, Failure> {
         })?;
     }
     world.start_again(last);
+    world.conclude()
+}
+
+fn return_to_sole_voter(world: &mut World) -> Result<Outcome, Failure> {
+    form(world)?;
+    let (stays, others) = (leader(world)?, followers(world));
+    for &at in &others {
+        world.leave(at);
+        world.await_that(ms(5_000), "it has left", |world| !world.runs(at))?;
+    }
+    world.await_that(ms(5_000), "one votes", |world| world.voters() == 1)?;
+    let expiries = |world: &mut World| {
+        status(world, stays).map(|status| status.counters.get("leases expired").copied())
+    };
+    let before = expiries(world)?;
+    // Its log names the other node, so its check of rule P6 lasts until the timeout.
+    world.start_again(others[0]);
+    world.await_that(ms(10_000), "it votes and serves", |world| {
+        world.voters() == 2 && world.serves(others[0]) > 0
+    })?;
+    let after = expiries(world)?;
+    world.expect("M3", after == before, || {
+        format!("the lease of {} expired", world.names[stays])
+    })?;
+    world.start_again(others[1]);
     world.conclude()
 }
 

@@ -326,6 +326,18 @@ fn m2_one_that_must_stay_keeps_no_newcomer_out() {
 }
 
 #[test]
+fn m3_a_node_that_has_acknowledged_nothing_gets_no_vote_however_short_the_log() {
+    let mut world = World::new(&["n0"]);
+    world.raft.last_index = LogIndex(10);
+    world.gossip("n1", 1);
+    world.settle();
+    assert_eq!((world.voters(), world.raft.members.len()), (vec!["n0"], 2));
+    world.raft.matched.insert(id("n1", 1), LogIndex(8));
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n1"]);
+}
+
+#[test]
 fn m5_a_group_of_which_all_leave_stays_as_it_is() {
     let now = Time::default() + LONG;
     let mut world = World::new(&["n0", "n1", "n2", "n3", "n4"]);
