@@ -191,6 +191,8 @@ mutants! {
     ShortDeltaTooEarly = "short-delta-too-early",
     /// A call is aborted as soon as its owner announces that it has left, although the response is in flight (rule C7).
     GoodbyeEndsCalls = "goodbye-ends-calls",
+    /// The same for a proposal, and the former leader that has appended it (rule C7).
+    LeaveEndsProposals = "leave-ends-proposals",
     /// A client allows no time for the round trip to a distant node (rule C7).
     RoundTripIgnored = "round-trip-ignored",
     /// A fence that fails immediately doubles the next one's timeout, as if the leader were slow (rule C5).

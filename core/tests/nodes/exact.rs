@@ -457,3 +457,29 @@ fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
         assert_eq!(diary.bodies(), ["wait"]);
     });
 }
+
+#[test]
+fn c7_a_proposal_waits_for_the_response_of_a_leader_that_has_left() {
+    simulate(async {
+        let mut world = three(11, &Diary::default()).await;
+        let late = BadLink::new(world.network.transport(), Duration::ZERO);
+        let proposer = |builder: funk::Builder| builder.transport(late.clone()).non_member();
+        world.start_with(4, Storage::memory(), proposer).await;
+        world.settled().await;
+        let proposer = &world.node(4).cluster;
+        let leader = &world.nodes[&world.leader()].cluster;
+        let mut events = proposer.events();
+        let held_back = late.gate.lock().await;
+        let release = async {
+            while !matches!(
+                events.next().await.unwrap(),
+                Notice::Event(Event::NodeLeft(_))
+            ) {}
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            drop(held_back);
+        };
+        let leave = leader.shutdown(Duration::from_secs(8));
+        let (proposed, ..) = tokio::join!(proposer.propose("entry"), leave, release);
+        proposed.unwrap();
+    });
+}

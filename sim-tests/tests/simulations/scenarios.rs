@@ -63,6 +63,13 @@ fn a_client_learns_that_a_node_has_closed_its_connections() {
     }
 }
 
+/// In this seed the leader's leave notice overtakes its response to a proposal.
+#[test]
+fn c7_proposals_to_a_leader_that_leaves_are_not_ambiguous() {
+    let restart = scenarios::find("rolling-restart").unwrap();
+    restart.run(19, Transport::Tcp).unwrap();
+}
+
 /// `sim run --scenario rollouts` plays more seeds.
 #[test]
 fn rollouts_transfer_state_and_meet_bad_hooks() {

@@ -19,6 +19,7 @@ use crate::engine::Routes;
 use crate::node::Node;
 use crate::node::routing::{EXACT_CALLS_VERSION, FINAL_RESPONSE_TIMEOUT};
 use crate::raft::AppendError;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
 use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
@@ -186,14 +187,18 @@ async fn send(
     }
 }
 
-/// Resolves when the leader is suspected, or [`FINAL_RESPONSE_TIMEOUT`] after its address has changed. It may have appended the
-/// entry, but no response will arrive.
+/// Resolves when the leader is suspected, or [`FINAL_RESPONSE_TIMEOUT`] after it has left or changed its address (rule C7). It may
+/// have appended the entry, but no response will arrive.
 async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
         if routes.unreachable.contains(leader) {
-            return "it stopped responding";
+            if !routes.leaving.contains(leader) || mutated(Mutant::LeaveEndsProposals) {
+                return "it stopped responding";
+            }
+            node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
+            return "it has left";
         }
         if routes.has_moved(at) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
