@@ -180,6 +180,11 @@ impl Standby {
         if !is_probe_late && !has_been_idle {
             self.probe();
         }
+        // No task waits for a runtime whose workers are all parked. A node has several for each peer, and checking them would be
+        // a fifth of the work of an idle follower among fifty.
+        if !self.is_active.load(SeqCst) && parks.iter().copied().all(is_parked) {
+            return is_probe_late;
+        }
         let mut is_task_late = false;
         for task in lock(&self.tasks).values() {
             // No other worker can steal the task that a busy one is to run next.
@@ -200,9 +205,8 @@ impl Standby {
         let mut all_have = true;
         for (worker, before) in parks.iter_mut().enumerate() {
             let count = metrics.worker_park_unpark_count(worker);
-            let is_parked = count % 2 == 1;
             // One step only ends a park that the last check has seen.
-            all_have &= is_parked || count >= *before + 2;
+            all_have &= is_parked(count) || count >= *before + 2;
             *before = count;
         }
         all_have
@@ -228,6 +232,11 @@ impl Standby {
             essential.for_each(Wake::wake_by_ref);
         }
     }
+}
+
+/// Whether a worker with this count of parks and unparks is parked.
+fn is_parked(count: u64) -> bool {
+    count % 2 == 1
 }
 
 /// The body of the standby's thread.
@@ -456,6 +465,20 @@ mod tests {
         assert_eq!(polled.recv(), Ok(true));
         let fired = tokio::time::timeout(Duration::from_secs(60), tokio::spawn(task));
         fired.await.unwrap().unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[allow(clippy::disallowed_methods, reason = "the seam itself")]
+    async fn a_task_behind_a_blocked_worker_runs_although_the_other_is_parked() {
+        let standby = Standby::of_current_runtime().unwrap();
+        let blocked = tokio::spawn(async move {
+            let (sender, polled) = std::sync::mpsc::channel();
+            let report = async move { sender.send(is_on_standby()).unwrap() };
+            // Not spawned, so that the other worker cannot steal it. That one passes every probe.
+            let _task = standby.share(Box::pin(report), Arc::new(true.into()));
+            polled.recv_timeout(Duration::from_secs(60))
+        });
+        assert_eq!(blocked.await.unwrap(), Ok(true));
     }
 
     #[tokio::test]
