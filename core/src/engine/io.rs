@@ -269,6 +269,11 @@ pub struct Routes {
 }
 
 impl Routes {
+    /// Whether the node is gone after announcing that it leaves.
+    pub(crate) fn has_left(&self, node: &NodeId) -> bool {
+        self.unreachable.contains(node) && self.leaving.contains(node)
+    }
+
     /// Whether the node is missing from the map although it is neither leaving nor drained.
     pub(crate) fn has_dropped(&self, node: &NodeId) -> bool {
         self.map.member(node).is_none()

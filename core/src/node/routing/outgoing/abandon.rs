@@ -34,8 +34,7 @@ pub(super) async fn abandoned(
     loop {
         let routes = node.routes.load_full();
         let is_gone = routes.unreachable.contains(name);
-        let has_left =
-            is_gone && routes.leaving.contains(name) && !mutated(Mutant::GoodbyeEndsCalls);
+        let has_left = routes.has_left(name) && !mutated(Mutant::GoodbyeEndsCalls);
         let has_passed = routes.map.epoch(shard) > owner.epoch;
         if is_gone && !has_left || is_idempotent && has_passed && routes.has_dropped(name) {
             return format!("{name} stopped responding");

@@ -144,7 +144,11 @@ async fn send(
     if *leader == node.instance.node {
         return append(node, request, id).await;
     }
-    let Some(to) = routes.addrs.get(leader) else {
+    let Some(to) = routes
+        .addrs
+        .get(leader)
+        .filter(|_| !routes.has_left(leader))
+    else {
         return ProposeResponse::NotLeader;
     };
     let mut is_sent = false;
@@ -193,12 +197,12 @@ async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str 
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
-        if routes.unreachable.contains(leader) {
-            if !routes.leaving.contains(leader) || mutated(Mutant::LeaveEndsProposals) {
-                return "it stopped responding";
-            }
+        if routes.has_left(leader) && !mutated(Mutant::LeaveEndsProposals) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
             return "it has left";
+        }
+        if routes.unreachable.contains(leader) {
+            return "it stopped responding";
         }
         if routes.has_moved(at) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
