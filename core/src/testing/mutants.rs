@@ -215,6 +215,8 @@ mutants! {
     AbsentVotersKept = "absent-voters-kept",
     /// A cluster counts as settled regardless of its fault tolerance (rule M17).
     SettledWithoutTolerance = "settled-without-tolerance",
+    /// Gossip keeps its pace although responses are late (rule M18).
+    GossipWithoutBackoff = "gossip-without-backoff",
     /// Transports compare node names without comparing clusters first (rule B4).
     NamesBeforeClusters = "names-before-clusters",
     /// A cluster keeps serving after it has met its recovered successor (rule B4a).

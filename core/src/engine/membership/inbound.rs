@@ -104,8 +104,10 @@ impl Membership {
             return self.counters.add("malformed gossip");
         }
         if let Some(took) = self.swim.round_trip_of(self.now, &message) {
+            self.swim.back_off_if_late(took);
             self.record_round_trip(&message.header.src.node, took);
         }
+        self.swim.drop_refuted_suspicions(&mut message);
         let is_feed = message.header.message == Message::Feed;
         self.swim.handle_message(self.now, &message);
         let joined = self.sync();

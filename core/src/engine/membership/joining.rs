@@ -123,12 +123,12 @@ impl Joining {
         self.next = None;
     }
 
-    /// Like [`begin_round`](Self::begin_round), for the feed requests after a start.
-    pub(super) fn begin_catch_up(&mut self, now: Time) -> bool {
+    /// Like [`begin_round`](Self::begin_round), for the feed requests after a start. `backoff` stretches their interval.
+    pub(super) fn begin_catch_up(&mut self, now: Time, backoff: u32) -> bool {
         let due = self.catch_up.is_some_and(|at| at <= now);
         if due {
             self.catch_ups = self.catch_ups.saturating_sub(1);
-            let again = now + self.probe / CATCH_UPS_PER_PROBE;
+            let again = now + self.probe * backoff / CATCH_UPS_PER_PROBE;
             self.catch_up = (self.catch_ups > 0).then_some(again);
         }
         due
@@ -214,7 +214,7 @@ mod tests {
             joining.learnt(now, fed, known);
             while let Some(at) = joining.poll_timeout() {
                 now = at;
-                assert!(joining.begin_catch_up(now));
+                assert!(joining.begin_catch_up(now, 1));
                 asked += 1;
                 if asked == 2 {
                     joining.learnt(now, fed, known);

@@ -13,8 +13,8 @@
 //! *Incarnation* means one lifetime of a process ([`BootId`]), except in foca's types, where it is SWIM's refutation counter.
 //!
 //! Sources: SWIM with suspicion (Das, Gupta, Motivala, 2002); Lifeguard (Dadgar, Phillips, Currey, 2017), for a node
-//! distrusting its own timers after a suspension; serf, for counting a member as left if it announced its leave before it
-//! disappeared.
+//! distrusting its own timers after a suspension and slowing down under overload; serf, for counting a member as left if it
+//! announced its leave before it disappeared.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -542,7 +542,7 @@ impl Membership {
             to.extend(Joining::sample(failed, &mut self.rng));
             to.into_iter().for_each(|to| self.send_join(to));
         }
-        if self.joining.begin_catch_up(self.now) {
+        if self.joining.begin_catch_up(self.now, self.swim.backoff()) {
             let there = self.known.values().filter(|known| known.state.is_there());
             let there: Vec<_> = there.map(|known| known.identity.peer_addr()).collect();
             if !there.is_empty() {

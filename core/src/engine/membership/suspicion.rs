@@ -25,7 +25,7 @@ impl Membership {
             .cloned()
             .collect();
         suspects.sort_by(|a, b| a.id().cmp(b.id()));
-        let again = self.now + self.timing.probe / SUSPECT_PINGS_PER_PROBE;
+        let again = self.now + self.timing.probe * self.swim.backoff() / SUSPECT_PINGS_PER_PROBE;
         self.next_suspect_ping = (!suspects.is_empty()).then_some(again);
         for suspect in suspects.into_iter().take(MAX_SUSPECTS_PER_ROUND) {
             let to = suspect.id().peer_addr();

@@ -5,14 +5,15 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{
-    Codec as _, Config, Foca, Header, Member, Message, NoCustomBroadcast, Notification,
-    PeriodicParams, ProbeNumber, Runtime, Timer,
+    Codec as _, Config, Foca, Header, Incarnation, Member, Message, NoCustomBroadcast,
+    Notification, PeriodicParams, ProbeNumber, Runtime, State, Timer,
 };
 use rand_chacha::ChaCha8Rng;
 
 use super::MembershipTiming;
 use super::identity::Identity;
 use super::packet::{Codec, MAX_SWIM_BYTES, SwimMessage};
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::NodeId;
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
@@ -29,6 +30,11 @@ const PROBES_PER_FEED: u32 = 25;
 /// Maximum number of probes that are tracked while they await a response.
 const MAX_PROBES: usize = 64;
 
+/// The backoff after a late response is one step longer for this many peers, because each suspicion costs more (rule M18).
+const PEERS_PER_BACKOFF_STEP: usize = 8;
+/// The largest factor of that backoff.
+const MAX_BACKOFF: usize = 8;
+
 /// foca with its timers and outgoing packets.
 pub(super) struct Swim {
     foca: Foca<Identity, Codec, ChaCha8Rng, NoCustomBroadcast>,
@@ -44,6 +50,8 @@ pub(super) struct Swim {
     extra_probes: ProbeNumber,
     /// Calls that foca rejected, each for a packet that was well-formed but invalid.
     rejected: u64,
+    /// The generation and SWIM's counter of this node's latest refutation. foca does not expose that counter.
+    announced: (u64, Incarnation),
 }
 
 struct Timers {
@@ -52,6 +60,8 @@ struct Timers {
     count: u64,
     /// Applied to every delay that foca requests, because its intervals cannot be reconfigured.
     scale: TimeoutScale,
+    /// The least factor for those delays (rule M18); 0 without a backoff.
+    backoff: u32,
 }
 
 struct Effects<'a> {
@@ -70,10 +80,9 @@ impl Runtime<Identity> for Effects<'_> {
 
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
         self.timers.count += 1;
-        let key = (
-            self.now + self.timers.scale.stretch(after),
-            self.timers.count,
-        );
+        let scaled = self.timers.scale.stretch(after);
+        let after = scaled.max(after.saturating_mul(self.timers.backoff));
+        let key = (self.now + after, self.timers.count);
         self.timers.due.insert(key, event);
     }
 }
@@ -121,12 +130,14 @@ impl Swim {
                 due: BTreeMap::new(),
                 count: 0,
                 scale: TimeoutScale::GIVEN,
+                backoff: 0,
             },
             parked: Vec::new(),
             sends: Vec::new(),
             probes: VecDeque::new(),
             extra_probes: ProbeNumber::MAX / 2,
             rejected: 0,
+            announced: (0, 0),
         }
     }
 
@@ -183,6 +194,7 @@ impl Swim {
             self.call(now, |foca, effects| foca.handle_timer(timer, effects));
             if probes {
                 self.record_probe(now, sent_before);
+                self.timers.backoff = self.timers.backoff.saturating_sub(1);
             }
         }
         true
@@ -229,6 +241,34 @@ impl Swim {
         Some(now.since(sent))
     }
 
+    /// Rule M18: slows gossip down if a probe's response has arrived after its timeout.
+    pub(super) fn back_off_if_late(&mut self, round_trip: Duration) {
+        let is_late = round_trip > self.timers.scale.stretch(self.config.probe_rtt);
+        let factor = (1 + self.states().len() / PEERS_PER_BACKOFF_STEP).min(MAX_BACKOFF);
+        if is_late && factor > 1 && !mutated(Mutant::GossipWithoutBackoff) {
+            self.timers.backoff = factor as u32;
+        }
+    }
+
+    /// Rule M18: during a backoff, drops suspicions that this node has already refuted. foca would gossip to three members for each
+    /// copy, although the header of any response refutes it.
+    pub(super) fn drop_refuted_suspicions(&self, message: &mut SwimMessage) {
+        let own = self.identity();
+        let is_refuted = |member: &Member<Identity>| {
+            member.state() == State::Suspect
+                && member.id() == own
+                && (own.generation, member.incarnation()) < self.announced
+        };
+        if self.backoff() > 1 {
+            message.members.retain(|member| !is_refuted(member));
+        }
+    }
+
+    /// The factor of rule M18, for the intervals that are not foca's.
+    pub(super) fn backoff(&self) -> u32 {
+        self.timers.backoff.max(1)
+    }
+
     /// Scales all timers that are set from now on.
     pub(super) fn set_timeout_scale(&mut self, scale: TimeoutScale) {
         self.timers.scale = scale;
@@ -237,6 +277,13 @@ impl Swim {
     pub(super) fn handle_message(&mut self, now: Time, message: &SwimMessage) {
         let bytes = message.encode();
         self.call(now, |foca, effects| foca.handle_data(&bytes, effects));
+        let is_own = |member: &Member<Identity>| member.id() == self.identity();
+        if message.members.iter().any(is_own)
+            && let Some((_, packet)) = self.sends.last()
+            && let Ok(header) = Codec.decode_header(&mut packet.as_slice())
+        {
+            self.announced = (header.src.generation, header.src_incarnation);
+        }
     }
 
     /// Changes this node's identity and gossips it to some members immediately.

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 mod hostile;
 mod merge;
+mod overload;
 mod scenarios;
 
 const PROBE: Duration = Duration::from_millis(200);
@@ -100,6 +101,8 @@ struct Net {
     new_side: u8,
     /// Pulls fail while set.
     pulls_fail: bool,
+    /// If set, all gossip queues for it.
+    processor: Option<overload::Processor>,
 }
 
 impl Net {
@@ -117,6 +120,7 @@ impl Net {
             boots: 0,
             new_side: 0,
             pulls_fail: false,
+            processor: None,
         }
     }
 
@@ -184,9 +188,15 @@ impl Net {
     fn schedule(&mut self, to: NodeId, delivery: Delivery) {
         let delay =
             Duration::from_nanos(self.rng.random_range(1_000..=self.delay.as_nanos() as u64));
+        let sent_at = match (&mut self.processor, &delivery) {
+            (Some(processor), Delivery::Gossip { from, .. }) => {
+                processor.enqueue(self.now, &from.instance.node, &to)
+            }
+            _ => self.now,
+        };
         self.sent += 1;
         self.in_flight
-            .insert((self.now + delay, self.sent), (to, delivery));
+            .insert((sent_at + delay, self.sent), (to, delivery));
     }
 
     fn drain(&mut self, id: &NodeId) {
