@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::Scenario;
 use super::stage::{
-    EVEN, NO_GAP, PROBE_INTERVAL, choice, coarse, expect_no_failed_calls, expect_no_pause,
-    followers, form, leader, ms, with_more,
+    EVEN, NO_GAP, PROBE_INTERVAL, await_answers_for_all, choice, coarse, expect_no_failed_calls,
+    expect_no_pause, followers, form, leader, ms, with_more,
 };
 use crate::stack::{Failure, Outcome, World};
 
@@ -45,6 +45,8 @@ fn play(world: &mut World) -> Result<Outcome, Failure> {
         "the one is there, the other gone",
         |world| world.serves(4) > 0 && !world.runs(leaver) && world.check_recovered().is_ok(),
     )?;
+    // A key counts as moved only once it has been answered under its new token.
+    await_answers_for_all(world, Duration::from_secs(1), world.sim.elapsed())?;
     let now = world.sim.elapsed();
     expect_no_failed_calls(world, from, &[leaver])?;
     expect_no_pause(world, from, now, NO_GAP)?;

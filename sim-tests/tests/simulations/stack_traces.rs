@@ -54,9 +54,9 @@ fn run() -> &'static Run {
     })
 }
 
-/// Four seconds in which the faults are thick.
+/// Five seconds with many faults, in which every node serves at some time.
 const WINDOW: Window = Window {
-    from: ms(6_000),
+    from: ms(5_000),
     to: ms(10_000),
 };
 
