@@ -13,6 +13,11 @@ const clients = Array.from({ length: Number(count) }, (_, number) => {
   const transports = TRANSPORTS[number % TRANSPORTS.length];
   const socket = io(`http://127.0.0.1:${port}`, { transports, forceNew: true });
   socket.on('connect_error', () => interruptions++).on('disconnect', () => interruptions++);
+  // A proxy that leaves closes the WebSockets that it forwards. If one was an upgrade, the client keeps polling and never retries it.
+  socket.io.on('open', () => {
+    const { engine } = socket.io;
+    engine.on('upgradeError', () => engine.close());
+  });
   return { socket, transport: transports.at(-1) };
 });
 
