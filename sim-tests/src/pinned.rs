@@ -184,6 +184,12 @@ pub const PINNED: &[Pin] = &[
         "machines are suspended twenty times: the timers of QUIC stop with them, leases do not",
     ),
     pin(
+        QUIC,
+        1_006_733_149,
+        "pauses",
+        "a delayed reading of the owner's clock failed a later call long before its deadline (C4)",
+    ),
+    pin(
         Simulator::Engines,
         40,
         "drains given up",

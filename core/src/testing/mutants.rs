@@ -165,6 +165,8 @@ mutants! {
     CallsForAnyEpoch = "calls-for-any-epoch",
     /// An owner starts or continues a call after its deadline (rule C4).
     CallsWithoutEnd = "calls-without-end",
+    /// A call fails as soon as its owner rejects an attempt as late, although its deadline has not passed (rule C4).
+    LateAttemptEndsCall = "late-attempt-ends-call",
     /// A request is served while an earlier request's write has an unknown outcome (rule C5).
     OpenWritesForgotten = "open-writes-forgotten",
     /// Grants that wait for their map survive when the lease is capped or dropped (rules L0, L1).

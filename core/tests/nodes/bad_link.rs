@@ -25,7 +25,7 @@ pub(crate) enum Fate {
 pub(crate) struct BadLink {
     transport: Arc<MemoryTransport>,
     /// How late the answers on all streams are.
-    delay: Duration,
+    delay: watch::Sender<Duration>,
     fate: watch::Sender<Fate>,
     /// No answer to a call arrives while this is locked.
     pub(crate) gate: Arc<Mutex<()>>,
@@ -35,7 +35,7 @@ impl BadLink {
     pub(crate) fn new(transport: Arc<MemoryTransport>, delay: Duration) -> Arc<Self> {
         Arc::new(Self {
             transport,
-            delay,
+            delay: watch::Sender::new(delay),
             fate: watch::Sender::new(Fate::Answered),
             gate: Arc::default(),
         })
@@ -43,6 +43,11 @@ impl BadLink {
 
     pub(crate) fn set(&self, fate: Fate) {
         self.fate.send_replace(fate);
+    }
+
+    /// Applies to open streams too, from their next response on.
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.delay.send_replace(delay);
     }
 
     async fn open(
@@ -58,7 +63,7 @@ impl BadLink {
             });
         }
         let (peer, Stream { send, mut recv }) = self.transport.open_stream(to).await?;
-        let (mut chunk, delay) = ([0; 4_096], self.delay);
+        let (mut chunk, delay) = ([0; 4_096], self.delay.subscribe());
         let (mut late, arrived) = tokio::io::duplex(chunk.len());
         tokio::spawn(async move {
             if fate == Fate::Lost {
@@ -66,6 +71,7 @@ impl BadLink {
             }
             while let length @ 1.. = recv.read(&mut chunk).await? {
                 drop(gate.lock().await);
+                let delay = *delay.borrow();
                 tokio::time::sleep(delay).await;
                 late.write_all(&chunk[..length]).await?;
             }

@@ -313,6 +313,29 @@ fn c4_a_call_ends_on_its_owner_when_its_caller_gives_up() {
     });
 }
 
+/// The reading takes more than half of the call's time, so the first attempt names a deadline that has passed on the owner.
+#[test]
+fn c4_a_delayed_clock_reading_does_not_fail_a_call() {
+    simulate(async {
+        let ms = Duration::from_millis;
+        let diary = Diary::default();
+        let mut world = three(14, &diary).await;
+        let link = BadLink::new(world.network.transport(), Duration::ZERO);
+        let caller = |builder: funk::Builder| builder.transport(link.clone()).non_member();
+        world.start_with(4, Storage::memory(), caller).await;
+        world.settled().await;
+        let call = request(&key_of(&world.node(3).cluster), "once").deadline(ms(300));
+        link.set_delay(ms(180));
+        let recover = async {
+            tokio::time::sleep(ms(170)).await;
+            link.set_delay(Duration::ZERO);
+        };
+        let (answer, ()) = tokio::join!(world.node(4).cluster.call(call), recover);
+        assert_eq!(answer.unwrap().body, "once");
+        assert_eq!(diary.bodies(), ["once"]);
+    });
+}
+
 /// The leader stands still with the write of a call in its hands, and the call ends at its deadline. Whoever asks then gets
 /// the last word.
 #[test]

@@ -574,9 +574,11 @@ fn interpret(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
             reason,
         }),
         CallResponse::Failed(reason) => Attempt::Done(Err(CallError::Ambiguous(reason))),
-        // The owner's clock is slightly ahead of our lower bound, so the deadline passed there first.
-        CallResponse::Ended => Attempt::Done(Err(CallError::Deadline {
-            waited_for: "the owner, which received the call too late".to_owned(),
-        })),
+        CallResponse::Ended if mutated(Mutant::LateAttemptEndsCall) => {
+            let waited_for = "the owner".to_owned();
+            Attempt::Done(Err(CallError::Deadline { waited_for }))
+        }
+        // Rule C4: our reading of the owner's clock may have been delayed, and this response has brought a new one.
+        CallResponse::Ended => Attempt::wait("the owner, which received the call too late"),
     }
 }
