@@ -48,7 +48,7 @@ use output::errln;
 const LOG_VARIABLE: &str = "FUNK_LOG";
 /// Without a filter: only what means that something is broken. Openraft would also report each request that is in flight when the demo
 /// stops a node; a failure of raft is logged by the library itself.
-const LOG_DEFAULT: &str = "error,openraft::raft::raft_inner=off";
+const LOG_DEFAULT: &str = "error,openraft=off";
 /// Shows what a node rejects and why, which peers it has discovered, and when a proxy's program has recovered. Openraft
 /// would also warn of each heartbeat that a dead node misses.
 const LOG_DEFAULT_OF_NODES: &str =
