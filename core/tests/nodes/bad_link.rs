@@ -20,6 +20,8 @@ pub(crate) enum Fate {
     Refused,
     /// The answer never arrives.
     Lost,
+    /// It opens only when the gate is unlocked, and the response never arrives.
+    Stalled,
 }
 
 pub(crate) struct BadLink {
@@ -62,11 +64,14 @@ impl BadLink {
                 reason: "the link is down".to_owned(),
             });
         }
+        if fate == Fate::Stalled {
+            drop(gate.lock().await);
+        }
         let (peer, Stream { send, mut recv }) = self.transport.open_stream(to).await?;
         let (mut chunk, delay) = ([0; 4_096], self.delay.subscribe());
         let (mut late, arrived) = tokio::io::duplex(chunk.len());
         tokio::spawn(async move {
-            if fate == Fate::Lost {
+            if matches!(fate, Fate::Lost | Fate::Stalled) {
                 std::future::pending::<()>().await;
             }
             while let length @ 1.. = recv.read(&mut chunk).await? {

@@ -481,6 +481,37 @@ fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
     });
 }
 
+/// The former owner's rejection would be lost, so an attempt that was sent there would make the call ambiguous.
+#[test]
+fn c7_a_call_is_not_sent_if_its_shard_moves_while_it_connects() {
+    simulate(async {
+        let diary = Diary::default();
+        let mut world = three(15, &diary).await;
+        let link = BadLink::new(world.network.transport(), Duration::ZERO);
+        let caller = |builder: funk::Builder| builder.transport(link.clone()).non_member();
+        world.start_with(4, Storage::memory(), caller).await;
+        world.settled().await;
+        let (owner, caller) = (&world.node(3).cluster, &world.node(4).cluster);
+        let key = key_of(owner);
+        let shard = owner.shard_of(key.as_bytes()).unwrap();
+        let connecting = link.gate.lock().await;
+        link.set(Fate::Stalled);
+        let connect = async {
+            while caller.shard_map().owner(shard) == Some(owner.instance()) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            link.set(Fate::Answered);
+            drop(connecting);
+        };
+        let drain = world.node(1).cluster.drain(owner.node_id());
+        let (answer, drained, ()) =
+            tokio::join!(caller.call(request(&key, "once")), drain, connect);
+        drained.unwrap();
+        assert_ne!(&answer.unwrap().owner, owner.node_id());
+        assert_eq!(diary.bodies(), ["once"]);
+    });
+}
+
 #[test]
 fn c7_a_proposal_waits_for_the_response_of_a_leader_that_has_left() {
     simulate(async {

@@ -47,13 +47,6 @@ fn some_hold_over_quic() {
     play_all(named.into_iter(), Transport::Quic);
 }
 
-/// In this seed a call is ready to be sent only when its owner has left.
-#[test]
-fn c7_calls_to_nodes_that_leave_are_not_ambiguous() {
-    let storm = scenarios::find("resharding-storm").unwrap();
-    storm.run(20, Transport::Tcp).unwrap();
-}
-
 /// In these seeds a client has a spare connection to a node that has left, and would use it after the restart.
 #[test]
 fn a_client_learns_that_a_node_has_closed_its_connections() {
