@@ -57,7 +57,7 @@ fn append(
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("Proposals");
-    let words = "entries in memory, on three disks, of five voters, in flight, calls over one hop, appends to a file, of three";
+    let words = "entries in memory, on three disks, of five voters, 1 in flight, 32 in flight, calls over one hop, appends to a file, of three";
     if !bench.wants(words) {
         return Ok(());
     }
