@@ -126,9 +126,14 @@ async fn answer(from: &mut Stream, to: &mut Stream) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simultaneous_dials_converge_on_the_connection_of_the_smaller_name() {
     const ROUNDS: usize = 40;
+    const MAX_ROUNDS: usize = 1_000;
     let authority = Authority::new().unwrap();
     let mut really_simultaneous = 0;
-    for round in 0..ROUNDS {
+    for round in 0..MAX_ROUNDS {
+        // On a busy machine fewer dials overlap, so it takes more rounds.
+        if round >= ROUNDS && really_simultaneous > ROUNDS / 4 {
+            break;
+        }
         let idle = Duration::from_secs(1);
         let mut a = Node::start(&authority, "a", idle);
         let mut b = Node::start(&authority, "b", idle);
@@ -175,7 +180,7 @@ async fn simultaneous_dials_converge_on_the_connection_of_the_smaller_name() {
     }
     assert!(
         really_simultaneous > ROUNDS / 4,
-        "only {really_simultaneous} of {ROUNDS} rounds had two dials"
+        "only {really_simultaneous} of {MAX_ROUNDS} rounds had two dials"
     );
 }
 
