@@ -255,6 +255,16 @@ mutants! {
     CyclesUndetected = "cycles-undetected",
     /// An entity moves to the next owner although its last change is not durable (rule E9).
     TransfersUnsaved = "transfers-unsaved",
+    /// A request gets its entity before a timer that was due when it arrived (rule E10).
+    RequestOvertakesTimer = "request-overtakes-timer",
+    /// Timers that hang keep others from starting (rule E11).
+    SlowTimersBlockOthers = "slow-timers-block-others",
+    /// A reply that exceeds the budget is dropped together with its receipt (rule E12).
+    BudgetDropsReceipt = "budget-drops-receipt",
+    /// A request that has failed and changed nothing gets a receipt (rule E12).
+    FailureGetsReceipt = "failure-gets-receipt",
+    /// A recorded response is replayed to a caller with other credentials (rule E13).
+    ReplaysToAnyCaller = "replays-to-any-caller",
     /// The leader proposes planned moves without waiting for their preparation (rule D1).
     MovesUnprepared = "moves-unprepared",
     /// The leader waits for a preparation for ever (rule D1).
