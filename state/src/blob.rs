@@ -18,7 +18,9 @@ use crate::engine::Engine;
 use crate::engine::transaction::{Draft, Identity, Outcome, Reply, Request, Running, Transaction};
 pub use crate::http::{is_success, statuses};
 use crate::kind::{Handled, Registered};
+pub use crate::read_ahead::{Upload, Uploads};
 use crate::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Timer, redact};
+use crate::replay::{Caller, record, replay};
 use crate::{Entities, EntitiesBuilder, Error, ErrorKind};
 
 /// The name of the kind. Part of the stored format.
@@ -68,14 +70,24 @@ fn check(key: &RecordKey, content: &Content) -> Result<(), Error> {
     }
 }
 
-/// A request's `Idempotency-Key`, with the request's fingerprint.
-#[derive(Debug)]
-pub struct IdempotencyKey(Identity);
+/// A request's `Idempotency-Key`, with the request's fingerprint and its caller.
+pub struct IdempotencyKey {
+    identity: Identity,
+    caller: Caller,
+}
 
 impl IdempotencyKey {
     /// `None` if the request has no such header, or a safe method.
-    pub fn of(parts: &Parts, body: &Gathered) -> Option<Self> {
-        crate::http::idempotency_key(parts, body).map(Self)
+    pub fn of(entities: &Entities, parts: &Parts, body: &Gathered) -> Option<Self> {
+        Some(Self {
+            identity: crate::http::idempotency_key(parts, body)?,
+            caller: Caller::new(&entities.1.credentials, &parts.headers),
+        })
+    }
+
+    /// The response as the receipt stores it, bound to the caller. `None` if it is streamed.
+    pub fn record(&self, response: &Response<Gathered>) -> Option<Bytes> {
+        record(response, Some(&self.caller))
     }
 }
 
@@ -130,11 +142,11 @@ impl BlobRef {
     }
 
     /// Locks and loads the entity. The caller holds a guard.
-    pub async fn lock(&self, idempotency_key: Option<IdempotencyKey>) -> Result<Opened, Error> {
+    pub async fn lock(&self, idempotency_key: Option<&IdempotencyKey>) -> Result<Opened, Error> {
         let running = self.engine.begin(Request {
             owned: self.owned,
             key: self.key.clone(),
-            identity: idempotency_key.map_or(Identity::None, |key| key.0),
+            identity: idempotency_key.map_or(Identity::None, |key| key.identity.clone()),
             chain: Vec::new(),
             time_left: Duration::ZERO,
         });
@@ -144,7 +156,9 @@ impl BlobRef {
                 Ok(Opened::Locked(blob))
             }
             Err(error) => match finish(&running, Err(error)).await? {
-                Outcome::Replayed(recorded) => crate::http::replay(&recorded).map(Opened::Replayed),
+                Outcome::Replayed(recorded) => {
+                    replay(&recorded, idempotency_key.map(|key| &key.caller)).map(Opened::Replayed)
+                }
                 Outcome::Handled(_) => unreachable!("the attempt has failed"),
             },
         }
@@ -242,7 +256,7 @@ impl Blob {
         )
     }
 
-    /// Releases the lock, and waits until the changes are durable. `response` is [recorded](record) for the idempotency key.
+    /// Releases the lock, and waits until the changes are durable. `response` is [recorded](IdempotencyKey::record) for the idempotency key.
     pub async fn commit(self, response: Option<Bytes>) -> Result<(), Error> {
         let content = self.content;
         let draft: Draft = Box::new(move || Ok((content, false)));
@@ -252,11 +266,6 @@ impl Blob {
             None => Ok(()),
         }
     }
-}
-
-/// A response as a receipt stores it. `None` if it is streamed.
-pub fn record(response: &Response<Gathered>) -> Option<Bytes> {
-    response.record()
 }
 
 struct Success(Option<Bytes>);

@@ -18,7 +18,10 @@ use crate::store::log::{LogStore, TAG};
 ///
 /// Cheap to clone. It belongs to the node that it is [installed](Self::install) in: build another for each start.
 #[derive(Clone)]
-pub struct Entities(pub(crate) Arc<Engine>);
+pub struct Entities(
+    pub(crate) Arc<Engine>,
+    #[cfg(feature = "http")] pub(crate) crate::http::Shared,
+);
 
 impl fmt::Debug for Entities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,6 +35,8 @@ impl Entities {
         EntitiesBuilder {
             kinds: Registry::default(),
             store: None,
+            #[cfg(feature = "http")]
+            http: Default::default(),
             log_limit: 256 << 20,
             settings: Settings {
                 idle_timeout: Duration::from_secs(300),
@@ -55,6 +60,8 @@ impl Entities {
 #[must_use]
 pub struct EntitiesBuilder {
     pub(crate) kinds: Registry,
+    #[cfg(feature = "http")]
+    pub(crate) http: crate::http::Shared,
     store: Option<Arc<dyn Store>>,
     log_limit: usize,
     settings: Settings,
@@ -149,6 +156,10 @@ impl EntitiesBuilder {
                 (Arc::new(log.clone()), Some(log))
             }
         };
-        Entities(Arc::new(Engine::new(store, log, self.kinds, self.settings)))
+        Entities(
+            Arc::new(Engine::new(store, log, self.kinds, self.settings)),
+            #[cfg(feature = "http")]
+            self.http,
+        )
     }
 }

@@ -27,8 +27,11 @@ pub fn reencode_call(bytes: &[u8]) -> Option<Vec<u8>> {
 /// An HTTP response in a receipt.
 #[cfg(feature = "http")]
 pub fn reencode_response(bytes: &[u8]) -> Option<Vec<u8>> {
-    let response = crate::http::replay(&bytes::Bytes::copy_from_slice(bytes)).ok()?;
-    Some(crate::blob::record(&response.map(funk_http::identity::at_once))?.into())
+    use crate::replay::{Caller, record, replay};
+    let bytes = bytes::Bytes::copy_from_slice(bytes);
+    let caller = Caller::new(&Default::default(), &Default::default());
+    let response = replay(&bytes, Some(&caller)).or_else(|_| replay(&bytes, None));
+    Some(record(&response.ok()?.map(funk_http::identity::at_once), None)?.into())
 }
 
 /// A line of an export: it is imported, and exported again.

@@ -14,18 +14,47 @@ use funk_http::identity::{Buffered, CALL, at_once, boxed, either, error_response
 use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded, WHOLE_BYTES};
 use http::header::CONTENT_LENGTH;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceExt};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::call_ids::CallIds;
-use crate::engine::Engine;
 use crate::engine::transaction::{self, Identity, Outcome, Reply};
+use crate::read_ahead::{Upload, Uploads};
 use crate::record::{CallId, Fingerprint};
-use crate::{Entities, Entity, EntityState, Error, ErrorKind};
+use crate::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
+use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind};
 
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// What all HTTP requests of one node share.
+#[derive(Clone, Default)]
+pub(crate) struct Shared {
+    pub(crate) credentials: CredentialHeaders,
+    uploads: Uploads,
+}
+
+impl EntitiesBuilder {
+    /// Names the request headers that identify a caller, in place of `Authorization`, `Cookie` and `X-API-Key`.
+    ///
+    /// The response to a request with an `Idempotency-Key` is replayed only if these headers are equal. Any other repeat gets
+    /// status 409, and does not run. With an empty list, anyone who knows the key gets the response. Give all nodes the same list.
+    ///
+    /// ```
+    /// let entities = funk_state::Entities::builder().credential_headers(["authorization", "x-tenant"]);
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// If a name is not a valid header name.
+    pub fn credential_headers(mut self, names: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let parse = |name: &str| {
+            HeaderName::try_from(name).unwrap_or_else(|_| panic!("{name:?} is not a header name"))
+        };
+        let names = names.into_iter().map(|name| parse(name.as_ref()));
+        self.http.credentials = CredentialHeaders::new(names);
+        self
+    }
+}
 
 impl Entities {
     /// Puts an application behind `layer`, such that its handlers can use the [`Entity`] of their request's key.
@@ -33,6 +62,12 @@ impl Entities {
     /// A response with a status of 400 or more, or with a `grpc-status` other than 0, discards the handler's changes. Any other
     /// response leaves once they are durable. A request whose owner dies is repeated on the next owner, and changes its entity once;
     /// with an `Idempotency-Key` header, so does a client's own retry. **Other effects of a handler may happen twice.**
+    ///
+    /// Put middleware that adds request extensions, such as authentication, around `application`: see the
+    /// [order of layers](ShardLayer#order-of-layers).
+    ///
+    /// An `Entity` argument [reads the request's body ahead](crate::limits::MAX_READ_AHEAD_BYTES) before it locks, so that a slow
+    /// upload blocks no other request. [`Entity::current`] locks at once: use it for a two-way stream over HTTP/1.
     ///
     /// ```
     /// use axum::{Json, Router, routing::post};
@@ -83,7 +118,7 @@ impl Entities {
                 Box::new(call),
             )
         }));
-        layer.layer(Transactional(Arc::new((self.0.clone(), application))))
+        layer.layer(Transactional(Arc::new((self.clone(), application))))
     }
 }
 
@@ -103,7 +138,7 @@ type Application = BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>;
 
 /// Runs each request that has a key as a transaction.
 #[derive(Clone)]
-struct Transactional(Arc<(Arc<Engine>, Application)>);
+struct Transactional(Arc<(Entities, Application)>);
 
 impl Service<Request<Body>> for Transactional {
     type Response = Response<Body>;
@@ -128,7 +163,7 @@ fn start(
 }
 
 async fn serve(
-    engine: &Arc<Engine>,
+    Entities(engine, shared): &Entities,
     application: &Application,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
@@ -140,13 +175,21 @@ async fn serve(
     let Some(shard) = request.extensions().get::<Shard>().cloned() else {
         return start(application, request).await;
     };
-    let (parts, body) = request.into_parts();
-    let (body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
+    let (mut parts, body) = request.into_parts();
+    let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
     // A node whose program has no entities yet sends no identity.
     let (identity, time_left) = call.map_or((Identity::None, Duration::ZERO), |(call, timeout)| {
         (Identity::Call(call), timeout)
     });
     let identity = idempotency_key(&parts, &body).unwrap_or(identity);
+    let caller = matches!(identity, Identity::IdempotencyKey(..))
+        .then(|| Caller::new(&shared.credentials, &parts.headers));
+    let caller = caller.as_ref();
+    if let Err(streamed) = &mut body
+        && let Some(upload) = shared.uploads.watch(&parts, streamed)
+    {
+        parts.extensions.insert(upload);
+    }
     let owned = OwnedShard {
         shard: shard.shard(),
         epoch: shard.epoch(),
@@ -170,13 +213,14 @@ async fn serve(
             let response = response
                 .await
                 .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
-            Ok(response.map(at_once))
+            let response = response.map(at_once);
+            Ok(Responded { response, caller })
         })
     });
     Ok(match outcome.await {
-        Ok(Outcome::Handled(response)) => response.map(either),
+        Ok(Outcome::Handled(handled)) => handled.response.map(either),
         Ok(Outcome::Replayed(recorded)) => {
-            replay(&recorded).unwrap_or_else(|error| respond(&error, is_grpc))
+            replay(&recorded, caller).unwrap_or_else(|error| respond(&error, is_grpc))
         }
         Err(error) => respond(&error, is_grpc),
     })
@@ -225,69 +269,20 @@ pub fn is_success(response: &Response<Result<Buffered, Body>>) -> bool {
     response.status().as_u16() < 400 && statuses.all(|status| status == "0")
 }
 
-/// A response in a receipt: status, headers, body and trailers. Part of the stored format.
-type Recorded<'a> = (u16, Fields<'a>, &'a [u8], Option<Fields<'a>>);
-type Fields<'a> = Vec<(&'a str, &'a [u8])>;
+/// A handler's response, and the client to which its receipt is bound.
+struct Responded<'a> {
+    response: Response<Result<Buffered, Body>>,
+    caller: Option<&'a Caller>,
+}
 
-impl Reply for Response<Result<Buffered, Body>> {
+impl Reply for Responded<'_> {
     fn is_success(&self) -> bool {
-        is_success(self)
+        is_success(&self.response)
     }
 
     fn record(&self) -> Option<Bytes> {
-        fn fields(map: &HeaderMap) -> Fields<'_> {
-            map.iter()
-                .map(|(name, value)| (name.as_str(), value.as_bytes()))
-                .collect()
-        }
-        // An upgraded connection cannot be replayed.
-        let body = self
-            .body()
-            .as_ref()
-            .ok()
-            .filter(|_| !self.status().is_informational())?;
-        let recorded: Recorded<'_> = (
-            self.status().as_u16(),
-            fields(self.headers()),
-            &body.bytes,
-            body.trailers.as_ref().map(fields),
-        );
-        Some(
-            postcard::to_stdvec(&recorded)
-                .ok()?
-                .into_boxed_slice()
-                .into(),
-        )
+        record(&self.response, self.caller)
     }
-}
-
-pub(crate) fn replay(recorded: &Bytes) -> Result<Response<Body>, Error> {
-    let message = "an earlier attempt succeeded, but its response cannot be read";
-    decode(recorded).ok_or_else(|| Error::new(ErrorKind::ReplyLost, message))
-}
-
-fn decode(recorded: &Bytes) -> Option<Response<Body>> {
-    let (status, headers, body, trailers): Recorded<'_> = postcard::from_bytes(recorded).ok()?;
-    let map = |fields: Fields<'_>| -> Option<HeaderMap> {
-        let field = |(name, value): (&str, &[u8])| {
-            Some((name.parse().ok()?, HeaderValue::from_bytes(value).ok()?))
-        };
-        fields.into_iter().map(field).collect()
-    };
-    let trailers = match trailers {
-        Some(fields) => Some(map(fields)?),
-        None => None,
-    };
-    let mut response = Response::new(
-        Buffered {
-            bytes: recorded.slice_ref(body),
-            trailers,
-        }
-        .into(),
-    );
-    *response.status_mut() = StatusCode::from_u16(status).ok()?;
-    *response.headers_mut() = map(headers)?;
-    Some(response)
 }
 
 /// The HTTP and gRPC status of an error: the table in `docs/entities.md`.
@@ -325,35 +320,11 @@ impl IntoResponse for Error {
 impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Entity<T> {
     type Rejection = Error;
 
-    async fn from_request_parts(_: &mut Parts, _: &S) -> Result<Self, Error> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
+        // axum extracts the body last, so the handler cannot choose this order itself.
+        if let Some(upload) = parts.extensions.remove::<Upload>() {
+            upload.read_ahead().await;
+        }
         Self::current().await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn golden_bytes() {
-        let trailers = Some(HeaderMap::from_iter([(
-            HeaderName::from_static("t"),
-            HeaderValue::from(2),
-        )]));
-        let body = Ok::<_, Body>(Buffered {
-            bytes: "ok".into(),
-            trailers,
-        });
-        let response = Response::builder()
-            .status(201)
-            .header("h", "1")
-            .body(body)
-            .unwrap();
-        let golden = Bytes::from_static(b"\xc9\x01\x01\x01h\x011\x02ok\x01\x01\x01t\x012");
-        assert_eq!(response.record().unwrap(), golden);
-        assert_eq!(
-            replay(&golden).unwrap().map(at_once).record().unwrap(),
-            golden
-        );
     }
 }

@@ -67,7 +67,11 @@ mod http;
 mod json;
 mod kind;
 pub mod limits;
+#[cfg(feature = "http")]
+mod read_ahead;
 mod record;
+#[cfg(feature = "http")]
+mod replay;
 pub mod store;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -30,3 +30,9 @@ pub const MAX_CALL_DEPTH: usize = 16;
 pub const MAX_COMMIT_BYTES: usize = 1_000 << 10;
 /// Highest limit that the log store can be given, in bytes. It leaves room in a snapshot for the program's own state.
 pub const MAX_LOG_LIMIT_BYTES: usize = 768 << 20;
+/// How much of a request's body is read before its entity is locked, in bytes. By default, axum's extractors accept no more.
+pub const MAX_READ_AHEAD_BYTES: usize = 2 << 20;
+/// The same for all requests on one node together, in bytes.
+pub const MAX_READ_AHEAD_NODE_BYTES: usize = 128 << 20;
+/// After a pause of this length, a body without `Content-Length` counts as a two-way stream and is no longer read ahead.
+pub const READ_AHEAD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,12 +6,13 @@ use std::convert::Infallible;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{Request, StatusCode};
+use axum::http::{Request, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use funk::Cluster;
 use funk::runtime::Environment;
 use funk_http::{EXECUTED, ShardLayer, Sharded, key};
+use funk_state::limits::READ_AHEAD_IDLE_TIMEOUT;
 use funk_state::store::StoreFaults;
 use funk_state::{Entities, Entity};
 use futures_util::{StreamExt, stream};
@@ -19,7 +20,7 @@ use http_body_util::BodyExt;
 use tower::ServiceExt;
 
 use crate::counter::{Counter, sleep};
-use crate::world::{Mishap, World, simulate};
+use crate::world::{Mishap, World, counters, simulate};
 
 async fn count(
     mut counter: Entity<Counter>,
@@ -56,9 +57,20 @@ async fn grpc(status: String) -> Response {
         .into_response()
 }
 
+async fn upload(mut counter: Entity<Counter>, body: String) -> String {
+    counter.value += body.len() as u64;
+    counter.value.to_string()
+}
+
 pub(crate) fn application(cluster: Cluster, entities: &Entities) -> Sharded {
     let routes = Router::new()
         .route("/{key}/grpc", any(grpc))
+        .route("/{key}/upload", any(upload))
+        .route(
+            "/{key}/echo",
+            any(async |_: Entity<Counter>, body: Body| body),
+        )
+        .route("/{key}/stateless-echo", any(async |body: Body| body))
         .route("/{key}/{action}", any(count));
     entities.behind(ShardLayer::new(cluster, key::path_segment(0)), routes)
 }
@@ -198,6 +210,100 @@ fn an_outage_says_whether_the_request_may_have_been_executed() {
         ] {
             let expected = (if expected == "no" { 503 } else { 502 }, Some(expected));
             assert_eq!((status, executed.as_deref()), expected, "{text}");
+        }
+    });
+}
+
+#[test]
+fn e13_a_response_is_replayed_only_to_its_caller() {
+    simulate(async {
+        let world = World::with(counters).await;
+        let names = ["authorization", "cookie", "x-api-key"];
+        for ((node, name), value) in serve(&world).values().zip(names).zip(1..) {
+            let from = |user| [("idempotency-key", name), (name, user)];
+            assert_eq!(post(node, "/k/add", &from("ann"), "").await, ok(value));
+            for other in [&from("bob")[..], &from("")[..1]] {
+                let (status, text, executed) = post(node, "/k/add", other, "").await;
+                assert_eq!(
+                    (status, executed.as_deref()),
+                    (409, Some("maybe")),
+                    "{text}"
+                );
+            }
+            assert_eq!(post(node, "/k/add", &from("ann"), "").await, ok(value));
+        }
+        assert_eq!(world.get("k").await.value, 3);
+    });
+}
+
+#[test]
+fn a_setting_replaces_the_credential_headers() {
+    simulate(async {
+        let world = World::with(|| counters().credential_headers(["X-User"])).await;
+        let nodes = serve(&world);
+        for (user, cookie, status) in [("ann", "a", 200), ("ann", "b", 200), ("bob", "a", 409)] {
+            let headers = [
+                ("idempotency-key", "1"),
+                ("x-user", user),
+                ("cookie", cookie),
+            ];
+            assert_eq!(post(&nodes[&1], "/k/add", &headers, "").await.0, status);
+        }
+        assert_eq!(world.get("k").await.value, 1);
+    });
+}
+
+#[test]
+fn a_slow_upload_does_not_hold_the_lock() {
+    simulate(async {
+        let world = World::with(counters).await;
+        let mut value = 0;
+        for node in serve(&world).values() {
+            for (header, pause_ms) in [("content-length", 11_000), ("x-no-length", 2_000)] {
+                let chunks = stream::iter(0..2).then(move |_| async move {
+                    sleep(pause_ms).await;
+                    Ok::<_, Infallible>("x".repeat(50_000))
+                });
+                let request = Request::post("/k/upload").header(header, 100_000);
+                let request = request.body(Body::from_stream(chunks)).unwrap();
+                let upload = Environment::current().spawn(node.clone().oneshot(request));
+                sleep(pause_ms * 3 / 2).await;
+                assert_eq!(post(node, "/k/add", &[], "").await, ok(value + 1));
+                value += 100_001;
+                let body = upload.await.unwrap().unwrap().collect().await.unwrap();
+                assert_eq!(body.to_bytes(), value.to_string());
+            }
+        }
+    });
+}
+
+#[test]
+fn a_two_way_stream_gets_its_response_before_its_request_ends() {
+    simulate(async {
+        let (world, environment) = (World::with(counters).await, Environment::current());
+        for node in serve(&world).values() {
+            for (path, version, kind, is_delayed) in [
+                ("/k/echo", Version::HTTP_2, "application/grpc", false),
+                ("/k/echo", Version::HTTP_2, "text/plain", false),
+                ("/k/stateless-echo", Version::HTTP_11, "text/plain", false),
+                ("/k/echo", Version::HTTP_11, "text/plain", true),
+            ] {
+                let chunks = stream::iter([Ok::<_, Infallible>("ping")]).chain(stream::pending());
+                let request = Request::post(path)
+                    .version(version)
+                    .header("content-type", kind);
+                let request = request.body(Body::from_stream(chunks)).unwrap();
+                let began = environment.now();
+                let mut response = node.clone().oneshot(request).await.unwrap();
+                let frame = response.frame().await.unwrap().unwrap();
+                assert_eq!(frame.into_data().unwrap(), "ping");
+                let waited = environment.now().since(began);
+                assert_eq!(
+                    waited >= READ_AHEAD_IDLE_TIMEOUT,
+                    is_delayed,
+                    "{path} {kind}"
+                );
+            }
         }
     });
 }

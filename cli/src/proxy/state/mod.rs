@@ -5,6 +5,7 @@
 //! | [`urls`] | the loopback listener: turns the program's requests into operations |
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request or a timer, and commits before the response |
+//! | [`slots`] | limits one key's requests in the program |
 //! | [`serial`] | `--one-at-a-time` |
 //! | [`store`] | the value of `--state` |
 
@@ -13,6 +14,7 @@ mod fault;
 mod request;
 mod serial;
 mod session;
+mod slots;
 mod store;
 mod urls;
 
@@ -27,7 +29,7 @@ use funk::{Builder, Cluster};
 use funk_http::Body;
 use funk_http::proxy::{Application, Lent};
 use funk_state::Entities;
-use funk_state::blob::BlobRef;
+use funk_state::blob::Uploads;
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
 
@@ -40,6 +42,7 @@ use crate::failure::Failure;
 use request::Program;
 pub(super) use request::{FromProxy, StateLifetime};
 use serial::Serial;
+use slots::Slots;
 use store::StoreUrl;
 use urls::Urls;
 
@@ -57,6 +60,19 @@ pub(super) struct StateArgs {
     /// Path of the program to which timers of --state are posted
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(super) timer: Option<String>,
+    /// Most requests for one key that are in the program at once, with --state; keep it below the number of the program's workers
+    /// [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), requires = "state")]
+    key_concurrency: Option<u16>,
+    /// Request headers that identify a caller: a repeat with an Idempotency-Key gets the recorded response only if they are equal
+    /// [default: authorization,cookie,x-api-key]
+    #[arg(
+        long,
+        value_name = "NAME,...",
+        value_delimiter = ',',
+        requires = "state"
+    )]
+    credential_headers: Vec<HeaderName>,
     /// Send the program one request at a time for each key; for programs with a store of their own
     #[arg(long, conflicts_with = "state")]
     one_at_a_time: bool,
@@ -105,7 +121,10 @@ impl State {
             };
             return Ok((Self { upstream, mode }, None));
         };
-        let entities = store.open()?;
+        let mut entities = store.open()?;
+        if !arguments.credential_headers.is_empty() {
+            entities = entities.credential_headers(arguments.credential_headers);
+        }
         if let Some(host) = host.filter(|host| !is_local(host)) {
             return Err(Failure::bad_arguments(format!(
                 "--state: the program reaches its state at 127.0.0.1, but --upstream {host} is no address of this machine. \
@@ -116,6 +135,8 @@ impl State {
         let program = Arc::new(Program {
             upstream: upstream.clone(),
             urls,
+            uploads: Uploads::default(),
+            slots: arguments.key_concurrency.map(usize::from).map(Slots::new),
             timer_path: arguments.timer,
             lock_timeout: arguments.lock_timeout,
         });
@@ -154,11 +175,8 @@ impl Application for State {
         remove_forged(&mut request.head.headers);
         match (&self.mode, request.shard) {
             (Mode::Durable(durable), Some(shard)) => {
-                let (program, entity) = (
-                    durable.program.clone(),
-                    BlobRef::new(&durable.entities, shard),
-                );
-                Box::pin(program.forward(entity, shard.clone(), request.into_request()))
+                let (program, entities) = (durable.program.clone(), &durable.entities);
+                Box::pin(program.forward(entities, shard.clone(), request.into_request()))
             }
             (Mode::Serial(serial), Some(shard)) => {
                 let (serial, upstream) = (serial.clone(), self.upstream.clone());

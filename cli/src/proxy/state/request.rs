@@ -9,7 +9,8 @@ use funk::runtime::Environment;
 use funk_http::identity::{Buffering, at_once, boxed, either};
 use funk_http::proxy::{TryNextOwner, is_grpc, with_duplicate};
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
-use funk_state::blob::{self, Blob, BlobRef, Gathered, IdempotencyKey, Opened};
+use funk_state::Entities;
+use funk_state::blob::{self, Blob, BlobRef, Gathered, IdempotencyKey, Opened, Upload, Uploads};
 use futures_util::stream::try_unfold;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -20,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::detached::detached;
 use super::fault::Fault;
 use super::session::{Call, Operation, Phase, Session};
+use super::slots::{Slot, Slots};
 use super::urls::{self, Urls};
 use super::{STATE, TIMER};
 use crate::proxy::upstream::Upstream;
@@ -43,6 +45,9 @@ pub(in crate::proxy) struct FromProxy;
 pub(super) struct Program {
     pub(super) upstream: Upstream,
     pub(super) urls: Arc<Urls>,
+    pub(super) uploads: Uploads,
+    /// `--key-concurrency`. Timers take no slot, because the requests that hold them may be waiting for a timer.
+    pub(super) slots: Option<Arc<Slots>>,
     pub(super) timer_path: Option<String>,
     pub(super) lock_timeout: Duration,
 }
@@ -60,17 +65,35 @@ struct Attempt {
 impl Program {
     pub(super) async fn forward(
         self: Arc<Self>,
-        entity: BlobRef,
+        entities: &Entities,
         shard: Shard,
         request: Request<Body>,
     ) -> Response<Body> {
-        let (parts, body) = request.into_parts();
-        let (body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
-        let idempotency_key = IdempotencyKey::of(&parts, &body);
+        let (mut parts, body) = request.into_parts();
+        let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
+        let idempotency_key = IdempotencyKey::of(entities, &parts, &body);
         let is_repeatable = parts.method.is_idempotent() || idempotency_key.is_some();
+        if let Err(streamed) = &mut body
+            && let Some(upload) = self.uploads.watch(&parts, streamed)
+        {
+            // A body without a length may be a two-way stream, so it is awaited only when it would block its key.
+            if upload.has_length() || self.slots.is_some() {
+                upload.read_ahead().await;
+            } else {
+                parts.extensions.insert(upload);
+            }
+        }
+        let slot = match &self.slots {
+            Some(slots) => match slots.acquire(shard.key()).await {
+                Ok(slot) => Some(slot),
+                Err(failure) => return failure.response(is_grpc),
+            },
+            None => None,
+        };
+        let entity = BlobRef::new(entities, &shard);
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
-            Some(key) => self.forward_once(entity, shard, key, request).await,
+            Some(key) => self.forward_once(entity, shard, key, slot, request).await,
             None => self.forward_plain(entity, shard, request).await,
         };
         response.unwrap_or_else(|fault| fault.response(is_grpc, is_repeatable))
@@ -82,15 +105,22 @@ impl Program {
         entity: BlobRef,
         shard: Shard,
         key: IdempotencyKey,
+        slot: Option<Slot>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
-        let blob = match entity.lock(Some(key)).await? {
+        let blob = match entity.lock(Some(&key)).await? {
             Opened::Locked(blob) => blob,
             Opened::Replayed(response) => return Ok(response),
         };
         let (mut session, timeout) = (self.session(entity, shard.clone()), self.lock_timeout);
         session.begin(blob);
-        let work = async move { self.attempt(session, request).await?.finish().await };
+        let work = async move {
+            let _slot = slot;
+            self.attempt(session, request)
+                .await?
+                .finish(Some(&key))
+                .await
+        };
         let response = detached(shard, timeout, work).await;
         response.ok_or_else(Fault::interrupted)?
     }
@@ -120,7 +150,7 @@ impl Program {
                 attempt.response.extensions_mut().remove::<TryNextOwner>();
             }
         }
-        attempt.finish().await
+        attempt.finish(None).await
     }
 
     /// Posts a timer to the program. After an error the timer fires again.
@@ -182,11 +212,13 @@ impl Program {
         let lifetime = StateLifetime {
             _sender: Arc::new(sender),
         };
+        session.upload = request.extensions_mut().remove::<Upload>();
         request.headers_mut().insert(STATE, session.url.header());
         request.extensions_mut().insert(lifetime.clone());
         let is_grpc = is_grpc(request.headers());
         let response = self.upstream.forward(request);
         let response = session.serve_until(response).await;
+        session.upload = None;
         Ok(Attempt {
             session,
             response,
@@ -207,7 +239,7 @@ impl Attempt {
     }
 
     /// Commits if the response reports success, and keeps the URL working if the response is a stream.
-    async fn finish(self) -> Result<Response<Body>, Fault> {
+    async fn finish(self, key: Option<&IdempotencyKey>) -> Result<Response<Body>, Fault> {
         let mut session = self.session;
         session.check()?;
         let (head, body) = self.response.into_parts();
@@ -227,8 +259,8 @@ impl Attempt {
         if !blob::is_success(&response) {
             return Ok(response.map(either));
         }
-        let is_recorded = session.has_idempotency_key();
-        let recorded = is_recorded.then(|| blob::record(&response)).flatten();
+        let key = key.filter(|_| session.has_idempotency_key());
+        let recorded = key.and_then(|key| key.record(&response));
         session.commit(recorded).await?;
         if response.body().is_ok() && !is_upgrade {
             return Ok(response.map(either));
@@ -245,6 +277,9 @@ impl Attempt {
                 session.serve(call).await;
             }
             session.serve_until(self.ended).await.ok();
+            if is_upgrade {
+                session.linger().await;
+            }
         });
         Ok(response.map(|body| match body {
             Ok(empty) => empty.into(),

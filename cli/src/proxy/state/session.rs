@@ -8,7 +8,7 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk_http::Shard;
-use funk_state::blob::{Blob, BlobRef, Opened};
+use funk_state::blob::{Blob, BlobRef, Opened, Upload};
 use tokio::sync::oneshot;
 
 use super::fault::Fault;
@@ -16,6 +16,10 @@ use super::urls::Url;
 
 /// How long the program of a WebSocket can still begin transactions once its shard drains.
 const DRAIN_GRACE: Duration = Duration::from_millis(500);
+/// How long the URL of a closed WebSocket waits for its next use.
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after the close it accepts uses at most.
+const MAX_LINGER: Duration = Duration::from_secs(30);
 
 pub(super) enum Operation {
     Get,
@@ -65,6 +69,8 @@ pub(super) struct Session {
     pub(super) has_committed: bool,
     /// An upgraded connection keeps its session until the program closes it, which a hand-over must not wait for.
     pub(super) is_upgraded: bool,
+    /// The request's body, if it is to be read ahead before the key is locked.
+    pub(super) upload: Option<Upload>,
     entity: BlobRef,
     /// The request's guard, until it expires. Unlike a new one, it can be used while the shard drains.
     shard: Option<Shard>,
@@ -84,6 +90,7 @@ impl Session {
             phase: Phase::Request,
             has_committed: false,
             is_upgraded: false,
+            upload: None,
             entity,
             shard: Some(shard),
             grace_until: None,
@@ -127,6 +134,25 @@ impl Session {
         }
     }
 
+    /// Serves the program after its WebSocket has closed. Libraries reply to the close frame first, and only then run the handlers
+    /// for the last messages and for the disconnect.
+    pub(super) async fn linger(mut self) {
+        let environment = self.environment.clone();
+        let until = environment.now() + MAX_LINGER;
+        while environment.now() < until
+            && let Some(call) = environment.timeout(LINGER_IDLE_TIMEOUT, self.next()).await
+        {
+            self.serve(call).await;
+        }
+        if self.is_locked() {
+            tracing::warn!(
+                shard = %self.entity.shard(),
+                key = %self.entity.redacted_key(),
+                "a closed WebSocket left a transaction open, and its changes are discarded; end each one with POST URL/commit"
+            );
+        }
+    }
+
     /// Waits for an operation. Meanwhile it releases the lock and the guard when they expire. Cancel safe.
     pub(super) async fn next(&mut self) -> Call {
         loop {
@@ -159,9 +185,21 @@ impl Session {
         }
     }
 
-    pub(super) async fn serve(&mut self, Call { operation, reply }: Call) {
+    pub(super) async fn serve(
+        &mut self,
+        Call {
+            operation,
+            mut reply,
+        }: Call,
+    ) {
         let is_end = matches!(operation, Operation::Commit | Operation::Rollback);
-        let result = self.guarded(operation).await;
+        // Reads and writes wait only before they have the lock, so cancelling them has no effect. The others release it.
+        let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
+        let result = tokio::select! {
+            biased;
+            () = reply.closed(), if is_cancellable => return,
+            result = self.guarded(operation) => result,
+        };
         if let Err(fault) = &result {
             self.transaction = match is_end && self.phase == Phase::Stream {
                 true => Transaction::Idle,
@@ -237,6 +275,9 @@ impl Session {
     }
 
     async fn lock(&mut self) -> Result<&mut Blob, Fault> {
+        if let Some(upload) = &self.upload {
+            upload.read_ahead().await;
+        }
         if !self.is_locked()
             && let Opened::Locked(blob) = self.entity.lock(None).await?
         {

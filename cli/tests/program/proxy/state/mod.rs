@@ -5,7 +5,9 @@ mod examples;
 #[allow(dead_code, reason = "the tests of funk-state use more of it")]
 mod postgres_server;
 mod puppet;
+mod receipts;
 mod streams;
+mod waiting;
 
 use std::net::{TcpListener, TcpStream};
 

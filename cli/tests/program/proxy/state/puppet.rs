@@ -1,7 +1,7 @@
 //! A program whose every step the test takes itself, and plain HTTP/1 clients.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc;
 
 use crate::common::{HANG, Node, Scratch};
@@ -58,6 +58,15 @@ impl Peer {
 
     pub(super) fn write(&mut self, text: &str) {
         self.0.get_mut().write_all(text.as_bytes()).unwrap();
+    }
+
+    pub(super) fn close(&mut self) {
+        self.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    }
+
+    /// Waits until the other side has closed.
+    pub(super) fn closed(&mut self) {
+        self.0.read_to_end(&mut Vec::new()).unwrap();
     }
 
     /// What arrives up to and including `end`, unless the connection ends first.

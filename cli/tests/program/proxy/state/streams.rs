@@ -6,7 +6,7 @@ use http_body_util::BodyExt;
 use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-use super::puppet::{Handler, Message, Peer, Puppet};
+use super::puppet::{Handler, Peer, Puppet};
 use crate::common::{HANG, Scratch, until};
 use crate::proxy::world::{GRPC, open_body, post};
 
@@ -23,9 +23,9 @@ fn stream(proxy: &Puppet) -> (Peer, Handler) {
 }
 
 #[test]
-fn a_websocket_commits_without_ending_and_without_keeping_the_lock() {
+fn a_websocket_commits_while_it_is_open_and_shortly_after_its_close() {
     let scratch = Scratch::new("state-socket");
-    let proxy = Puppet::alone(&scratch, "--state log");
+    let mut proxy = Puppet::alone(&scratch, "--state log");
     let (mut client, mut socket) = proxy.call("GET /c/ann", UPGRADE);
     socket.state("GET", "").is(404, "");
     socket.put("connected");
@@ -50,20 +50,24 @@ fn a_websocket_commits_without_ending_and_without_keeping_the_lock() {
 
     socket.peer.write("still open\n");
     client.read_to("still open\n").unwrap();
-    socket.put("never committed");
-    // A closed connection ends the URL.
-    let request = Message {
-        head: socket.request.head.clone(),
-        body: Vec::new(),
-    };
-    drop((client, socket));
-    proxy.value("ann").is(200, "message");
-    let (_client, other) = proxy.call("GET /c/bob", "");
-    let closed = Handler {
-        request,
-        peer: other.peer,
-    };
-    closed.state("GET", "").is(410, "");
+
+    // The handler of the last message is in its transaction when the connection closes, and that of the disconnect follows.
+    socket.state("GET", "").is(200, "message");
+    client.close();
+    socket.peer.closed();
+    socket.peer.close();
+    client.closed();
+    for value in ["last message", "disconnected"] {
+        socket.put(value).is(204, "");
+        socket.state("POST", "/commit").is(204, "");
+        proxy.value("ann").is(200, value);
+    }
+    socket.put("never committed").is(204, "");
+    proxy.value("ann").is(200, "disconnected");
+    socket.state("GET", "").is(410, "");
+    proxy
+        .node
+        .logs(&["a closed WebSocket left a transaction open"]);
 }
 
 #[test]

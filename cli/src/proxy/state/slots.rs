@@ -1,0 +1,85 @@
+//! Limits how many requests for one key are in the program at once. The others wait here in order, and occupy no worker.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use funk_http::proxy::Failure;
+use funk_state::limits::MAX_WAITING;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Each key's free slots, and how many requests hold or await one.
+type Keys = BTreeMap<Bytes, (Arc<Semaphore>, usize)>;
+
+pub(super) struct Slots {
+    keys: Mutex<Keys>,
+    per_key: usize,
+}
+
+/// A request that holds or awaits a slot of its key.
+pub(super) struct Slot {
+    slots: Arc<Slots>,
+    key: Bytes,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut keys = self.slots.keys();
+        match keys.get_mut(&self.key) {
+            Some((_, requests)) if *requests > 1 => *requests -= 1,
+            _ => drop(keys.remove(&self.key)),
+        }
+    }
+}
+
+impl Slots {
+    pub(super) fn new(per_key: usize) -> Arc<Self> {
+        let keys = Mutex::default();
+        Arc::new(Self { keys, per_key })
+    }
+
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a slot, unless too many requests are waiting already. Cancel safe.
+    pub(super) async fn acquire(self: &Arc<Self>, key: &Bytes) -> Result<Slot, Failure> {
+        let free = {
+            let mut keys = self.keys();
+            let unused = || (Arc::new(Semaphore::new(self.per_key)), 0);
+            let (free, requests) = keys.entry(key.clone()).or_insert_with(unused);
+            if *requests >= self.per_key + MAX_WAITING {
+                let text = format!("{MAX_WAITING} requests are waiting for this key; retry later");
+                return Err(Failure::NotExecuted(text));
+            }
+            *requests += 1;
+            free.clone()
+        };
+        let mut slot = Slot {
+            slots: self.clone(),
+            key: key.clone(),
+            permit: None,
+        };
+        slot.permit = free.acquire_owned().await.ok();
+        Ok(slot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn the_queue_is_bounded_and_leaves_nothing_behind() {
+        let (slots, key) = (Slots::new(2), Bytes::from("k"));
+        let mut requests =
+            Vec::from_iter((0..MAX_WAITING + 3).map(|_| slots.acquire(&key).boxed()));
+        let ready = Vec::from_iter(requests.iter_mut().filter_map(FutureExt::now_or_never));
+        assert!(matches!(ready[..], [Ok(_), Ok(_), Err(_)]));
+        drop((ready, requests));
+        assert!(slots.keys().is_empty());
+    }
+}
