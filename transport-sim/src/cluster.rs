@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use funk::ids::{BootId, NodeId};
 use funk::runtime::Environment;
+use funk::store::files::Files;
 use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::time::Time;
 use funk::{Builder, Client, Cluster, StartError, Storage};
 use tokio::sync::mpsc;
 
 use crate::network::scramble;
-use crate::simulation::{Clock, NODE_PORT, SimNode, Simulation, SimulationConfig};
+use crate::simulation::{Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig};
 
 /// Name of the cluster that all nodes belong to.
 const CLUSTER: &str = "simulated";
@@ -496,11 +497,22 @@ impl SimCluster {
         }
     }
 
+    /// Makes the fsyncs of a node's log and snapshots never return, while the node keeps running. The disk works again once the node is
+    /// crashed, killed or restarted.
+    pub fn hang_disk(&self, node: &NodeId) {
+        if let Some(slot) = self.nodes.get(node) {
+            slot.disk.slow_down(LONGEST_RUN);
+        }
+    }
+
     /// Nothing of the node runs any more.
     fn halt(&mut self, node: &NodeId) {
         let Some(slot) = self.nodes.get(node) else {
             return;
         };
+        if slot.disk.delay() == LONGEST_RUN {
+            slot.disk.slow_down(slot.options.fsync);
+        }
         // Before the crash, so that the node's sockets go with it.
         let run = lock(&slot.run).take();
         drop(run);

@@ -1,4 +1,4 @@
-//! Random faults, for tests of users' services.
+//! Random faults and the loss of a zone, for tests of users' services.
 
 use std::time::Duration;
 
@@ -114,6 +114,26 @@ impl SimCluster {
                 sim.come_back(&name);
             }
         });
+    }
+
+    /// The running nodes whose tag `zone` has this value.
+    pub fn zone(&self, zone: &str) -> Vec<NodeId> {
+        let mut names = self.all();
+        names.retain(|name| {
+            self.handle(name).is_some_and(|node| {
+                node.members()
+                    .iter()
+                    .any(|member| member.node == *name && member.tags.get("zone") == Some(zone))
+            })
+        });
+        names
+    }
+
+    /// Cuts the power of all nodes in a [zone](Self::zone) at once. Returns their names, for [`restart`](Self::restart).
+    pub fn crash_zone(&mut self, zone: &str) -> Vec<NodeId> {
+        let names = self.zone(zone);
+        names.iter().for_each(|name| self.crash(name));
+        names
     }
 
     fn all(&self) -> Vec<NodeId> {

@@ -23,7 +23,7 @@ const TCP_CAPACITY: usize = 1_024;
 /// Datagrams that a host keeps for a node that does not read them.
 const UDP_CAPACITY: usize = 1_024;
 /// Turmoil wants an end; nobody simulates longer than this.
-const LONGEST_RUN: Duration = Duration::from_secs(1_000_000);
+pub(crate) const LONGEST_RUN: Duration = Duration::from_secs(1_000_000);
 
 /// Configuration of a simulation.
 #[derive(Clone, PartialEq, Debug)]
@@ -158,8 +158,22 @@ pub struct Simulation {
     network: SimNetwork,
     identities: Option<Identities>,
     nodes: BTreeMap<NodeId, Node>,
+    wall_clocks: Arc<Mutex<BTreeMap<NodeId, WallClock>>>,
     /// Directions in which nothing passes.
     cuts: BTreeSet<(NodeId, NodeId)>,
+}
+
+#[derive(Default)]
+struct WallClock {
+    /// The simulated time at which the node last started.
+    started: Duration,
+    offset: Duration,
+}
+
+impl WallClock {
+    fn apply(&self, environment: &Environment) {
+        environment.set_wall((self.started + self.offset).as_nanos() as u64);
+    }
 }
 
 struct Node {
@@ -198,6 +212,7 @@ impl Simulation {
             identities: (config.network == Network::Quic)
                 .then(|| Identities::new(config.quic.clone())),
             nodes: BTreeMap::new(),
+            wall_clocks: Arc::default(),
             cuts: BTreeSet::new(),
         }
     }
@@ -223,20 +238,25 @@ impl Simulation {
         let seed = scramble(self.seed ^ scramble(self.nodes.len() as u64));
         let (network, node) = (self.network.clone(), name.clone());
         let identities = self.identities.clone();
+        let wall_clocks = self.wall_clocks.clone();
         let runs = std::cell::Cell::new(0);
         let software = std::rc::Rc::new(software);
         self.sim.host(name.as_str(), move || {
             runs.set(runs.get() + 1);
             let (run, name, network) = (runs.get(), node.clone(), network.clone());
             let (software, slot) = (software.clone(), environment.clone());
-            let identities = identities.clone();
+            let (identities, wall_clocks) = (identities.clone(), wall_clocks.clone());
             async move {
                 network.power_on(turmoil::lookup(name.as_str()));
                 let seed = scramble(seed ^ scramble(run));
                 let environment = Environment::simulated(seed, clock.rate, clock.offset);
-                // Wall clocks agree, and go on through restarts.
-                let wall = turmoil::since_epoch().unwrap_or_default();
-                environment.set_wall(wall.as_nanos() as u64);
+                {
+                    // A wall clock keeps running through restarts.
+                    let mut clocks = wall_clocks.lock().unwrap_or_else(PoisonError::into_inner);
+                    let wall = clocks.entry(name.clone()).or_default();
+                    wall.started = turmoil::since_epoch().unwrap_or_default();
+                    wall.apply(&environment);
+                }
                 let names = network.clone();
                 environment.set_names(move |name| {
                     let host = name.rsplit_once(':').map_or(name, |(host, _)| host);
@@ -383,6 +403,22 @@ impl Simulation {
         if let Some(environment) = self.environment(name) {
             environment.slept(slept);
             environment.resume();
+        }
+    }
+
+    /// Sets how far a node's wall clock is ahead of simulated time, which starts in 1970. The default is zero.
+    ///
+    /// The wall clock of a running node steps at once, backwards if the offset is lower than before; its other clocks do not. The
+    /// offset survives restarts, and can be set before the node is added. For a clock that is behind, set the others ahead.
+    pub fn set_wall_offset(&self, name: &NodeId, offset: Duration) {
+        let mut clocks = self
+            .wall_clocks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let wall = clocks.entry(name.clone()).or_default();
+        wall.offset = offset;
+        if let Some(environment) = self.environment(name) {
+            wall.apply(&environment);
         }
     }
 

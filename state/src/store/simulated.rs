@@ -1,6 +1,7 @@
 //! An external database for simulations.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,6 +12,9 @@ use funk::runtime::Environment;
 use super::table::Table;
 use super::{Batch, Fence, Pending, Store, StoreError};
 use crate::lock;
+
+/// How long a request to a store that cannot be reached takes to fail.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a [`SimulatedStore`] misbehaves. Probabilities are per request, from 0 to 1. The default is a fast and reliable store.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -49,7 +53,10 @@ impl StoreFaults {
 /// A store in memory that can be slow, fail, lose acknowledgements and apply writes late. Clones are the same store: give one to each
 /// node of a simulation. Its delays and faults follow from the seed.
 #[derive(Clone, Default)]
-pub struct SimulatedStore(Arc<Mutex<Shared>>);
+pub struct SimulatedStore {
+    shared: Arc<Mutex<Shared>>,
+    is_unreachable: Arc<AtomicBool>,
+}
 
 type LateWrite = Box<dyn FnOnce(&mut Table) + Send>;
 
@@ -65,7 +72,7 @@ struct Shared {
 
 impl fmt::Debug for SimulatedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimulatedStore({:?})", lock(&self.0).faults)
+        write!(f, "SimulatedStore({:?})", lock(&self.shared).faults)
     }
 }
 
@@ -79,17 +86,57 @@ impl SimulatedStore {
 
     /// Changes how the store misbehaves from now on.
     pub fn set_faults(&self, faults: StoreFaults) {
-        lock(&self.0).faults = faults;
+        lock(&self.shared).faults = faults;
+    }
+
+    /// Returns the same store over a connection of its own, which [`set_reachable`](Self::set_reachable) can cut for one node.
+    pub fn connect(&self) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            is_unreachable: Arc::default(),
+        }
+    }
+
+    /// Cuts or restores this [connection](Self::connect), which clones share. While it is cut, requests and responses are lost, and
+    /// each request fails after a second.
+    pub fn set_reachable(&self, is_reachable: bool) {
+        self.is_unreachable.store(!is_reachable, Relaxed);
+    }
+
+    /// Returns a separate store with a copy of the present content.
+    pub fn backup(&self) -> Self {
+        let backup = Self::default();
+        backup.restore(self);
+        backup
+    }
+
+    /// Replaces the content, fences included, without telling any node. An earlier [`backup`](Self::backup) simulates a failover to a
+    /// replica that lags, and a new store a database that was replaced.
+    pub fn restore(&self, backup: &Self) {
+        let table = lock(&backup.shared).table.clone();
+        let mut shared = lock(&self.shared);
+        shared.table = table;
+        shared.late.clear();
     }
 
     /// How many keys have been loaded.
     pub fn loads(&self) -> u64 {
-        lock(&self.0).loads
+        lock(&self.shared).loads
     }
 
     /// The memory that the stored keys and values take, in bytes.
     pub fn bytes(&self) -> usize {
-        lock(&self.0).table.bytes
+        lock(&self.shared).table.bytes
+    }
+
+    async fn check_reachable(&self) -> Result<(), StoreError> {
+        if !self.is_unreachable.load(Relaxed) {
+            return Ok(());
+        }
+        Environment::current().sleep(UNREACHABLE_TIMEOUT).await;
+        Err(StoreError::Unknown(
+            "the simulated store cannot be reached".to_owned(),
+        ))
     }
 
     fn request<T: Send>(
@@ -97,16 +144,17 @@ impl SimulatedStore {
         apply: impl FnOnce(&mut Table) -> T + Send + 'static,
     ) -> Pending<'_, T> {
         Box::pin(async move {
-            let (environment, faults) = (Environment::current(), lock(&self.0).faults);
+            let (environment, faults) = (Environment::current(), lock(&self.shared).faults);
             let fraction = || (environment.next_seed() >> 11) as f64 / (1_u64 << 53) as f64;
             environment.sleep(faults.latency.mul_f64(fraction())).await;
+            self.check_reachable().await?;
             let result = {
                 let Shared {
                     table,
                     requests,
                     late,
                     ..
-                } = &mut *lock(&self.0);
+                } = &mut *lock(&self.shared);
                 *requests += 1;
                 late.extract_if(.., |(at, _)| at <= requests)
                     .for_each(|(_, write)| write(table));
@@ -125,6 +173,7 @@ impl SimulatedStore {
                 }
             };
             environment.sleep(faults.latency.mul_f64(fraction())).await;
+            self.check_reachable().await?;
             if result.is_ok() && fraction() < faults.unacknowledged {
                 return Err(StoreError::Unknown(
                     "the simulated store closed the connection".to_owned(),
@@ -155,7 +204,7 @@ impl Store for SimulatedStore {
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
-        lock(&self.0).loads += keys.len() as u64;
+        lock(&self.shared).loads += keys.len() as u64;
         let keys = keys.to_vec();
         self.request(move |table| table.load(&keys))
     }
@@ -184,6 +233,37 @@ impl Store for SimulatedStore {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Whether the store accepts an owner of this epoch.
+    async fn claim(store: &SimulatedStore, epoch: u64) -> Result<bool, StoreError> {
+        let claims = [(ShardId(0), Fence::new(funk::Epoch(epoch), 0))];
+        let environment = Environment::simulated(1, 1.0, Duration::ZERO);
+        Ok(environment.scope(store.claim(&claims)).await?[0])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_connection_can_be_cut_alone() {
+        let store = SimulatedStore::default();
+        let cut = store.connect();
+        cut.set_reachable(false);
+        assert!(claim(&cut, 9).await.is_err());
+        assert_eq!(claim(&store, 2).await, Ok(true));
+        cut.set_reachable(true);
+        assert_eq!(claim(&cut, 1).await, Ok(false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_can_be_rolled_back_and_replaced() {
+        let store = SimulatedStore::default();
+        assert_eq!(claim(&store, 2).await, Ok(true));
+        let backup = store.backup();
+        assert_eq!(claim(&store, 9).await, Ok(true));
+        store.connect().restore(&backup);
+        assert_eq!(claim(&store, 1).await, Ok(false));
+        assert_eq!(claim(&store, 3).await, Ok(true));
+        store.restore(&SimulatedStore::default());
+        assert_eq!(claim(&store, 1).await, Ok(true));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_simulated_store_conforms() {

@@ -25,7 +25,7 @@ struct ShardRows {
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Shards(BTreeMap<ShardId, Arc<ShardRows>>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Table {
     pub(super) shards: Shards,
     due: BTreeSet<(u64, ShardId, Bytes)>,

@@ -4,6 +4,7 @@ mod common;
 mod conformance;
 mod determinism;
 mod faults;
+mod machines;
 mod quic;
 mod relays;
 mod typed;
