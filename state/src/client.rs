@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::call_ids::CallIds;
 use crate::engine::Engine;
-use crate::engine::service::{Call, SERVICE, decode_response, try_encode};
+use crate::engine::service::{Call, SERVICE, decode_response};
 use crate::engine::transaction::{Identity, Transaction};
 use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_DEADLINE;
@@ -88,13 +88,11 @@ impl EntityClient {
     ///
     /// If the future is dropped, the message may still take effect, at most once.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        let unencodable =
-            |error| Error::invalid(format!("{} cannot be encoded: {error}", M::name()));
         let envelope = Envelope {
             client: self.clone(),
             key: key.into(),
             name: M::name(),
-            message: try_encode(&message).map_err(unencodable),
+            message: crate::message::encode_message(&message),
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
         };

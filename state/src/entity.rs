@@ -201,22 +201,20 @@ fn encode<T: EntityState>(
     version: u32,
     is_own: bool,
 ) -> Result<(Content, bool), Error> {
-    let unstorable = |error| {
-        Error::invalid(format!(
-            "the state cannot be stored as JSON and read back: {error}"
-        ))
-    };
-    let plain = serde_json::to_vec(value).map_err(unstorable)?;
-    // A NaN, for example, is written as `null`, and would make the entity unreadable.
-    serde_json::from_slice::<T>(&plain).map_err(unstorable)?;
     let foreign = content
         .state
         .as_ref()
         .filter(|stored| !is_own && stored.version == version);
-    let merged = foreign.and_then(|stored| json::with_unknown_fields(&stored.data, value));
-    let is_own = merged.is_none();
+    let encoded = json::encode(value, foreign.map(|stored| &*stored.data));
+    let (data, is_own) = encoded.map_err(|problem| {
+        tracing::warn!(
+            state = std::any::type_name::<T>(),
+            "a state cannot be stored: {problem:#}"
+        );
+        Error::invalid(format!("the state cannot be stored as JSON: {problem}"))
+    })?;
     // Without the spare capacity, which the memory budget would not see.
-    let data = merged.unwrap_or(plain).into_boxed_slice().into();
+    let data = data.into_boxed_slice().into();
     content.state = Some(State { version, data });
     Ok((content, is_own))
 }

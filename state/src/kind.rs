@@ -13,11 +13,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::engine::service::try_encode;
 use crate::entity::Entity;
 use crate::error::{Error, ErrorKind};
-use crate::json;
+use crate::json::{self, Problem};
 use crate::limits::MAX_KIND_BYTES;
+use crate::message::{UNSUPPORTED, encode_reply};
 use crate::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 
 /// An error of any type.
@@ -48,22 +48,22 @@ impl Schema {
         key: &RecordKey,
         state: &State,
     ) -> Result<T, Error> {
-        let (found, current) = (state.version, self.version);
-        let decoded = match &self.migrate {
-            _ if found == BYTES_VERSION => Err("it holds bytes, not JSON".into()),
-            _ if found == current => json::decode(&state.data).map_err(BoxError::from),
-            Some(migrate) if found < current => (|| {
-                let migrated = migrate(found, serde_json::from_slice(&state.data)?)?;
-                Ok(json::decode(&serde_json::to_vec(&migrated)?)?)
-            })(),
-            _ => Err(format!("this program knows version {current}; upgrade it").into()),
-        };
-        decoded.map_err(|error| {
-            Error::new(
-                ErrorKind::Unreadable,
-                format!("{key}, version {found}, cannot be read: {error}"),
-            )
+        self.read(state.version, &state.data).map_err(|problem| {
+            let what = format!("{key}, version {}, cannot be read", state.version);
+            tracing::warn!("{what}: {problem:#}");
+            Error::new(ErrorKind::Unreadable, format!("{what}: {problem}"))
         })
+    }
+
+    fn read<T: EntityState>(&self, version: u32, data: &[u8]) -> Result<T, Problem> {
+        match &self.migrate {
+            _ if version == BYTES_VERSION => Err(json::Reason::Bytes.into()),
+            _ if version == self.version => json::decode(data),
+            Some(migrate) if version < self.version => {
+                json::migrate(data, |old| migrate(version, old))
+            }
+            _ => Err(json::Reason::Newer(self.version).into()),
+        }
     }
 }
 
@@ -114,7 +114,7 @@ impl<T: EntityState> Kind<T> {
 
     /// Sets the version of the state's type. `migrate` gets the version and JSON of an older state, and returns the current JSON.
     ///
-    /// Added fields need no new version.
+    /// Added fields need no new version. Inside an option, a variant or a collection they need `#[serde(default)]`.
     ///
     /// # Panics
     ///
@@ -130,9 +130,41 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
+    /// For your tests: reads a stored state as a node would, checks that it can be stored again, and returns it.
+    ///
+    /// Keep samples from each release, such as `version` and `state` from lines of `funk state export`.
+    ///
+    /// # Errors
+    ///
+    /// If a node could not read or store it. Also if it has the current version and a field that the type does not read: after a
+    /// rename, an optional field would silently be empty. Unlike a node's errors, these may quote the sample.
+    ///
+    /// ```
+    /// #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// struct Cart { items: Vec<String>, coupon: Option<String> }
+    ///
+    /// let carts = funk_state::Kind::<Cart>::new("cart");
+    /// assert_eq!(carts.check_sample(1, r#"{"items":["tea"]}"#)?.items, ["tea"]);
+    /// assert!(carts.check_sample(1, r#"{"items":[],"voucher":"X1"}"#).is_err());
+    /// # Ok::<(), funk_state::Error>(())
+    /// ```
+    pub fn check_sample(&self, version: u32, json: &str) -> Result<T, Error> {
+        let checked = self
+            .schema
+            .read(version, json.as_bytes())
+            .and_then(|state| {
+                if version == self.schema.version {
+                    json::check_all_known::<T>(json.as_bytes())?;
+                }
+                json::encode(&state, None).map(|_| state)
+            });
+        checked.map_err(|problem| Error::new(ErrorKind::Unreadable, format!("{problem:#}")))
+    }
+
     /// Handles a type of message, which an [`EntityClient`](crate::EntityClient) or [`Entity::ask`] sends.
     ///
-    /// If the reply is a `Result`, an `Err` discards the handler's changes.
+    /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that the caller could not decode: messages
+    /// and replies use postcard, which rules out `flatten`, `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value`.
     pub fn on<M: Message, F>(
         mut self,
         handler: impl Fn(Entity<T>, M) -> F + Send + Sync + 'static,
@@ -218,17 +250,12 @@ where
         Box::pin(async move {
             let Ok((message, [])) = postcard::take_from_bytes::<M>(message) else {
                 return Err(Error::invalid(format!(
-                    "the owner reads {} differently; rename a message whose fields change",
+                    "the owner reads {} differently; rename a message whose fields change; {UNSUPPORTED}",
                     M::name()
                 )));
             };
-            let reply = try_encode(&(self.handler)(Entity::current().await?, message).await);
-            let reply = reply.map_err(|error| {
-                Error::invalid(format!(
-                    "the reply to {} cannot be encoded: {error}",
-                    M::name()
-                ))
-            })?;
+            let reply =
+                encode_reply::<M>(&(self.handler)(Entity::current().await?, message).await)?;
             Error::check_size(
                 "the reply's size in bytes",
                 reply.len(),

@@ -43,7 +43,7 @@
 //! | reach entities from axum or tonic | `Entities::behind` |
 //! | act later | [`Entity::set_timer`], [`Kind::on_timer`] |
 //! | call another entity | [`Entity::ask`] |
-//! | change the state's type | [`Kind::version`] |
+//! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
 //! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
 //! | simulate a failing database | [`store::SimulatedStore`] |
 //!
@@ -67,6 +67,7 @@ mod http;
 mod json;
 mod kind;
 pub mod limits;
+mod message;
 #[cfg(feature = "http")]
 mod read_ahead;
 mod record;

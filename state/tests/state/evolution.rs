@@ -151,3 +151,90 @@ fn a_corrupt_record_fails_its_own_key_until_it_is_imported() {
         assert_eq!(world.run("k", &[Add]).await.value, 5);
     });
 }
+
+#[test]
+fn only_the_check_of_a_sample_quotes_it() {
+    fn migrated() -> Kind<InCents> {
+        kind().version(2, |_, old| {
+            let euros = old["euros"].as_u64().ok_or(format!("no euros in {old}"))?;
+            Ok(json!({"cents": euros * 100}))
+        })
+    }
+    assert_eq!(
+        migrated().check_sample(1, r#"{"euros":2}"#).unwrap().cents,
+        200
+    );
+    let unread = migrated().check_sample(2, r#"{"cents":1,"visits":1,"euros":2}"#);
+    assert!(unread.is_err_and(|error| error.to_string().contains("`$.euros` is not a field")));
+    simulate(async {
+        let world = World::with(|| Entities::builder().kind(migrated())).await;
+        let state = r#"{"cents":"s3cret"}"#;
+        for version in [1, 2] {
+            let error = migrated().check_sample(version, state).err().unwrap();
+            assert!(error.to_string().contains("s3cret"), "{error}");
+            let line =
+                format!(r#"{{"kind":"account","key":"k","version":{version},"state":{state}}}"#);
+            let error = world
+                .client
+                .import(&serde_json::from_str(&line).unwrap())
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("Kind::version") && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    });
+}
+
+#[test]
+fn a_message_reply_or_state_that_would_not_read_back_changes_nothing() {
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Patch {
+        Limit {
+            #[serde(skip_serializing_if = "Option::is_none")]
+            limit: Option<u8>,
+        },
+        Json(Value),
+        ReplyWithoutLimit,
+        ReplyWithJson,
+        StoreNan,
+    }
+    impl Message for Patch {
+        type Reply = Patch;
+    }
+    async fn patch(mut entity: Entity<Option<f64>>, patch: Patch) -> Patch {
+        *entity = Some(1.0);
+        match patch {
+            Patch::ReplyWithoutLimit => return Patch::Limit { limit: None },
+            Patch::ReplyWithJson => return Patch::Json(json!(1)),
+            Patch::StoreNan => *entity = Some(f64::NAN),
+            _ => {}
+        }
+        patch
+    }
+    simulate(async {
+        let world = World::with(|| Entities::builder().kind(Kind::new("k").on(patch))).await;
+        for (message, reason) in [
+            (Patch::Limit { limit: None }, "`$.Limit.limit` is omitted"),
+            (Patch::ReplyWithoutLimit, "`$.Limit.limit` is omitted"),
+            (Patch::Json(json!(1)), "serde_json::Value"),
+            (Patch::ReplyWithJson, "serde_json::Value"),
+            (Patch::StoreNan, "NaN"),
+        ] {
+            let error = world.client.ask("a", message).await.unwrap_err();
+            assert!(
+                error.kind() == ErrorKind::Invalid && error.to_string().contains(reason),
+                "{error}"
+            );
+            assert!(world.client.get("k", "a").await.unwrap().is_none());
+        }
+        world
+            .client
+            .ask("a", Patch::Limit { limit: Some(1) })
+            .await
+            .unwrap();
+        assert!(world.client.get("k", "a").await.unwrap().is_some());
+    });
+}

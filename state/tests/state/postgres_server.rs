@@ -154,6 +154,14 @@ impl Postgres {
         )
     }
 
+    /// Loads the output of `pg_dump`.
+    pub(crate) fn restore(&self, dump: &Path) {
+        let mut psql = self.command("psql");
+        psql.args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &self.url()]);
+        let status = psql.stdin(std::fs::File::open(dump).unwrap()).status();
+        assert!(status.unwrap().success());
+    }
+
     /// Starts PgBouncer in transaction mode, with fewer server connections than a store opens. Returns its URL.
     pub(crate) fn start_bouncer(&mut self) -> Option<String> {
         if find("pgbouncer").is_none() {

@@ -1,0 +1,130 @@
+//! Why a value cannot be read or written, and where.
+
+use std::fmt::{self, Display};
+
+/// One step of a path into a value.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Step {
+    /// A name from the program: a field or a variant.
+    Field(String),
+    /// A name from the data, which may be secret.
+    Key(String),
+    Index(usize),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Reason {
+    #[error("holds bytes, not JSON")]
+    Bytes,
+    #[error("is too new: this program knows version {0}; upgrade it")]
+    Newer(u32),
+    #[error(
+        "cannot be migrated; fix the function given to `Kind::version`, whose error the owner logs"
+    )]
+    Migration,
+    #[error(
+        "does not fit the type; convert it with `Kind::version`, or repair it with `funk state import`"
+    )]
+    Mismatch,
+    #[error(
+        "lacks the field `{0}`, and the state's default has none there; mark the field `#[serde(default)]`"
+    )]
+    Missing(&'static str),
+    #[error(
+        "lacks the field `{0}` and has an unknown one; mark it `#[serde(alias)]` if it was renamed, or else `#[serde(default)]`"
+    )]
+    Renamed(&'static str),
+    #[error("cannot be serialized; check its `Serialize`")]
+    Unserializable,
+    #[error("has a key that JSON cannot hold; use strings or integers as keys, or a list of pairs")]
+    Key,
+    #[error(
+        "would not read back as it is; avoid NaN, infinity, `Some` of a null, untagged variants that overlap, omitting a value that is not the default, integer keys and 128-bit numbers under `flatten` or `tag`, and nesting beyond 127 levels"
+    )]
+    Altered,
+    #[error(
+        "has stored fields that this program does not know and cannot keep through this change; upgrade the program, or drop them with `Kind::version`"
+    )]
+    UnknownLost,
+    #[error(
+        "is not a field of the type; add `#[serde(alias)]` if it was renamed, or drop it with `Kind::version`"
+    )]
+    Unknown,
+    #[error("is omitted, which postcard cannot express; use a type without `skip_serializing_if`")]
+    Skipped,
+}
+
+/// `{}` shows nothing of the value, so clients may see it. `{:#}` adds map keys and serde's message, for the log.
+#[derive(Debug)]
+pub(crate) struct Problem {
+    pub(super) reason: Reason,
+    pub(super) path: Vec<Step>,
+    cause: Option<Box<str>>,
+}
+
+impl From<Reason> for Problem {
+    fn from(reason: Reason) -> Self {
+        Self::at(Vec::new(), reason)
+    }
+}
+
+impl Problem {
+    pub(super) fn at(path: Vec<Step>, reason: Reason) -> Self {
+        Self {
+            reason,
+            path,
+            cause: None,
+        }
+    }
+
+    /// The same problem, as the enclosing value sees it.
+    pub(super) fn within(mut self, step: Step) -> Self {
+        self.path.insert(0, step);
+        self
+    }
+
+    pub(super) fn caused_by(mut self, cause: impl Display) -> Self {
+        self.cause = Some(cause.to_string().into());
+        self
+    }
+}
+
+impl Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.path.is_empty() { "it" } else { "`$" })?;
+        for step in &self.path {
+            match step {
+                Step::Field(name) => write!(f, ".{name}")?,
+                Step::Key(key) if f.alternate() => {
+                    write!(f, ".{:.100}", key.escape_debug().to_string())?
+                }
+                Step::Key(_) => f.write_str(".*")?,
+                Step::Index(index) => write!(f, "[{index}]")?,
+            }
+        }
+        let quote = if self.path.is_empty() { "" } else { "`" };
+        write!(f, "{quote} {}", self.reason)?;
+        match &self.cause {
+            Some(cause) if f.alternate() => write!(f, " ({cause:.300})"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for Problem {}
+
+impl serde::ser::Error for Problem {
+    fn custom<T: Display>(cause: T) -> Self {
+        Self::from(Reason::Unserializable).caused_by(cause)
+    }
+}
+
+impl serde::de::Error for Problem {
+    fn custom<T: Display>(cause: T) -> Self {
+        Self::from(Reason::Mismatch).caused_by(cause)
+    }
+
+    fn missing_field(name: &'static str) -> Self {
+        Reason::Missing(name).into()
+    }
+}
