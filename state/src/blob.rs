@@ -14,13 +14,17 @@ use http::Response;
 use http::request::Parts;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::engine::Engine;
-use crate::engine::transaction::{Draft, Identity, Outcome, Reply, Request, Running, Transaction};
-pub use crate::http::{is_success, statuses};
-use crate::kind::{Handled, Registered};
+use crate::engine::{Access, Due, Write};
+use crate::error::Context;
+pub use crate::http::{is_success, respond, statuses};
 pub use crate::read_ahead::{Upload, Uploads};
-use crate::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Timer, redact};
+use crate::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact};
 use crate::replay::{Caller, record, replay};
+use crate::shell::Shell;
+use crate::shell::locking::{Held, Outcome};
+use crate::shell::registry::{Handled, Registered};
+use crate::shell::transaction::Transaction;
+use crate::wire::Identity;
 use crate::{Entities, EntitiesBuilder, Error, ErrorKind};
 
 /// The name of the kind. Part of the stored format.
@@ -29,25 +33,32 @@ pub const KIND: &str = PROXY_KIND;
 /// A request or response body: `Err` if it is streamed.
 pub type Gathered = Result<Buffered, Body>;
 
-/// Gets the locked entity and the timer's name. It calls [`Blob::commit`] before it returns `Ok`.
-pub type OnTimer = dyn Fn(Blob, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+/// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
+pub type OnTimer =
+    dyn Fn(Admission, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 impl EntitiesBuilder {
     /// Adds the kind [`KIND`].
     #[doc(hidden)]
     pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {
-        let fire = move |name: String, timer: Timer, keeps_timer: bool| -> Handled {
+        let fire = move |due: Due| -> Handled {
             let on_timer = on_timer.clone();
             Box::pin(async move {
-                let transaction = Transaction::current().expect("timers fire in a transaction");
-                let mut blob = Blob::open(transaction).await?;
-                if blob.content.timers.get(&name) != Some(&timer) {
-                    return blob.commit(None).await.map(|()| Ok(Bytes::new()));
-                }
-                if !keeps_timer {
-                    blob.cancel_timer(&name);
-                }
-                let handled = on_timer(blob, name).await;
+                let timer = Transaction::current().expect("timers fire in a transaction");
+                let entity = BlobRef {
+                    shell: timer.shell.clone(),
+                    owned: timer.request.owned,
+                    key: timer.request.key.clone(),
+                };
+                let name = due.name.clone();
+                let handled = on_timer(
+                    Admission {
+                        timer: Some(due),
+                        ..entity.into()
+                    },
+                    name,
+                )
+                .await;
                 Ok(handled.map(|()| Bytes::new()).map_err(Bytes::from))
             })
         };
@@ -94,15 +105,15 @@ impl IdempotencyKey {
 /// Names an entity under one epoch of its shard. It holds neither a lock nor a guard.
 #[derive(Clone)]
 pub struct BlobRef {
-    engine: Arc<Engine>,
+    shell: Arc<Shell>,
     owned: OwnedShard,
     key: Bytes,
 }
 
-/// The result of [`BlobRef::lock`].
-pub enum Opened {
-    /// The transaction has begun.
-    Locked(Blob),
+/// The result of [`BlobRef::admit`].
+pub enum Admitted {
+    /// The request may go to the program.
+    New(Admission),
     /// The recorded response for the idempotency key.
     Replayed(Response<Body>),
 }
@@ -111,7 +122,7 @@ impl BlobRef {
     /// The entity of a request's key.
     pub fn new(entities: &Entities, shard: &Shard) -> Self {
         Self {
-            engine: entities.0.clone(),
+            shell: entities.0.clone(),
             owned: OwnedShard {
                 shard: shard.shard(),
                 epoch: shard.epoch(),
@@ -137,67 +148,173 @@ impl BlobRef {
 
     /// A new guard, if this node still serves the shard under the same epoch.
     pub fn guard(&self) -> Option<ShardGuard> {
-        let guard = self.engine.cluster().ok()?.guard(self.owned.shard)?;
+        let guard = self.shell.cluster().ok()?.guard(self.owned.shard)?;
         (guard.epoch() == self.owned.epoch).then_some(guard)
     }
 
-    /// Locks and loads the entity. The caller holds a guard.
-    pub async fn lock(&self, idempotency_key: Option<&IdempotencyKey>) -> Result<Opened, Error> {
-        let running = self.engine.begin(Request {
-            owned: self.owned,
-            key: self.key.clone(),
-            identity: idempotency_key.map_or(Identity::None, |key| key.identity.clone()),
-            chain: Vec::new(),
-            time_left: Duration::ZERO,
-        });
-        match Blob::open(running.0.clone()).await {
-            Ok(mut blob) => {
-                blob.running = Some(running);
-                Ok(Opened::Locked(blob))
-            }
-            Err(error) => match finish(&running, Err(error)).await? {
+    /// Waits until a request may go to the program: until its duplicates have ended (rule E6) and, if the program `has_timers`, those
+    /// that are due (rule E10). Both may need the worker that the request would occupy. The caller holds a guard.
+    pub async fn admit(
+        self,
+        idempotency_key: Option<&IdempotencyKey>,
+        has_timers: bool,
+    ) -> Result<Admitted, Error> {
+        let (key, mut receipt, mut arrival) = (RecordKey::entity(KIND, &self.key), None, None);
+        if let Some(IdempotencyKey { identity, caller }) = idempotency_key
+            && let Some(record) = identity.own_record(&key.clone()?)?
+        {
+            match self
+                .shell
+                .hold_once(self.owned, &record, Access::Lock, identity.subject())
+                .await?
+            {
+                Outcome::New(held) => receipt = Some(held).zip(identity.subject()),
                 Outcome::Replayed(recorded) => {
-                    replay(&recorded, idempotency_key.map(|key| &key.caller)).map(Opened::Replayed)
+                    return replay(&recorded, Some(caller)).map(Admitted::Replayed);
                 }
-                Outcome::Handled(_) => unreachable!("the attempt has failed"),
-            },
+            }
         }
+        if has_timers && let Ok(key) = key {
+            let at_ms = self.shell.now_ms();
+            let generation = match self.shell.hold(self.owned, &key, Access::AfterTimers).await {
+                Ok(held) => Some(held.hold.generation),
+                // The request may not need the store at all.
+                Err(error)
+                    if error.kind() == ErrorKind::Unavailable
+                        && error.context != Context::Moving =>
+                {
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            arrival = Some(Arrival { at_ms, generation });
+        }
+        Ok(Admitted::New(Admission {
+            receipt,
+            arrival,
+            ..self.into()
+        }))
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Arrival {
+    at_ms: u64,
+    /// The shard's generation in which the request has waited for its timers, if it has.
+    generation: Option<u64>,
+}
+
+/// A request or timer that is in the program. Its transactions lock the entity one after another. It holds no lock in between.
+pub struct Admission {
+    /// Its entity.
+    pub entity: BlobRef,
+    /// The lock of its idempotency key, until it [finishes](Self::finish).
+    receipt: Option<(Held, Subject)>,
+    arrival: Option<Arrival>,
+    timer: Option<Due>,
+}
+
+impl From<BlobRef> for Admission {
+    fn from(entity: BlobRef) -> Self {
+        Self {
+            entity,
+            receipt: None,
+            arrival: None,
+            timer: None,
+        }
+    }
+}
+
+impl Admission {
+    /// Whether its response is still to be recorded for an idempotency key.
+    pub fn has_idempotency_key(&self) -> bool {
+        self.receipt.is_some()
+    }
+
+    /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program. Cancel safe.
+    pub async fn lock(&mut self) -> Result<Option<Blob>, Error> {
+        let (shell, key) = (
+            &self.entity.shell,
+            RecordKey::entity(KIND, &self.entity.key)?,
+        );
+        let (held, stored) = loop {
+            let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
+            // What another process reads has left the node, so it must be durable (rule E2).
+            if let Ok(view) = held.sync().await.and_then(|()| held.read()) {
+                break (held, view?.content);
+            }
+        };
+        check(&key, &stored)?;
+        // The store has failed since the request arrived. It cannot wait for a timer now, since it has a worker.
+        if let Some(Arrival { at_ms, generation }) = self.arrival
+            && generation != Some(held.hold.generation)
+            && stored.timers.values().any(|timer| timer.precedes(at_ms))
+        {
+            return Err(shell.unavailable());
+        }
+        self.arrival = None;
+        let mut content = stored.clone();
+        let is_current = self
+            .timer
+            .as_ref()
+            .is_none_or(|due| due.take_from(&mut content));
+        Ok(is_current.then_some(Blob {
+            held,
+            stored,
+            content,
+        }))
+    }
+
+    /// Commits a transaction before the response, and waits until it is durable.
+    pub async fn commit(&self, blob: Blob) -> Result<(), Error> {
+        self.write(Some(blob), false, None).await
+    }
+
+    /// Commits the last transaction, if there is one, with the [recorded](IdempotencyKey::record) response. Duplicates then proceed.
+    pub async fn finish(
+        &mut self,
+        blob: Option<Blob>,
+        is_success: bool,
+        response: Option<Bytes>,
+    ) -> Result<(), Error> {
+        let result = self.write(blob, is_success, response).await;
+        self.receipt = None;
+        result
+    }
+
+    /// Unlike a handler, the program is not run again after a failed commit (rule E5): its other effects are unknown.
+    async fn write(
+        &self,
+        blob: Option<Blob>,
+        is_success: bool,
+        response: Option<Bytes>,
+    ) -> Result<(), Error> {
+        let (shell, receipt) = (&self.entity.shell, self.receipt.as_ref());
+        let changed = blob.filter(|blob| blob.content != blob.stored);
+        let (entity, content) = changed.map(|blob| (blob.held, blob.content)).unzip();
+        let Some(seen) = entity.as_ref().or(receipt.map(|(held, _)| held)) else {
+            return Ok(());
+        };
+        let write = Write {
+            content: content.map(|content| (&seen.hold, content, false)),
+            receipt: receipt.map(|(held, subject)| {
+                shell.receipt(held, *subject, Duration::ZERO, is_success, response)
+            }),
+        };
+        let committed = shell.commit(seen, write);
+        drop(entity);
+        committed.await.map_err(|reset| shell.after_reset(reset))?
     }
 }
 
 /// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
 pub struct Blob {
+    held: Held,
     stored: Content,
     content: Content,
-    transaction: Arc<Transaction>,
-    /// `None` for a timer, whose transaction the engine ends.
-    running: Option<Running>,
 }
 
 impl Blob {
-    async fn open(transaction: Arc<Transaction>) -> Result<Self, Error> {
-        let read =
-            |key: &RecordKey, content: &Content, _| check(key, content).map(|()| content.clone());
-        let stored = transaction.open(KIND, read).await?;
-        // What another process reads has left the node, so it must be durable (rule E2).
-        transaction.begin_call(None).await?;
-        Ok(Self {
-            content: stored.clone(),
-            stored,
-            transaction,
-            running: None,
-        })
-    }
-
-    /// The entity that is locked.
-    pub fn reference(&self) -> BlobRef {
-        BlobRef {
-            engine: self.transaction.engine.clone(),
-            owned: self.transaction.request.owned,
-            key: self.transaction.request.key.clone(),
-        }
-    }
-
     /// The value, with this transaction's changes.
     pub fn value(&self) -> Option<Bytes> {
         self.content.state.as_ref().map(|state| state.data.clone())
@@ -242,55 +359,4 @@ impl Blob {
     pub fn cancel_timer(&mut self, name: &str) {
         self.content.timers.remove(name);
     }
-
-    /// Discards the changes, and keeps the lock.
-    pub fn reset(&mut self) {
-        self.content = self.stored.clone();
-    }
-
-    /// Whether a commit will record an idempotency key.
-    pub fn has_idempotency_key(&self) -> bool {
-        matches!(
-            self.transaction.request.identity,
-            Identity::IdempotencyKey(..)
-        )
-    }
-
-    /// Releases the lock, and waits until the changes are durable. `response` is [recorded](IdempotencyKey::record) for the idempotency key.
-    pub async fn commit(self, response: Option<Bytes>) -> Result<(), Error> {
-        let content = self.content;
-        let draft: Draft = Box::new(move || Ok((content, false)));
-        self.transaction.give_back(Some(draft));
-        match &self.running {
-            Some(running) => finish(running, Ok(Success(response))).await.map(drop),
-            None => Ok(()),
-        }
-    }
-}
-
-struct Success(Option<Bytes>);
-
-impl Reply for Success {
-    fn is_success(&self) -> bool {
-        true
-    }
-
-    fn record(&self) -> Option<Bytes> {
-        self.0.clone()
-    }
-}
-
-/// Unlike a handler, the program is not run again after a failed commit (rule E5): its other effects are unknown.
-async fn finish(
-    running: &Running,
-    handled: Result<Success, Error>,
-) -> Result<Outcome<Success>, Error> {
-    let finished = running.finish(handled, false).await;
-    finished.unwrap_or_else(|closed| {
-        let error = running.0.engine.unavailable();
-        Err(match closed.is_in_doubt {
-            true => error.after_doubt(),
-            false => error,
-        })
-    })
 }

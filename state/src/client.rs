@@ -15,12 +15,12 @@ use funk::{CallError, Client, Cluster, Request};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::call_ids::CallIds;
-use crate::engine::Engine;
-use crate::engine::service::{Call, SERVICE, decode_response};
-use crate::engine::transaction::{Identity, Transaction};
 use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_DEADLINE;
 use crate::record::{Fingerprint, RecordKey};
+use crate::shell::Shell;
+use crate::shell::transaction::Transaction;
+use crate::wire::{Call, Identity, SERVICE, decode_response};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ struct Shared {
 enum Route {
     Cluster(Cluster),
     Client(Client),
-    Engine(Arc<Engine>),
+    Shell(Arc<Shell>),
 }
 
 impl fmt::Debug for EntityClient {
@@ -69,10 +69,10 @@ impl From<Client> for EntityClient {
 }
 
 impl EntityClient {
-    pub(crate) fn of_engine(engine: &Arc<Engine>) -> Self {
+    pub(crate) fn of_shell(shell: &Arc<Shell>) -> Self {
         Self(Arc::new(Shared {
-            route: Route::Engine(engine.clone()),
-            call_ids: engine.node().call_ids.clone(),
+            route: Route::Shell(shell.clone()),
+            call_ids: shell.node().call_ids.clone(),
         }))
     }
 
@@ -137,7 +137,7 @@ impl EntityClient {
             Route::Cluster(cluster) => cluster.call(request).await,
             // Boxed, because it is by far the largest of the three.
             Route::Client(client) => Box::pin(client.call(request)).await,
-            Route::Engine(engine) => engine.cluster()?.call(request).await,
+            Route::Shell(shell) => shell.cluster()?.call(request).await,
         };
         let error = match result {
             Ok(answer) => return decode_response(answer.body),
@@ -209,10 +209,10 @@ impl Envelope {
                 Identity::IdempotencyKey(key, fingerprint)
             }
         };
-        let (chain, _waiting) = match Transaction::current() {
+        let (chain, _waiting) = match Transaction::caller().await {
             None => (Vec::new(), None),
             Some(caller) => {
-                let handler = caller.engine.kinds.handler(self.name);
+                let handler = caller.shell.kinds.handler(self.name);
                 let target =
                     handler.and_then(|handler| RecordKey::entity(&handler.kind, &self.key));
                 let (chain, waiting) = Box::pin(caller.begin_call(target.ok())).await?;

@@ -6,20 +6,22 @@ use std::time::Duration;
 
 use funk::Builder;
 
-use crate::engine::service::{EntityService, SERVICE};
-use crate::engine::{Engine, Settings};
 use crate::error::Error;
-use crate::kind::{EntityState, Kind, Registry};
+use crate::kind::{EntityState, Kind};
 use crate::limits::MAX_LOG_LIMIT_BYTES;
+use crate::shell::registry::Registry;
+use crate::shell::service::EntityService;
+use crate::shell::{Settings, Shell};
 use crate::store::Store;
 use crate::store::log::{LogStore, TAG};
+use crate::wire::SERVICE;
 
 /// The entities of one node. All nodes of a cluster must have the same kinds and the same store.
 ///
 /// Cheap to clone. It belongs to the node that it is [installed](Self::install) in: build another for each start.
 #[derive(Clone)]
 pub struct Entities(
-    pub(crate) Arc<Engine>,
+    pub(crate) Arc<Shell>,
     #[cfg(feature = "http")] pub(crate) crate::http::Shared,
 );
 
@@ -42,6 +44,7 @@ impl Entities {
                 idle_timeout: Duration::from_secs(300),
                 memory_budget: 256 << 20,
                 keep_idempotency_keys: Duration::from_secs(600),
+                timer_concurrency: 2_048,
             },
         }
     }
@@ -117,6 +120,8 @@ impl EntitiesBuilder {
 
     /// Sets the size from which the log store rejects growth: 256 MiB by default. Every node needs about three times as much memory.
     ///
+    /// Recorded replies may take a quarter of it in addition, up to 64 MiB.
+    ///
     /// # Panics
     ///
     /// If it exceeds [`MAX_LOG_LIMIT_BYTES`].
@@ -147,6 +152,19 @@ impl EntitiesBuilder {
         self
     }
 
+    /// Sets how many timers this node runs at once: 2,048 by default. A due timer that a request waits for runs regardless.
+    ///
+    /// If timers share a pool of workers or connections with requests, use half of its size.
+    ///
+    /// # Panics
+    ///
+    /// If it is 0.
+    pub fn timer_concurrency(mut self, timers: usize) -> Self {
+        assert!(timers > 0, "at least one timer must be able to run");
+        self.settings.timer_concurrency = timers;
+        self
+    }
+
     /// Completes the description. Nothing connects or runs until the node has shards.
     pub fn build(self) -> Entities {
         let (store, log): (Arc<dyn Store>, _) = match self.store {
@@ -157,7 +175,7 @@ impl EntitiesBuilder {
             }
         };
         Entities(
-            Arc::new(Engine::new(store, log, self.kinds, self.settings)),
+            Arc::new(Shell::new(store, log, self.kinds, self.settings)),
             #[cfg(feature = "http")]
             self.http,
         )

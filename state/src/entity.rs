@@ -10,11 +10,12 @@ use bytes::Bytes;
 use funk::typed::Message;
 
 use crate::client::{Ask, EntityClient};
-use crate::engine::transaction::{Draft, Transaction};
+use crate::engine::{Due, View};
 use crate::error::{Error, ErrorKind};
 use crate::json;
 use crate::kind::EntityState;
 use crate::record::{Content, State, Timer};
+use crate::shell::transaction::{Draft, Transaction};
 
 /// The state of the request's key, locked for this request. It dereferences to `T`.
 ///
@@ -48,7 +49,7 @@ impl<T: EntityState> Entity<T> {
     ///
     /// # Errors
     ///
-    /// If the entity is unavailable, or an earlier attempt of the request has already succeeded. Return any error from the handler
+    /// If the entity is unavailable, or an earlier attempt of the request has taken effect. Return any error from the handler
     /// then: the client gets the right response in its place. Also if the task handles no request behind
     /// [`Entities`](crate::Entities), or has called this before.
     ///
@@ -59,17 +60,20 @@ impl<T: EntityState> Entity<T> {
         let outside = "this request has no key, or its handler is not behind `Entities::behind`";
         let transaction = Transaction::current().ok_or_else(|| Error::invalid(outside))?;
         let schema = transaction
-            .engine
+            .shell
             .kinds
             .schema::<T>()
             .map_err(|error| transaction.fail(error))?;
-        let opened = transaction.open(&schema.name, |key, content, is_own| {
+        let opened = transaction.open(&schema.name, |key, view| {
+            let View {
+                content, is_own, ..
+            } = view;
             let value = content
                 .state
                 .as_ref()
                 .map(|state| schema.decode(key, state))
                 .transpose()?;
-            Ok((value.unwrap_or_default(), content.clone(), is_own))
+            Ok((value.unwrap_or_default(), content, is_own))
         });
         let (value, content, is_own) = opened.await?;
         Ok(Self {
@@ -101,12 +105,12 @@ impl<T: EntityState> Entity<T> {
 
     /// The time on the owner's wall clock, which timers follow. In a simulation it is simulated.
     pub fn now(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_millis(self.transaction.engine.now_ms())
+        UNIX_EPOCH + Duration::from_millis(self.transaction.shell.now_ms())
     }
 
     /// Sets a timer that calls the kind's [`on_timer`](crate::Kind::on_timer) handler after `delay`. It replaces one of the same name.
     pub fn set_timer(&mut self, name: &str, delay: Duration) {
-        self.insert_timer(name, crate::later(self.transaction.engine.now_ms(), delay));
+        self.insert_timer(name, crate::later(self.transaction.shell.now_ms(), delay));
     }
 
     /// Sets a timer for a point in time, as [`set_timer`](Self::set_timer) does. One in the past fires at once.
@@ -139,8 +143,28 @@ impl<T: EntityState> Entity<T> {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.content.timers.get(name)?.due_ms))
     }
 
-    pub(crate) fn has_timer(&self, name: &str, timer: Timer) -> bool {
-        self.content.timers.get(name) == Some(&timer)
+    /// Removes the timer that is firing. Returns whether it was still set.
+    pub(crate) fn take_timer(&mut self, due: &Due) -> bool {
+        self.is_changed = true;
+        due.take_from(&mut self.content)
+    }
+
+    /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still
+    /// discards them.
+    ///
+    /// A retry with the same idempotency key gets that failure, and does not run. A timer that fails is still retried.
+    ///
+    /// ```
+    /// use axum::http::StatusCode;
+    ///
+    /// async fn wrong_password(mut failures: funk_state::Entity<u32>) -> StatusCode {
+    ///     *failures += 1;
+    ///     failures.keep_changes();
+    ///     StatusCode::UNAUTHORIZED
+    /// }
+    /// ```
+    pub fn keep_changes(&mut self) {
+        self.transaction.keep_changes();
     }
 
     /// Sends a message to another entity. This one stays locked meanwhile.
@@ -149,7 +173,9 @@ impl<T: EntityState> Entity<T> {
     /// again on a new owner. To change two entities exactly once, record the intent here and send it from a timer, with a number by
     /// which the receiver recognises a repeat.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        EntityClient::of_engine(&self.transaction.engine).ask(key, message)
+        // The call may be awaited in another task, which does not know the transaction.
+        self.transaction.mark_call();
+        EntityClient::of_shell(&self.transaction.shell).ask(key, message)
     }
 }
 

@@ -8,9 +8,22 @@ use serde::{Deserialize, Serialize};
 pub struct Error {
     kind: ErrorKind,
     message: String,
+    #[serde(skip)]
+    pub(crate) context: Context,
 }
 
-/// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have taken effect.
+/// What only the owner knows about an error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Context {
+    #[default]
+    None,
+    /// The request is to be repeated on the shard's next owner.
+    Moving,
+    /// The handler has called another entity, which may have committed.
+    AfterCall,
+}
+
+/// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.
 // Sent between nodes by position: append only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -27,7 +40,7 @@ pub enum ErrorKind {
     TooLarge,
     /// The idempotency key was used for a different request.
     KeyReused,
-    /// An earlier attempt succeeded, and its reply was not recorded.
+    /// An earlier attempt has taken effect, and its reply is not available.
     ReplyLost,
     /// The call would wait for an entity that waits for its caller.
     Cycle,
@@ -42,7 +55,19 @@ pub enum ErrorKind {
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { kind, message }
+        Self {
+            kind,
+            message,
+            context: Context::None,
+        }
+    }
+
+    pub(crate) fn moving() -> Self {
+        let error = Self::new(ErrorKind::Unavailable, "the key's shard is moving; retry");
+        Self {
+            context: Context::Moving,
+            ..error
+        }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -83,7 +108,7 @@ impl Error {
         self.kind
     }
 
-    /// Whether the request took effect, or may have.
+    /// Whether the request changed its entity, or may have. Calls that its handler made to other entities do not count.
     pub fn may_be_executed(&self) -> bool {
         matches!(self.kind, ErrorKind::Ambiguous | ErrorKind::ReplyLost)
     }

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::client::EntityClient;
-use crate::engine::service::{Call, Page};
 use crate::error::{Error, ErrorKind};
 use crate::record::{BYTES_VERSION, Content, State, Timer};
+use crate::wire::{Call, Page};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -3,9 +3,9 @@
 //!
 //! Not covered by semantic versioning.
 
-use crate::engine::service::Call;
 use crate::export::Exported;
 use crate::record::Record;
+use crate::wire::Call;
 
 /// A record's value in a store.
 pub fn reencode_record(bytes: &[u8]) -> Option<Vec<u8>> {

@@ -11,6 +11,7 @@ use funk::OwnedShard;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk_http::identity::{Buffered, CALL, at_once, boxed, either, error_response, is_grpc};
+use funk_http::proxy::TryNextOwner;
 use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded, WHOLE_BYTES};
 use http::header::CONTENT_LENGTH;
 use http::request::Parts;
@@ -20,10 +21,12 @@ use tower::{Layer, Service, ServiceExt};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::call_ids::CallIds;
-use crate::engine::transaction::{self, Identity, Outcome, Reply};
 use crate::read_ahead::{Upload, Uploads};
 use crate::record::{CallId, Fingerprint};
 use crate::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
+use crate::shell::locking::Outcome;
+use crate::shell::transaction::{self, Reply, Transaction};
+use crate::wire::Identity;
 use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind};
 
 /// What all HTTP requests of one node share.
@@ -59,8 +62,10 @@ impl EntitiesBuilder {
 impl Entities {
     /// Puts an application behind `layer`, such that its handlers can use the [`Entity`] of their request's key.
     ///
-    /// A response with a status of 400 or more, or with a `grpc-status` other than 0, discards the handler's changes. Any other
-    /// response leaves once they are durable. A request whose owner dies is repeated on the next owner, and changes its entity once;
+    /// A response with a status of 400 or more, or with a `grpc-status` other than 0, discards the handler's changes, unless it
+    /// [keeps them](Entity::keep_changes). Any other response leaves once they are durable.
+    ///
+    /// A request whose owner dies is repeated on the next owner, and changes its entity once;
     /// with an `Idempotency-Key` header, so does a client's own retry. **Other effects of a handler may happen twice.**
     ///
     /// Put middleware that adds request extensions, such as authentication, around `application`: see the
@@ -118,7 +123,9 @@ impl Entities {
                 Box::new(call),
             )
         }));
-        layer.layer(Transactional(Arc::new((self.clone(), application))))
+        layer
+            .try_next_owner()
+            .layer(Transactional(Arc::new((self.clone(), application))))
     }
 }
 
@@ -163,7 +170,7 @@ fn start(
 }
 
 async fn serve(
-    Entities(engine, shared): &Entities,
+    Entities(shell, shared): &Entities,
     application: &Application,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
@@ -200,9 +207,10 @@ async fn serve(
         identity,
         chain: Vec::new(),
         time_left,
+        timer: None,
     };
     let mut body = body.map_err(Some);
-    let outcome = engine.execute(request, move || {
+    let outcome = shell.execute(request, move || {
         // A streamed body can be read only once.
         let body = match &mut body {
             Ok(buffered) => buffered.clone().into(),
@@ -213,12 +221,13 @@ async fn serve(
             let response = response
                 .await
                 .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
+            Transaction::returned();
             let response = response.map(at_once);
             Ok(Responded { response, caller })
         })
     });
     Ok(match outcome.await {
-        Ok(Outcome::Handled(handled)) => handled.response.map(either),
+        Ok(Outcome::New(handled)) => handled.response.map(either),
         Ok(Outcome::Replayed(recorded)) => {
             replay(&recorded, caller).unwrap_or_else(|error| respond(&error, is_grpc))
         }
@@ -300,20 +309,29 @@ pub fn statuses(error: &Error) -> (StatusCode, u16) {
     }
 }
 
-fn respond(error: &Error, is_grpc: bool) -> Response<Body> {
+/// The response for a request that has failed outside its handler.
+pub fn respond(error: &Error, is_grpc: bool) -> Response<Body> {
     let (status, grpc) = statuses(error);
-    error_response(
+    let may_be_executed =
+        error.may_be_executed() || error.context == crate::error::Context::AfterCall;
+    let mut response = error_response(
         status,
         is_grpc.then_some(grpc),
-        error.may_be_executed(),
+        may_be_executed,
         error.to_string(),
-    )
+    );
+    if error.context == crate::error::Context::Moving {
+        response.extensions_mut().insert(TryNextOwner);
+    }
+    response
 }
 
-/// Lets a handler pass on the error of an [`ask`](Entity::ask) with `?`.
+/// Lets a handler pass on the error of an [`ask`](Entity::ask) with `?`. The response has `funk-executed: maybe`, because the error
+/// says nothing about what the handler did before.
 impl IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
-        respond(&self, false).map(axum_core::body::Body::new)
+        error_response(statuses(&self).0, None, true, self.to_string())
+            .map(axum_core::body::Body::new)
     }
 }
 

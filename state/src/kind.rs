@@ -1,7 +1,6 @@
 //! [`Kind`]: a type of state with its name, version and handlers.
 
 use std::any::{Any, TypeId, type_name};
-use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -18,7 +17,8 @@ use crate::error::{Error, ErrorKind};
 use crate::json::{self, Problem};
 use crate::limits::MAX_KIND_BYTES;
 use crate::message::{UNSUPPORTED, encode_reply};
-use crate::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
+use crate::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry};
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -28,12 +28,7 @@ pub trait EntityState: Default + Serialize + DeserializeOwned + Send + 'static {
 
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for T {}
 
-/// The encoded reply, which is `Err` if the handler reported failure.
-pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
 type Migrate = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync;
-/// Takes the timer's name, the timer as the caller saw it, and whether to leave it in place.
-type Fire = dyn Fn(String, Timer, bool) -> Handled + Send + Sync;
-type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
 /// How the state of a kind is read and written.
 pub(crate) struct Schema {
@@ -190,7 +185,8 @@ impl<T: EntityState> Kind<T> {
 
     /// Handles the [timers](Entity::set_timer) of this kind. The handler gets the timer's name, and may take 30 seconds.
     ///
-    /// After an error its changes are discarded, and the timer fires again with backoff.
+    /// A timer that is due runs before later requests for its entity. After an error its changes are discarded, requests pass, and it
+    /// fires again with backoff.
     pub fn on_timer<F>(
         mut self,
         handler: impl Fn(Entity<T>, String) -> F + Send + Sync + 'static,
@@ -199,17 +195,14 @@ impl<T: EntityState> Kind<T> {
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        self.fire = Some(Box::new(move |name, timer, keeps_timer| {
+        self.fire = Some(Box::new(move |due| {
             let handler = handler.clone();
             Box::pin(async move {
                 let mut entity = Entity::<T>::current().await?;
-                if !entity.has_timer(&name, timer) {
+                if !entity.take_timer(&due) {
                     return Ok(Ok(Bytes::new()));
                 }
-                if !keeps_timer {
-                    entity.cancel_timer(&name);
-                }
-                Ok(handler(entity, name)
+                Ok(handler(entity, due.name)
                     .await
                     .map(|()| Bytes::new())
                     .map_err(|error| error.to_string().into()))
@@ -223,16 +216,6 @@ impl<T: EntityState> Kind<T> {
 fn is_result<R>() -> bool {
     let path = |name: &'static str| name.split('<').next();
     path(type_name::<R>()) == path(type_name::<Result<(), ()>>())
-}
-
-pub(crate) struct Handler {
-    pub(crate) kind: String,
-    pub(crate) handle: Box<dyn Handle>,
-}
-
-/// A handler of messages without its types. Unlike a closure's, its future can borrow it.
-pub(crate) trait Handle: Send + Sync {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
 }
 
 struct Typed<H, T, M> {
@@ -268,22 +251,6 @@ where
     }
 }
 
-/// A kind without its type.
-pub(crate) struct Registered {
-    pub(crate) name: String,
-    pub(crate) fire: Box<Fire>,
-    /// Whether this program can read a content.
-    pub(crate) check: Box<Check>,
-}
-
-/// The kinds of a program.
-#[derive(Default)]
-pub(crate) struct Registry {
-    kinds: BTreeMap<String, Registered>,
-    schemas: BTreeMap<TypeId, Arc<Schema>>,
-    handlers: BTreeMap<&'static str, Handler>,
-}
-
 impl Registry {
     pub(crate) fn add<T: EntityState + Any>(&mut self, kind: Kind<T>) {
         let (name, schema) = (kind.schema.name.clone(), Arc::new(kind.schema));
@@ -303,7 +270,7 @@ impl Registry {
                 "two handlers take a message called {message:?}; give one type another `Message::name`"
             );
         }
-        let unhandled = |_, _, _| -> Handled {
+        let unhandled = |_| -> Handled {
             Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
         };
         let check = move |key: &RecordKey, content: &Content| {
@@ -319,24 +286,6 @@ impl Registry {
         });
     }
 
-    pub(crate) fn register(&mut self, registered: Registered) {
-        let name = registered.name.clone();
-        assert!(
-            self.kinds.insert(name.clone(), registered).is_none(),
-            "two kinds are called {name:?}"
-        );
-    }
-
-    pub(crate) fn by_name(&self, name: &str) -> Result<&Registered, Error> {
-        let known = || self.kinds.keys().collect::<Vec<_>>();
-        self.kinds.get(name).ok_or_else(|| {
-            Error::invalid(format!(
-                "the owner has no kind {name:?}; it has {:?}",
-                known()
-            ))
-        })
-    }
-
     pub(crate) fn schema<T: 'static>(&self) -> Result<&Schema, Error> {
         let missing = || {
             Error::invalid(format!(
@@ -346,16 +295,7 @@ impl Registry {
         };
         self.schemas
             .get(&TypeId::of::<T>())
-            .map(Arc::as_ref)
+            .and_then(|schema| schema.downcast_ref())
             .ok_or_else(missing)
-    }
-
-    pub(crate) fn handler(&self, message: &str) -> Result<&Handler, Error> {
-        let missing = || {
-            Error::invalid(format!(
-                "the owner has no handler for {message:?}; add one with `Kind::on`"
-            ))
-        };
-        self.handlers.get(message).ok_or_else(missing)
     }
 }

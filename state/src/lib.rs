@@ -42,6 +42,7 @@
 //! | --- | --- |
 //! | reach entities from axum or tonic | `Entities::behind` |
 //! | act later | [`Entity::set_timer`], [`Kind::on_timer`] |
+//! | keep changes despite an error | [`Entity::keep_changes`] |
 //! | call another entity | [`Entity::ask`] |
 //! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
 //! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
@@ -73,7 +74,9 @@ mod read_ahead;
 mod record;
 #[cfg(feature = "http")]
 mod replay;
+mod shell;
 pub mod store;
+mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -22,7 +22,7 @@ pub const MAX_WAITING: usize = 1_024;
 pub const MAX_RECEIPTS: usize = 2_048;
 /// Maximum size of a reply that is recorded, in bytes. A longer one is sent, but cannot be sent again.
 pub const MAX_REPLY_BYTES: usize = 64 << 10;
-/// Maximum size of all recorded replies of one entity, in bytes. Beyond it the oldest are dropped.
+/// Maximum size of the replies in an entity's own record, in bytes. Beyond it the oldest are dropped.
 pub const MAX_REPLIES_BYTES: usize = 192 << 10;
 /// Maximum number of entities that are locked by one chain of nested calls.
 pub const MAX_CALL_DEPTH: usize = 16;

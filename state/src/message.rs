@@ -4,9 +4,9 @@ use bytes::Bytes;
 use funk::typed::Message;
 use serde::Serialize;
 
-use crate::engine::service::try_encode;
 use crate::error::Error;
 use crate::json;
+use crate::wire::try_encode;
 
 pub(crate) const UNSUPPORTED: &str =
     "postcard does not support `flatten`, `tag`, `untagged`, omitted fields or `serde_json::Value`";

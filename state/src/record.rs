@@ -14,7 +14,11 @@ use crate::limits::{
 };
 
 /// Recorded replies of at most this size are not worth a write of their own to remove them.
-pub(crate) const SMALL_REPLIES_BYTES: usize = 1 << 10;
+const SMALL_REPLIES_BYTES: usize = 1 << 10;
+/// A reply of at most this size costs about as much as its receipt, and is always kept with it.
+pub(crate) const TINY_REPLY_BYTES: usize = 256;
+/// An upper bound of the encoded size of a record with one receipt, without its reply.
+const RECEIPT_BYTES: usize = 64;
 /// The version of a state that is not JSON.
 pub(crate) const BYTES_VERSION: u32 = 0;
 /// The kind of `funk proxy --state`. Its keys may be credentials, such as session cookies.
@@ -22,6 +26,18 @@ pub(crate) const PROXY_KIND: &str = "proxy";
 const FORMAT: u8 = 1;
 const ENTITY: u8 = 0;
 const IDEMPOTENCY_KEY: u8 = 1;
+const REPLY: u8 = 2;
+
+/// How much of a stored value counts against the budget for replies (rule E12).
+pub(crate) fn budgeted_bytes(key: &[u8], value: &[u8]) -> usize {
+    match key {
+        [REPLY, ..] => value.len(),
+        [IDEMPOTENCY_KEY, ..] if value.len() > RECEIPT_BYTES + TINY_REPLY_BYTES => {
+            value.len() - RECEIPT_BYTES
+        }
+        _ => 0,
+    }
+}
 
 /// The key of a record in the store.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -47,6 +63,12 @@ impl RecordKey {
         )
     }
 
+    /// The record that holds a large reply of this entity to the latest call of a caller's slot.
+    pub(crate) fn with_reply_to(&self, call: CallId) -> Self {
+        let (caller, slot) = (call.caller.to_be_bytes(), call.slot.to_be_bytes());
+        Self([&[REPLY], &self.0[1..], &caller, &slot].concat().into())
+    }
+
     /// Kind and key, if this is an entity.
     pub(crate) fn as_entity(&self) -> Option<(&str, Bytes)> {
         let [ENTITY, length, rest @ ..] = &self.0[..] else {
@@ -62,7 +84,7 @@ impl fmt::Display for RecordKey {
         match self.as_entity() {
             Some((PROXY_KIND, key)) => write!(f, "{PROXY_KIND} {}", redact(&key)),
             Some((kind, key)) => write!(f, "{kind} {:?}", String::from_utf8_lossy(&key)),
-            None => f.write_str("an idempotency key"),
+            None => f.write_str("a receipt"),
         }
     }
 }
@@ -84,6 +106,13 @@ pub(crate) struct Timer {
     /// Milliseconds since 1970.
     pub(crate) due_ms: u64,
     pub(crate) failures: u32,
+}
+
+impl Timer {
+    /// Whether it runs before a request that arrives at this time (rule E10).
+    pub(crate) fn precedes(&self, arrived_ms: u64) -> bool {
+        self.failures == 0 && self.due_ms <= arrived_ms
+    }
 }
 
 /// The part of a record that handlers change.
@@ -191,12 +220,21 @@ impl Record {
 
     /// When the record needs attention: its first timer, or the expiry of receipts that are all it holds or have large replies.
     pub(crate) fn due_ms(&self) -> Option<u64> {
-        let replies = self.receipts.iter().flat_map(|receipt| &receipt.reply);
-        let is_worth_removing =
-            self.content.is_empty() || replies.map(Bytes::len).sum::<usize>() > SMALL_REPLIES_BYTES;
+        let is_worth_removing = self.content.is_empty() || self.reply_bytes() > SMALL_REPLIES_BYTES;
         let expiry = self.receipts.iter().map(|receipt| receipt.expires_ms).max();
         let timers = self.content.timers.values().map(|timer| timer.due_ms);
         timers.chain(expiry.filter(|_| is_worth_removing)).min()
+    }
+
+    pub(crate) fn reply_bytes(&self) -> usize {
+        let replies = self.receipts.iter().flat_map(|receipt| &receipt.reply);
+        replies.map(Bytes::len).sum()
+    }
+
+    pub(crate) fn has_receipts(&self, now_ms: u64) -> bool {
+        self.receipts
+            .iter()
+            .any(|receipt| receipt.expires_ms > now_ms)
     }
 
     /// The recorded reply, if the request has taken effect before.
@@ -228,7 +266,7 @@ impl Record {
             }
             _ => {}
         }
-        let message = "an earlier attempt succeeded, but its reply was streamed or too large to record; read the state instead";
+        let message = "an earlier attempt has taken effect, but its reply was not recorded; read the state instead";
         let lost = || Error::new(ErrorKind::ReplyLost, message);
         receipt.reply.clone().map(Some).ok_or_else(lost)
     }
@@ -311,11 +349,16 @@ mod tests {
             key.with_idempotency_key(b"k1").0,
             &b"\x01\x04cartannk1\x02"[..]
         );
-        let call = Subject::Call(CallId {
+        let call = CallId {
             caller: 7,
             slot: 8,
             number: 9,
-        });
+        };
+        assert_eq!(
+            key.with_reply_to(call).0,
+            &b"\x02\x04cartann\0\0\0\0\0\0\0\x07\0\0\0\x08"[..]
+        );
+        let call = Subject::Call(call);
         let request = Subject::Request(Fingerprint {
             head: 5,
             body: Some(6),

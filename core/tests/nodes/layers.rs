@@ -1,8 +1,10 @@
-//! The layers of the library, as ARCHITECTURE.md draws them. A module may use only those that its line names.
+//! The layers of the library and of `funk-state`, as ARCHITECTURE.md draws them. A module may use only those that its line names.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+type Layers = &'static [(&'static str, &'static [&'static [&'static str]])];
 
 /// Values, and the switches of deliberate faults. Every module may use them.
 const BASE: &[&str] = &["types", "testing::mutants"];
@@ -16,7 +18,7 @@ const NODE: &[&str] = &[
 ];
 
 /// Each module with those that it may use besides itself and [`BASE`]. The longest matching path names a module.
-const LAYERS: &[(&str, &[&[&str]])] = &[
+const LAYERS: Layers = &[
     ("types", &[]),
     ("testing::mutants", &[]),
     // No clock, task, socket or disk: the engine is a pure state machine.
@@ -42,18 +44,38 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
     ),
 ];
 
+const STATE_VALUES: &[&str] = &["record", "store::batch", "error", "limits", "later"];
+const BELOW_SHELL: &[&str] = &["engine", "store", "wire", "call_ids", "lock"];
+
+/// The same for `funk-state`. `later` and `lock` are functions at its root. The empty name stands for all other modules.
+const STATE_LAYERS: Layers = &[
+    ("later", &[]),
+    ("lock", &[]),
+    ("limits", &[]),
+    ("error", &[]),
+    ("record", &[STATE_VALUES]),
+    ("store::batch", &[]),
+    ("engine", &[STATE_VALUES]),
+    ("wire", &[STATE_VALUES]),
+    ("call_ids", &[STATE_VALUES, &["lock"]]),
+    ("store", &[STATE_VALUES, &["lock"]]),
+    ("shell", &[STATE_VALUES, BELOW_SHELL]),
+    ("", &[STATE_VALUES, BELOW_SHELL, &["shell"]]),
+];
+
 /// Files and folders with one of these in their names may use any module.
 const TEST_NAMES: [&str; 3] = ["tests", "fuzzing", "conformance"];
 
-/// The entry of [`LAYERS`] that a path belongs to.
-fn module_of(path: &[&str]) -> Option<&'static str> {
-    let is_prefix = |name: &&str| path.starts_with(&name.split("::").collect::<Vec<_>>());
-    let names = LAYERS.iter().map(|(name, _)| *name);
+/// The layer that a path belongs to.
+fn module_of(layers: Layers, path: &[&str]) -> Option<&'static str> {
+    let is_prefix =
+        |name: &&str| path.starts_with(&name.split_terminator("::").collect::<Vec<_>>());
+    let names = layers.iter().map(|(name, _)| *name);
     names.filter(is_prefix).max_by_key(|name| name.len())
 }
 
-fn may_use(module: &str, used: &str) -> bool {
-    let (_, allowed) = LAYERS.iter().find(|(name, _)| *name == module).unwrap();
+fn may_use(layers: Layers, module: &str, used: &str) -> bool {
+    let (_, allowed) = layers.iter().find(|(name, _)| *name == module).unwrap();
     module == used || BASE.contains(&used) || allowed.concat().contains(&used)
 }
 
@@ -132,8 +154,16 @@ fn product_files(source: &Path, path: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// A file without its comments and tests.
+fn product_code(file: &Path) -> String {
+    let text = fs::read_to_string(file).unwrap();
+    let lines = text.lines().map(|line| line.split("//").next().unwrap());
+    let code: String = lines.flat_map(|line| [line, "\n"]).collect();
+    code.split("\nmod tests {").next().unwrap().to_owned()
+}
+
 /// Every forbidden use in the crate whose code is in `source`, and the modules that were checked.
-fn check(source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
+fn check(layers: Layers, source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
     let (mut violations, mut checked) = (Vec::new(), BTreeSet::new());
     for file in product_files(source, Path::new("")) {
         let stem = file.with_extension("");
@@ -142,14 +172,12 @@ fn check(source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
         if here == ["lib"] || here == ["testing"] {
             continue;
         }
-        let module = module_of(&here).unwrap_or_else(|| panic!("{here:?} is not in LAYERS"));
-        let text = fs::read_to_string(source.join(&file)).unwrap();
-        let lines = text.lines().map(|line| line.split("//").next().unwrap());
-        let code: String = lines.flat_map(|line| [line, "\n"]).collect();
-        let code = code.split("\nmod tests {").next().unwrap();
-        for path in used(code, &here) {
+        let module =
+            module_of(layers, &here).unwrap_or_else(|| panic!("{here:?} is not in LAYERS"));
+        let code = product_code(&source.join(&file));
+        for path in used(&code, &here) {
             // A re-export of the crate root would hide which module is used.
-            if !module_of(&path).is_some_and(|used| may_use(module, used)) {
+            if !module_of(layers, &path).is_some_and(|used| may_use(layers, module, used)) {
                 violations.push(format!("{} uses {}", file.display(), path.join("::")));
             }
         }
@@ -160,10 +188,37 @@ fn check(source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
 
 #[test]
 fn modules_use_only_the_layers_below_them() {
-    let (violations, checked) = check(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let (violations, checked) = check(LAYERS, &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
     assert!(violations.is_empty(), "{violations:#?}");
     for (module, _) in LAYERS {
         assert!(checked.contains(module), "no file of {module} was checked");
+    }
+}
+
+#[test]
+fn the_engine_of_entities_is_pure_and_below_their_api() {
+    const IMPURE: [&str; 10] = [
+        "async",
+        "tokio",
+        "runtime",
+        "Mutex",
+        "RwLock",
+        "atomic",
+        "Arc",
+        "Instant",
+        "SystemTime",
+        "Cluster",
+    ];
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let (violations, checked) = check(STATE_LAYERS, &source);
+    assert!(violations.is_empty(), "{violations:#?}");
+    assert!(checked.contains("engine") && checked.contains("shell"));
+    for file in product_files(&source, Path::new("engine")) {
+        let code = product_code(&source.join(&file));
+        let impure = tokens(&code)
+            .into_iter()
+            .find(|token| IMPURE.contains(token));
+        assert_eq!(impure, None, "{}", file.display());
     }
 }
 
@@ -175,7 +230,7 @@ fn violations_are_found_wherever_the_checkout_is() {
     let code = "use crate::{types::{raft, c as d}, node::driver, Event}; super::runtime::now();";
     fs::write(source.join("engine/mod.rs"), code).unwrap();
     fs::write(source.join("engine/tests.rs"), code).unwrap();
-    let (violations, _) = check(&source);
+    let (violations, _) = check(LAYERS, &source);
     fs::remove_dir_all(&source).unwrap();
     let expected = ["node::driver", "Event", "runtime::now"];
     assert_eq!(

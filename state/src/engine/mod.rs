@@ -1,269 +1,132 @@
-//! The entities of one node.
+//! The rules of entities as plain values. They take inputs and the time, and return outputs. They have no clock, task, lock or store.
 //!
-//! | module | job |
+//! A [`Shard`] is driven like the library's engine: call one method, then drain [`Shard::poll_output`]. It shares nothing with other
+//! shards. A node has one [`Schedule`], which decides when the timers of all its shards run.
+//!
+//! | module | rules of `docs/entities.md` |
 //! | --- | --- |
-//! | [`shard`] | the loaded records of one shard, and its changes that are not durable yet |
-//! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
-//! | [`pipeline`] | the tasks that claim, commit and load in batches |
-//! | [`timers`], [`eviction`], [`cycles`], [`transfer`] | rules E7, E1, E8 and E9 |
-//! | [`service`] | the calls that other nodes and clients make |
+//! | [`shard`] | ties the following together |
+//! | [`slot`] | one record and its queue: E1, E10 |
+//! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
+//! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
+//! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
+//! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
+//! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
+//! | [`health`] | when the store counts as down |
 
-mod cycles;
-mod eviction;
-mod health;
-mod locking;
-mod metrics;
-mod pipeline;
-mod queue;
-pub(crate) mod service;
+mod batches;
+pub(crate) mod cache;
+pub(crate) mod health;
+pub(crate) mod schedule;
 mod shard;
+mod slot;
+#[cfg(test)]
+mod tests;
 mod timers;
-pub(crate) mod transaction;
-mod transfer;
+mod write;
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use funk::time::Time;
 
-use funk::extension::Watched;
-use funk::moves::{GainedShard, Transferred};
-use funk::mutants::{Mutant, mutated};
-use funk::runtime::Environment;
-use funk::transport::BoxFuture;
-use funk::{Cluster, NodeId, OwnedShard};
+use crate::record::RecordKey;
+use crate::store::batch::Fence;
+pub(crate) use schedule::Schedule;
+pub(crate) use shard::{Shard, View};
+pub(crate) use timers::{Due, MIN_BACKOFF};
+pub(crate) use write::{Capacity, NewReceipt, ReplyBudget, Write};
 
-use crate::call_ids::CallIds;
-use crate::error::{Error, ErrorKind};
-use crate::kind::Registry;
-use crate::store::log::LogStore;
-use crate::store::{Fence, Store};
-use eviction::Memory;
-use health::Health;
-use metrics::Metrics;
-use pipeline::Load;
-use queue::Queue;
-use shard::Shard;
-use timers::Schedule;
-
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    pub(crate) idle_timeout: Duration,
-    pub(crate) memory_budget: usize,
-    pub(crate) keep_idempotency_keys: Duration,
+/// A node's two clocks.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Now {
+    /// Never goes back. For idle times and timeouts.
+    pub(crate) lease: Time,
+    /// Milliseconds since 1970, which may step either way. For timers and receipts.
+    pub(crate) wall_ms: u64,
 }
 
-/// What the engine knows of its node once that has started.
-pub(crate) struct Node {
-    name: NodeId,
-    /// Weak, because the node holds the engine.
-    watched: Watched,
-    environment: Environment,
-    pub(crate) call_ids: Arc<CallIds>,
-    metrics: Metrics,
+/// Names one wait. A shard never reuses it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Ticket(u64);
+
+/// A place in a record's queue, and then the [`Access`] that it has waited for. It ends with [`Shard::unlock`] or a [`Reset`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Hold {
+    pub(crate) key: RecordKey,
+    pub(crate) ticket: Ticket,
+    /// How often the shard had been reset.
+    pub(crate) generation: u64,
 }
 
-/// Indexed by shard. Readers write to the lock, so it shares no cache line.
-#[derive(Default)]
-#[repr(align(128))]
-struct Shards(RwLock<Vec<Option<Arc<Shard>>>>);
-
-/// Aligned, so that its reference count, which every request changes, has a cache line of its own.
-#[repr(align(128))]
-pub(crate) struct Engine {
-    store: Arc<dyn Store>,
-    /// The same store, if it is the log.
-    pub(crate) log: Option<LogStore>,
-    pub(crate) kinds: Registry,
-    settings: Settings,
-    node: OnceLock<Node>,
-    shards: Shards,
-    /// How many shards the node had when it last acquired some.
-    held_shards: AtomicUsize,
-    /// Above the sequence number of every batch that a closed shard may have sent (rule E5).
-    next_claim: AtomicU64,
-    claims: Queue<Arc<Shard>>,
-    commits: Queue<Arc<Shard>>,
-    loads: Queue<Load>,
-    health: Health,
-    memory: Arc<Memory>,
-    schedule: Schedule,
+/// What a caller waits for, besides the shard's claim and the record's load.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Access {
+    /// The record's lock.
+    Lock,
+    /// The end of the timers that are due on arrival (rule E10). Nothing is held afterwards.
+    AfterTimers,
+    /// Both.
+    LockAfterTimers,
+    /// The sole right to fire the record's timers. Their handlers take the lock themselves.
+    Timers,
 }
 
-impl Engine {
-    pub(crate) fn new(
-        store: Arc<dyn Store>,
-        log: Option<LogStore>,
-        kinds: Registry,
-        settings: Settings,
-    ) -> Self {
-        Self {
-            store,
-            log,
-            kinds,
-            memory: Arc::new(Memory::new(settings.memory_budget)),
-            settings,
-            node: OnceLock::new(),
-            shards: Shards::default(),
-            held_shards: AtomicUsize::new(0),
-            next_claim: AtomicU64::new(0),
-            claims: Queue::default(),
-            commits: Queue::default(),
-            loads: Queue::default(),
-            health: Health::default(),
-            schedule: Schedule::default(),
-        }
-    }
+/// Why a caller has to wait for [`Output::Wake`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Wait {
+    /// For a claim or a load, and then for its turn.
+    Store,
+    /// Only for other callers.
+    Turn,
+}
 
-    /// Only for requests under a guard: the node has acquired a shard by then.
-    pub(crate) fn node(&self) -> &Node {
-        self.node.get().expect("a shard has been acquired")
-    }
+/// The shard was released or a commit failed, so its records and holds were discarded (rule E5).
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Reset {
+    /// Whether the batch that the caller waited for may have been applied.
+    pub(crate) is_in_doubt: bool,
+}
 
-    pub(crate) fn cluster(&self) -> Result<Cluster, Error> {
-        let cluster = self.node.get().and_then(|node| node.watched.upgrade());
-        cluster.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node has stopped"))
-    }
+/// Why a wait has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Denied {
+    Reset(Reset),
+    /// The record cannot be loaded.
+    Unavailable,
+    /// A due timer has to run first, and only the next owner can run it.
+    Moving,
+    /// The caller itself has left the queue.
+    Cancelled,
+}
 
-    /// Milliseconds since 1970.
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.node().environment.wall_nanos() / 1_000_000
-    }
+/// What became of a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Committed {
+    Applied,
+    /// The store has another fence.
+    Rejected,
+    NotApplied,
+    Unknown,
+}
 
-    /// The number of loaded records, and their size in bytes.
-    pub(crate) fn loaded(&self) -> (usize, usize) {
-        self.memory.totals()
-    }
+/// A read of the store. Its result counts only under the same claim.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Load {
+    claim: Fence,
+    pub(crate) key: RecordKey,
+}
 
-    /// Starts the engine's tasks, unless they run already.
-    fn attach(self: &Arc<Self>, cluster: &Cluster) {
-        let node = Node {
-            name: cluster.node_id().clone(),
-            watched: cluster.watch(),
-            environment: cluster.environment().clone(),
-            call_ids: CallIds::new(cluster.environment()),
-            metrics: Metrics::new(cluster.node_id()),
-        };
-        if self.node.set(node).is_err() {
-            let is_same = self
-                .cluster()
-                .is_ok_and(|own| own.instance() == cluster.instance());
-            return assert!(
-                is_same,
-                "an `Entities` belongs to one node: build another for each start"
-            );
-        }
-        if let Some(log) = &self.log {
-            log.attach(cluster);
-        }
-        let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
-            Box::pin(self.clone().claim_shards()),
-            Box::pin(self.clone().commit_batches()),
-            Box::pin(self.clone().fire_timers()),
-            Box::pin(self.clone().evict()),
-            Box::pin(self.clone().report()),
-        ];
-        tasks.extend((0..pipeline::LOADERS).map(|_| Box::pin(self.clone().load_records()) as _));
-        for task in tasks {
-            let ended = cluster.ended();
-            cluster.spawn_supervised("a task of the entities", async move {
-                tokio::select! {
-                    biased;
-                    () = task => {}
-                    () = ended => {}
-                }
-            });
-        }
-    }
-
-    fn all_shards(&self) -> Vec<Arc<Shard>> {
-        let shards = self.shards.0.read().unwrap_or_else(PoisonError::into_inner);
-        shards.iter().flatten().cloned().collect()
-    }
-
-    fn shard(&self, owned: OwnedShard) -> Result<Arc<Shard>, Error> {
-        let shards = self.shards.0.read().unwrap_or_else(PoisonError::into_inner);
-        let shard = shards
-            .get(owned.shard.0 as usize)
-            .and_then(Option::as_ref)
-            .filter(|shard| shard.claim.epoch == owned.epoch);
-        let message =
-            "this node has no entities for the shard; pass its builder through `Entities::install`";
-        shard.cloned().ok_or_else(|| Error::invalid(message))
-    }
-
-    /// Takes shards over. The claim follows in the background, so a store that is down does not make shards move.
-    fn acquire(&self, acquired: &[GainedShard]) {
-        let mut shards = self
-            .shards
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        for gained in acquired {
-            let OwnedShard { shard: id, epoch } = gained.owned;
-            let index = id.0 as usize;
-            if shards.len() <= index {
-                shards.resize(index + 1, None);
-            }
-            match &shards[index] {
-                Some(old) if old.claim.epoch == epoch => continue,
-                Some(old) => self.close(old, true),
-                None => {}
-            }
-            let shard = Shard::new(
-                id,
-                Fence::new(epoch, self.next_claim.load(Ordering::Relaxed)),
-                false,
-            );
-            if let Transferred::Whole(records) = &gained.state {
-                self.import_hot_records(&shard, records);
-            }
-            shards[index] = Some(shard.clone());
-            self.claims.push(shard);
-        }
-        let held = shards.iter().flatten().count();
-        self.held_shards.store(held, Ordering::Relaxed);
-    }
-
-    fn release(&self, released: &[OwnedShard]) {
-        let mut shards = self
-            .shards
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        let removed: Vec<_> = released
-            .iter()
-            .filter_map(|owned| shards.get_mut(owned.shard.0 as usize)?.take())
-            .collect();
-        removed.iter().for_each(|shard| self.close(shard, true));
-        // Their records are freed outside the lock.
-        drop(shards);
-    }
-
-    /// Rule E5: replaces a shard whose commit has failed by an empty one, which is claimed again.
-    fn reclaim(&self, old: &Arc<Shard>, is_in_doubt: bool, was_rejected: bool) {
-        let mut shards = self
-            .shards
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        let Some(current) = shards[old.id.0 as usize]
-            .as_mut()
-            .filter(|current| Arc::ptr_eq(current, old))
-        else {
-            return;
-        };
-        self.close(old, is_in_doubt);
-        let mut sequence = self.next_claim.load(Ordering::Relaxed);
-        if mutated(Mutant::ReclaimsWithSameFence) {
-            sequence = old.durable().unwrap_or(0);
-        }
-        *current = Shard::new(old.id, Fence::new(old.claim.epoch, sequence), was_rejected);
-        self.claims.push(current.clone());
-    }
-
-    /// To be called with `shards` locked for writing.
-    fn close(&self, shard: &Shard, is_in_doubt: bool) {
-        self.next_claim
-            .fetch_max(shard.close(is_in_doubt) + 1, Ordering::Relaxed);
-    }
+/// What a [`Shard`] needs done.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Output {
+    /// Send [`Shard::pending_claim`] until the store accepts it, then call [`Shard::claimed`].
+    Claim,
+    /// Send [`Shard::take_batch`], then call [`Shard::committed`].
+    Commit,
+    /// Read the record, then call [`Shard::loaded`] or [`Shard::load_failed`].
+    Load(Load),
+    /// Requests wait for a timer. Fire it at once under this hold of [`Access::Timers`].
+    Fire(Hold),
+    /// A wait has ended.
+    Wake(Ticket, Result<(), Denied>),
+    /// Report that the store's fence has gone back.
+    LostChanges,
 }

@@ -1,269 +1,359 @@
-//! One shard under one claim: its loaded records, and its changes that are not durable yet.
+//! [`Shard`]: one shard on one node, through all its claims.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
-use tokio::sync::Notify;
+use funk::{Epoch, ShardId};
 
-use super::eviction::Memory;
-use crate::limits::MAX_COMMIT_BYTES;
-use crate::lock;
-use crate::record::{Record, RecordKey};
-use crate::store::{Batch, Change, Fence};
+use super::batches::Batches;
+use super::slot::{Outputs, Slot};
+use super::{Access, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
+use crate::error::{Error, ErrorKind};
+use crate::limits::MAX_WAITING;
+use crate::record::{Content, Record, RecordKey};
+use crate::store::batch::{Batch, Change, Fence};
 
-/// What a slot takes in memory beside its key and record: itself, its entry in a map that may be half empty, and the headers and
-/// padding of about seven allocations.
-const SLOT_OVERHEAD_BYTES: usize = size_of::<Slot>()
-    + size_of::<tokio::sync::Mutex<Cached>>()
-    + 2 * size_of::<(RecordKey, Arc<Slot>)>()
-    + 7 * 32;
-
-/// Further changes of a shard are rejected while so many batches wait.
-const MAX_UNSENT_BATCHES: usize = 8;
-
-/// Batches are numbered by the sequence number that the fence has after them.
-pub(super) struct Shard {
-    pub(super) id: ShardId,
-    pub(super) claim: Fence,
+/// The loaded records of a shard, their locks, and the changes that are not durable yet.
+///
+/// A request calls [`lock`](Self::lock), [`read`](Self::read), [`write`](Self::write), [`sync`](Self::sync) and
+/// [`unlock`](Self::unlock), in this order, and responds when the wait of `sync` has ended.
+///
+/// A node keeps the value when it loses the shard, because it may regain it under the same epoch, and its fence must still grow.
+pub(crate) struct Shard {
+    id: ShardId,
+    is_owned: bool,
     /// Whether the store rejected a commit under the previous claim.
-    pub(super) follows_rejection: bool,
-    progress: Mutex<Progress>,
-    has_progressed: Notify,
-    slots: Mutex<BTreeMap<RecordKey, Arc<Slot>>>,
-    outbox: Mutex<Outbox>,
+    follows_rejection: bool,
+    /// Who waits for which batch.
+    syncs: Vec<(u64, Ticket)>,
+    pub(super) batches: Batches,
+    pub(super) slots: BTreeMap<RecordKey, Box<Slot>>,
+    /// Invariant: the sum of the slots' sizes.
+    pub(super) bytes: usize,
+    pub(super) outputs: Outputs,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Progress {
-    /// The last durable batch. `None` until the claim has succeeded.
-    durable: Option<u64>,
-    is_closed: bool,
-    /// The batch that may have been applied when the shard was closed.
-    in_doubt: Option<u64>,
+/// An entity as the holder of its lock finds it.
+pub(crate) struct View {
+    pub(crate) content: Content,
+    /// Whether this program wrote the state, and it has no fields that the program does not know.
+    pub(crate) is_own: bool,
+    pub(crate) is_durable: bool,
 }
 
-#[derive(Default)]
-struct Outbox {
-    /// Batches that have not been sent, with their sizes. Only the last takes more changes.
-    unsent: VecDeque<(BTreeMap<Bytes, Change>, usize)>,
-    last_sent: u64,
-    /// Whether the shard is queued for a commit or has one in flight.
-    is_scheduled: bool,
-    is_closed: bool,
-}
-
-/// The shard was released, or its commit failed.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Closed {
-    /// Whether the batch that the caller waited for may have been applied.
-    pub(crate) is_in_doubt: bool,
-}
-
+/// Ownership.
 impl Shard {
-    pub(super) fn new(id: ShardId, claim: Fence, follows_rejection: bool) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn new(id: ShardId) -> Self {
+        Self {
             id,
-            claim,
-            follows_rejection,
-            progress: Mutex::default(),
-            has_progressed: Notify::new(),
-            slots: Mutex::default(),
-            outbox: Mutex::new(Outbox {
-                last_sent: claim.sequence,
-                ..Outbox::default()
-            }),
-        })
-    }
-
-    pub(super) fn durable(&self) -> Option<u64> {
-        lock(&self.progress).durable
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        lock(&self.progress).is_closed
-    }
-
-    pub(super) fn is_backlogged(&self) -> bool {
-        lock(&self.outbox).unsent.len() >= MAX_UNSENT_BATCHES
-    }
-
-    /// The claim, or the batch with this number, is durable.
-    pub(super) fn reach(&self, batch: u64) {
-        lock(&self.progress).durable = Some(batch);
-        self.has_progressed.notify_waiters();
-    }
-
-    /// Waits until the shard is claimed and this batch is durable.
-    pub(super) async fn wait_for(&self, batch: u64) -> Result<(), Closed> {
-        if self.durable() >= Some(batch) {
-            return Ok(());
-        }
-        loop {
-            // Before the check, so that no notification is missed.
-            let has_progressed = self.has_progressed.notified();
-            let progress = *lock(&self.progress);
-            if progress.durable >= Some(batch) {
-                return Ok(());
-            }
-            if progress.is_closed {
-                let is_in_doubt = progress.in_doubt == Some(batch);
-                return Err(Closed { is_in_doubt });
-            }
-            has_progressed.await;
+            is_owned: false,
+            follows_rejection: false,
+            syncs: Vec::new(),
+            batches: Batches::default(),
+            slots: BTreeMap::new(),
+            bytes: 0,
+            outputs: Outputs::default(),
         }
     }
 
-    /// Discards unsent changes and wakes all waiters. Returns the number of the last batch that was sent.
-    pub(super) fn close(&self, is_in_doubt: bool) -> u64 {
-        let mut outbox = lock(&self.outbox);
-        outbox.is_closed = true;
-        outbox.unsent.clear();
-        let mut progress = lock(&self.progress);
-        progress.is_closed = true;
-        progress.in_doubt = is_in_doubt.then_some(outbox.last_sent);
-        self.has_progressed.notify_waiters();
-        outbox.last_sent
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.queue.pop_front()
     }
 
-    /// Adds changes to one batch. Returns its number, and whether the caller must queue the shard for a commit.
-    pub(super) fn append(&self, changes: Vec<Change>) -> Result<(u64, bool), Closed> {
-        let mut outbox = lock(&self.outbox);
-        if outbox.is_closed {
-            return Err(Closed::default());
+    /// The epoch under which this node owns the shard.
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
+        self.is_owned.then_some(self.batches.claim.epoch)
+    }
+
+    pub(crate) fn is_claimed(&self) -> bool {
+        self.batches.is_claimed()
+    }
+
+    /// Takes the shard over, with the records that have moved with it (rule E9).
+    pub(crate) fn acquire(&mut self, epoch: Epoch, hot: Vec<(RecordKey, Record)>, now: Now) {
+        if self.epoch() == Some(epoch) {
+            return;
         }
-        let added: usize = changes.iter().map(Change::bytes).sum();
-        let fits = |(batch, bytes): &(BTreeMap<Bytes, Change>, usize)| {
-            let replaced = changes.iter().filter_map(|change| batch.get(&change.key));
-            bytes + added - replaced.map(Change::bytes).sum::<usize>() <= MAX_COMMIT_BYTES
-        };
-        if !outbox.unsent.back().is_some_and(fits) {
-            outbox.unsent.push_back(Default::default());
+        self.reset(Some(epoch), true);
+        for (key, record) in hot {
+            let slot = self.slots.entry(key.clone()).or_default();
+            slot.last_used = now.lease;
+            slot.fill(Ok(record));
+            slot.account(&key, &mut self.bytes);
         }
-        let (batch, bytes) = outbox.unsent.back_mut().expect("there is one now");
-        *bytes += added;
-        for change in changes {
-            *bytes -= batch
-                .insert(change.key.clone(), change)
-                .map_or(0, |old| old.bytes());
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.reset(None, true);
+    }
+
+    /// Rule E5: discards everything, and claims the shard again if there is an epoch.
+    fn reset(&mut self, epoch: Option<Epoch>, may_be_applied: bool) {
+        let in_doubt = self.batches.in_flight().filter(|_| may_be_applied);
+        for (batch, ticket) in std::mem::take(&mut self.syncs) {
+            let is_in_doubt = in_doubt.is_some_and(|fence| fence.next().sequence == batch);
+            let denied = Denied::Reset(Reset { is_in_doubt });
+            self.outputs.push(Output::Wake(ticket, Err(denied)));
         }
-        let was_scheduled = std::mem::replace(&mut outbox.is_scheduled, true);
-        Ok((
-            outbox.last_sent + outbox.unsent.len() as u64,
-            !was_scheduled,
-        ))
-    }
-
-    /// Takes the oldest unsent batch if it fits into `room`, which shrinks by its size.
-    pub(super) fn take_batch(&self, room: &mut usize) -> Option<Batch> {
-        let mut outbox = lock(&self.outbox);
-        let (changes, bytes) = outbox.unsent.pop_front_if(|(_, bytes)| *bytes <= *room)?;
-        *room -= bytes;
-        let fence = Fence::new(self.claim.epoch, outbox.last_sent);
-        outbox.last_sent += 1;
-        Some(Batch::new(self.id, fence, changes.into_values().collect()))
-    }
-
-    /// Ends a commit. Returns whether the caller must queue the shard again.
-    pub(super) fn reschedule(&self) -> bool {
-        let mut outbox = lock(&self.outbox);
-        outbox.is_scheduled = !outbox.unsent.is_empty();
-        outbox.is_scheduled
-    }
-
-    pub(super) fn slot(&self, key: &RecordKey, memory: &Arc<Memory>) -> Arc<Slot> {
-        if mutated(Mutant::EntityUnlocked) {
-            return Slot::new(key, memory);
+        for mut slot in std::mem::take(&mut self.slots).into_values() {
+            slot.deny(Denied::Reset(Reset::default()), &mut self.outputs, |_| true);
         }
-        let mut slots = lock(&self.slots);
-        if let Some(slot) = slots.get(key) {
-            return slot.clone();
+        let claim = Fence::new(epoch.unwrap_or_default(), self.batches.next_claim());
+        self.batches = Batches::new(claim);
+        self.outputs.generation += 1;
+        (self.is_owned, self.follows_rejection, self.bytes) = (epoch.is_some(), false, 0);
+        if self.is_owned {
+            self.outputs.push(Output::Claim);
         }
-        slots
-            .entry(key.clone())
-            .or_insert_with(|| Slot::new(key, memory))
-            .clone()
+    }
+}
+
+/// Requests to the store, and their results. A result from before a reset is ignored.
+impl Shard {
+    pub(crate) fn pending_claim(&self) -> Option<Fence> {
+        (self.is_owned && !self.is_claimed()).then_some(self.batches.claim)
     }
 
-    pub(super) fn existing_slot(&self, key: &RecordKey) -> Option<Arc<Slot>> {
-        lock(&self.slots).get(key).cloned()
+    pub(crate) fn claimed(&mut self, claim: Fence) {
+        if self.pending_claim() != Some(claim) {
+            return;
+        }
+        self.batches.acknowledge();
+        if self.follows_rejection {
+            self.outputs.push(Output::LostChanges);
+        }
+        for (key, slot) in &mut self.slots {
+            advance(key, slot, &self.batches, &mut self.outputs);
+        }
     }
 
-    pub(super) fn slots(&self) -> Vec<Arc<Slot>> {
-        lock(&self.slots).values().cloned().collect()
+    pub(crate) fn has_batch(&self) -> bool {
+        self.batches.can_send()
     }
 
-    /// Offers each slot that may be evicted (rule E1) to `evicts`, and removes those that it chooses.
-    pub(super) fn evict(&self, mut evicts: impl FnMut(&Slot) -> bool) {
-        let durable = self.durable().unwrap_or(0);
-        // Without another reference no request holds or awaits the lock, and none can get it while the map is locked.
-        lock(&self.slots).retain(|_, slot| {
-            let Some(slot) = Arc::get_mut(slot) else {
-                return true;
-            };
-            let is_saved = *slot.batch.get_mut() <= durable || mutated(Mutant::EvictsUnsaved);
-            !(is_saved && evicts(slot))
+    /// Takes the next batch if it fits into `capacity`, which shrinks by its size.
+    pub(crate) fn take_batch(&mut self, capacity: &mut usize) -> Option<Batch> {
+        let (fence, changes) = self.batches.take(capacity)?;
+        Some(Batch::new(self.id, fence, changes))
+    }
+
+    /// `fence` is that of the batch.
+    pub(crate) fn committed(&mut self, fence: Fence, outcome: Committed) {
+        if self.batches.in_flight() != Some(fence) {
+            return;
+        }
+        if outcome != Committed::Applied {
+            self.reset(Some(fence.epoch), outcome == Committed::Unknown);
+            self.follows_rejection = outcome == Committed::Rejected;
+            return;
+        }
+        self.batches.acknowledge();
+        for (_, ticket) in self
+            .syncs
+            .extract_if(.., |(batch, _)| self.batches.is_durable(*batch))
+        {
+            self.outputs.push(Output::Wake(ticket, Ok(())));
+        }
+        if self.has_batch() {
+            self.outputs.push(Output::Commit);
+        }
+    }
+
+    /// Whether a caller still waits for this load. If not, it may be reported as failed without being sent.
+    pub(crate) fn needs(&self, load: &Load) -> bool {
+        let slot = self
+            .slots
+            .get(&load.key)
+            .filter(|_| load.claim == self.batches.claim);
+        slot.is_some_and(|slot| !slot.is_loaded && !slot.waiters.is_empty())
+    }
+
+    pub(crate) fn loaded(&mut self, load: &Load, value: Option<Bytes>) {
+        self.end_load(load, |slot, _| {
+            let decode = |value: Bytes| Record::decode(&value).map_err(|reason| (value, reason));
+            slot.fill(value.map_or(Ok(Record::default()), decode));
         });
     }
-}
 
-/// A record in memory, with its lock.
-pub(super) struct Slot {
-    pub(super) key: RecordKey,
-    pub(super) cached: Arc<tokio::sync::Mutex<Cached>>,
-    /// The batch with the record's last change, or 0.
-    pub(super) batch: AtomicU64,
-    /// On the node's lease clock, in nanoseconds.
-    pub(super) last_used: AtomicU64,
-    /// The entities that the lock's holder is calling (rule E8).
-    pub(super) waits_for: Mutex<Vec<RecordKey>>,
-    bytes: AtomicUsize,
-    memory: Arc<Memory>,
-}
-
-#[derive(Default)]
-pub(super) struct Cached {
-    pub(super) is_loaded: bool,
-    /// Whether the last load failed.
-    pub(super) has_failed: bool,
-    pub(super) record: Record,
-    /// The stored value and the reason, if it could not be decoded.
-    pub(super) corrupt: Option<(Bytes, String)>,
-    /// Whether this program wrote the state, and it has no fields that the program does not know.
-    pub(super) is_own: bool,
-}
-
-impl Slot {
-    fn new(key: &RecordKey, memory: &Arc<Memory>) -> Arc<Self> {
-        let bytes = SLOT_OVERHEAD_BYTES + key.0.len();
-        memory.add_slot(bytes);
-        Arc::new(Self {
-            key: key.clone(),
-            cached: Arc::default(),
-            batch: AtomicU64::new(0),
-            last_used: AtomicU64::new(0),
-            waits_for: Mutex::default(),
-            bytes: AtomicUsize::new(bytes),
-            memory: memory.clone(),
-        })
+    /// Requests the load again if a caller still waits for it, unless the store `is_down`.
+    pub(crate) fn load_failed(&mut self, load: &Load, is_down: bool) {
+        self.end_load(load, |slot, outputs| {
+            slot.deny(Denied::Unavailable, outputs, |_| is_down)
+        });
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn account_for(&self, record: &Record) {
-        let bytes = SLOT_OVERHEAD_BYTES + self.key.0.len() + record.memory_bytes();
-        self.memory
-            .resize(self.bytes.swap(bytes, Ordering::Relaxed), bytes);
+    fn end_load(&mut self, load: &Load, apply: impl FnOnce(&mut Slot, &mut Outputs)) {
+        let slot = self.slots.get_mut(&load.key);
+        let Some(slot) = slot.filter(|_| load.claim == self.batches.claim) else {
+            return;
+        };
+        slot.is_loading = false;
+        // A reply is written without a load, and is then newer than what the load has read.
+        if !slot.is_loaded {
+            apply(slot, &mut self.outputs);
+            slot.account(&load.key, &mut self.bytes);
+        }
+        advance(&load.key, slot, &self.batches, &mut self.outputs);
     }
 }
 
-impl Drop for Slot {
-    fn drop(&mut self) {
-        self.memory.remove_slot(self.bytes());
+/// Requests.
+impl Shard {
+    /// Queues a caller for a record. Unless a [`Wait`] is returned, it has its access at once.
+    pub(crate) fn lock(
+        &mut self,
+        epoch: Epoch,
+        key: &RecordKey,
+        access: Access,
+        now: Now,
+    ) -> Result<(Hold, Option<Wait>), Error> {
+        if self.epoch() != Some(epoch) {
+            return Err(Error::moving());
+        }
+        let slot = match self.slots.get_mut(key) {
+            Some(slot) => slot,
+            None => {
+                let slot = self.slots.entry(key.clone()).or_default();
+                slot.account(key, &mut self.bytes);
+                slot
+            }
+        };
+        if slot.is_queue_full(access) {
+            let message = format!("{MAX_WAITING} requests are waiting for {key}; retry later");
+            return Err(Error::new(ErrorKind::Overloaded, message));
+        }
+        // A corrupt record is read again, in case it has been repaired.
+        if slot.corrupt.is_some() && !slot.is_in_use() && self.batches.is_durable(slot.batch) {
+            slot.is_loaded = false;
+        }
+        slot.last_used = now.lease;
+        let (hold, is_claimed) = (self.outputs.hold(key.clone()), self.batches.is_claimed());
+        if slot.arrive(hold.ticket, access, now.wall_ms, is_claimed) {
+            return Ok((hold, None));
+        }
+        advance(key, slot, &self.batches, &mut self.outputs);
+        let wait = if is_claimed && slot.is_loaded {
+            Wait::Turn
+        } else {
+            Wait::Store
+        };
+        Ok((hold, Some(wait)))
+    }
+
+    /// The caller has waited long enough for the store. If it only waits for its turn by now, it stays in the queue.
+    pub(crate) fn store_timed_out(&mut self, hold: &Hold) {
+        let slot = self.slots.get_mut(&hold.key);
+        if let Some(slot) = slot.filter(|slot| !slot.is_loaded || !self.batches.is_claimed()) {
+            slot.deny(Denied::Unavailable, &mut self.outputs, |waiter| {
+                waiter.ticket == hold.ticket
+            });
+        }
+    }
+
+    /// Ends a hold, whether it has its access or still waits.
+    pub(crate) fn unlock(&mut self, hold: &Hold) {
+        if let Some(slot) = self.slots.get_mut(&hold.key) {
+            slot.leave(hold.ticket, &mut self.outputs);
+            advance(&hold.key, slot, &self.batches, &mut self.outputs);
+        }
+    }
+
+    pub(super) fn held(&mut self, hold: &Hold) -> Result<&mut Slot, Reset> {
+        match self.slots.get_mut(&hold.key) {
+            Some(slot) if slot.is_held_by(hold.ticket) => Ok(slot),
+            _ => Err(Reset::default()),
+        }
+    }
+
+    /// Fails if the hold has ended.
+    pub(crate) fn check(&mut self, hold: &Hold) -> Result<(), Reset> {
+        self.held(hold).map(drop)
+    }
+
+    pub(crate) fn read(&mut self, hold: &Hold) -> Result<Result<View, Error>, Reset> {
+        let slot = self.held(hold)?;
+        let content = slot.record(&hold.key).map(|record| record.content.clone());
+        let (is_own, batch) = (slot.is_own, slot.batch);
+        let is_durable = self.batches.is_durable(batch);
+        Ok(content.map(|content| View {
+            content,
+            is_own,
+            is_durable,
+        }))
+    }
+
+    /// Rule E2: starts a wait until these records are durable as they are now. `None` if they already are.
+    pub(crate) fn sync<'a>(
+        &mut self,
+        holds: impl IntoIterator<Item = &'a Hold>,
+    ) -> Result<Option<Ticket>, Reset> {
+        let mut batch = 0;
+        for hold in holds {
+            batch = batch.max(self.held(hold)?.batch);
+        }
+        if self.batches.is_durable(batch) {
+            return Ok(None);
+        }
+        let ticket = self.outputs.ticket();
+        self.syncs.push((batch, ticket));
+        Ok(Some(ticket))
+    }
+
+    /// Queues the changes of loaded records for one atomic commit.
+    pub(super) fn append(&mut self, changes: Vec<Change>) {
+        let keys: Vec<_> = changes
+            .iter()
+            .map(|change| RecordKey(change.key.clone()))
+            .collect();
+        let had_batch = self.has_batch();
+        let batch = self.batches.append(changes);
+        if !had_batch && self.has_batch() {
+            self.outputs.push(Output::Commit);
+        }
+        for key in keys {
+            let slot = self.slots.get_mut(&key).expect("the record is loaded");
+            slot.batch = batch;
+            slot.account(&key, &mut self.bytes);
+            slot.prune_timers(|_, _| false);
+            slot.advance(&key, &mut self.outputs);
+        }
+    }
+
+    /// Rule E8: records that the holder of a lock calls `target`.
+    pub(crate) fn begin_call(
+        &mut self,
+        hold: &Hold,
+        target: Option<RecordKey>,
+    ) -> Result<(), Reset> {
+        self.held(hold).map(|slot| slot.calls.extend(target))
+    }
+
+    pub(crate) fn end_call(&mut self, hold: &Hold, target: &RecordKey) {
+        if let Ok(slot) = self.held(hold)
+            && let Some(at) = slot.calls.iter().position(|call| call == target)
+        {
+            slot.calls.swap_remove(at);
+        }
+    }
+
+    /// The entities that the holder of this one's lock is calling.
+    pub(crate) fn calls_of(&self, key: &RecordKey) -> Vec<RecordKey> {
+        self.slots
+            .get(key)
+            .map_or(Vec::new(), |slot| slot.calls.clone())
+    }
+}
+
+/// Takes the next step for a record's waiters. Nothing is loaded or served before the claim (rule E4).
+fn advance(key: &RecordKey, slot: &mut Slot, batches: &Batches, outputs: &mut Outputs) {
+    if !batches.is_claimed() {
+        return;
+    }
+    if slot.is_loaded {
+        slot.advance(key, outputs);
+    } else if !slot.is_loading && !slot.waiters.is_empty() {
+        slot.is_loading = true;
+        let (claim, key) = (batches.claim, key.clone());
+        outputs.push(Output::Load(Load { claim, key }));
     }
 }

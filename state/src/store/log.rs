@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::future::ready;
 use std::io::{self, BufWriter, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
@@ -22,6 +22,8 @@ use super::{Batch, Fence, Pending, Store, StoreError};
 use crate::lock;
 
 const FORMAT: u8 = 1;
+/// Replies get a quarter of the limit in addition to it, up to this size.
+const MAX_REPLY_BUDGET_BYTES: usize = 64 << 20;
 /// The tag of nodes whose program can apply the entries of this store.
 pub(crate) const TAG: &str = "funk.entities";
 
@@ -44,6 +46,9 @@ struct Shared {
     table: Mutex<Table>,
     node: OnceLock<Watched>,
     limit_bytes: usize,
+    /// Copies of the table's sizes, which requests read without its lock.
+    state_bytes: AtomicUsize,
+    reply_bytes: AtomicUsize,
     has_warned: AtomicBool,
 }
 
@@ -53,6 +58,8 @@ impl LogStore {
             table: Mutex::default(),
             node: OnceLock::new(),
             limit_bytes,
+            state_bytes: AtomicUsize::new(0),
+            reply_bytes: AtomicUsize::new(0),
             has_warned: AtomicBool::new(false),
         }))
     }
@@ -66,8 +73,15 @@ impl LogStore {
         }
     }
 
+    /// What counts against the limit.
     pub(crate) fn bytes(&self) -> usize {
-        lock(&self.0.table).bytes
+        self.0.state_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The size of the recorded replies, and their budget.
+    pub(crate) fn reply_bytes(&self) -> (usize, usize) {
+        let budget = (self.0.limit_bytes / 4).min(MAX_REPLY_BUDGET_BYTES);
+        (self.0.reply_bytes.load(Ordering::Relaxed), budget)
     }
 
     fn cluster(&self) -> Result<Cluster, StoreError> {
@@ -108,8 +122,12 @@ impl LogStore {
         }
     }
 
-    fn warn_of_size(&self, bytes: usize) {
-        let limit = self.0.limit_bytes;
+    fn publish_size(&self, table: &Table) {
+        let (bytes, limit) = (table.bytes - table.reply_bytes, self.0.limit_bytes);
+        self.0.state_bytes.store(bytes, Ordering::Relaxed);
+        self.0
+            .reply_bytes
+            .store(table.reply_bytes, Ordering::Relaxed);
         if bytes < limit / 2 {
             self.0.has_warned.store(false, Ordering::Relaxed);
         } else if bytes >= limit / 3 * 2 && !self.0.has_warned.swap(true, Ordering::Relaxed) {
@@ -173,7 +191,7 @@ impl ReplicatedState for LogStore {
             Entry::Claim(claims) => table.claim(&claims),
             Entry::Commit(batches) => table.commit(&batches),
         };
-        self.warn_of_size(table.bytes);
+        self.publish_size(&table);
         results.into_iter().map(u8::from).collect()
     }
 
@@ -198,7 +216,7 @@ impl ReplicatedState for LogStore {
         let unknown =
             || RestoreError("its entities have an unknown format; upgrade this node".to_owned());
         let table = Table::of(decode(&snapshot).ok_or_else(unknown)?);
-        self.warn_of_size(table.bytes);
+        self.publish_size(&table);
         *lock(&self.0.table) = table;
         Ok(())
     }

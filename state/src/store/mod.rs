@@ -3,6 +3,7 @@
 //! A store maps keys to values, by shard, and does not look into either. It keeps a [`Fence`] for each shard, by which it rejects the
 //! writes of former owners (rules E4 and E5 in `docs/entities.md`).
 
+pub(crate) mod batch;
 pub mod conformance;
 pub(crate) mod log;
 #[cfg(feature = "postgres")]
@@ -11,10 +12,10 @@ mod simulated;
 mod table;
 
 use bytes::Bytes;
+use funk::ShardId;
 pub use funk::transport::BoxFuture;
-use funk::{Epoch, ShardId};
-use serde::{Deserialize, Serialize};
 
+pub use batch::{Batch, Change, Fence};
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;
 pub use simulated::{SimulatedStore, StoreFaults};
@@ -22,76 +23,7 @@ pub use simulated::{SimulatedStore, StoreFaults};
 /// What a method of [`Store`] returns.
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
-/// Who may write a shard, and how far it has come. Ordered by epoch, then by sequence number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Fence {
-    /// The owner's fencing token.
-    pub epoch: Epoch,
-    /// Counts the owner's batches and claims.
-    pub sequence: u64,
-}
-
-impl Fence {
-    /// Creates a fence.
-    pub fn new(epoch: Epoch, sequence: u64) -> Self {
-        Self { epoch, sequence }
-    }
-
-    /// The fence after one more batch.
-    pub fn next(self) -> Self {
-        Self::new(self.epoch, self.sequence + 1)
-    }
-}
-
-/// A new value for a key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Change {
-    /// At most 1,400 bytes.
-    pub key: Bytes,
-    /// `None` deletes the key.
-    pub value: Option<Bytes>,
-    /// From when on [`Store::due`] returns the key, in milliseconds since 1970 and at most `i64::MAX`. It replaces the earlier time.
-    pub due_ms: Option<u64>,
-}
-
-impl Change {
-    /// Creates a change.
-    pub fn new(key: Bytes, value: Option<Bytes>, due_ms: Option<u64>) -> Self {
-        Self { key, value, due_ms }
-    }
-
-    /// An upper bound of its encoded size.
-    pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + 64
-    }
-}
-
-/// Changes of one shard, each key at most once. All are applied or none.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Batch {
-    /// The shard.
-    pub shard: ShardId,
-    /// What the shard's fence must be.
-    pub fence: Fence,
-    /// The changes.
-    pub changes: Vec<Change>,
-}
-
-impl Batch {
-    /// Creates a batch.
-    pub fn new(shard: ShardId, fence: Fence, changes: Vec<Change>) -> Self {
-        Self {
-            shard,
-            fence,
-            changes,
-        }
-    }
-}
-
-/// Why a request to a store failed. The text is logged and sent to callers: keep passwords out of it.
+/// Why a request to a store failed. The text is logged and shown in the node's status: keep passwords out of it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {

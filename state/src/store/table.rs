@@ -10,6 +10,7 @@ use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, Fence, StoreError};
+use crate::record::budgeted_bytes;
 
 /// What a row takes in memory beside its key and value.
 const ROW_OVERHEAD_BYTES: usize = 128;
@@ -30,6 +31,8 @@ pub(super) struct Table {
     pub(super) shards: Shards,
     due: BTreeSet<(u64, ShardId, Bytes)>,
     pub(super) bytes: usize,
+    /// The part of `bytes` that recorded replies take.
+    pub(super) reply_bytes: usize,
     cluster: Option<(String, u32)>,
 }
 
@@ -50,6 +53,7 @@ impl Table {
         for (shard, rows) in &shards.0 {
             for (key, (value, due_ms)) in &rows.rows {
                 table.bytes += row_bytes(key, value);
+                table.reply_bytes += budgeted_bytes(key, value);
                 table
                     .due
                     .extend(due_ms.map(|due_ms| (due_ms, *shard, key.clone())));
@@ -98,12 +102,14 @@ impl Table {
             let key = &change.key;
             if let Some((value, due_ms)) = rows.rows.remove(key) {
                 self.bytes -= row_bytes(key, &value);
+                self.reply_bytes -= budgeted_bytes(key, &value);
                 if let Some(due_ms) = due_ms {
                     self.due.remove(&(due_ms, batch.shard, key.clone()));
                 }
             }
             if let Some(value) = &change.value {
                 self.bytes += row_bytes(key, value);
+                self.reply_bytes += budgeted_bytes(key, value);
                 self.due.extend(
                     change
                         .due_ms

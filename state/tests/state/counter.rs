@@ -34,6 +34,7 @@ pub(crate) enum Step {
     /// Moves the entity into a task that outlives the handler.
     Leak,
     Ask(String, Vec<Step>),
+    Keep,
 }
 
 impl Message for Run {
@@ -58,6 +59,7 @@ async fn run(mut counter: Entity<Counter>, Run(steps): Run) -> Result<Counter, O
             Step::Set(name, millis) => counter.set_timer(&name, ms(millis)),
             Step::Cancel(name) => assert!(counter.cancel_timer(&name)),
             Step::Delete => counter.delete(),
+            Step::Keep => counter.keep_changes(),
             Step::Fail => return Err(None),
             Step::Panic => panic!("as the test asked"),
             Step::Leak => {
@@ -78,13 +80,24 @@ async fn run(mut counter: Entity<Counter>, Run(steps): Run) -> Result<Counter, O
     Ok(counter.clone())
 }
 
-/// A timer called `until N` fails, after changing the state, while the counter is below N.
+/// A timer called `until N` fails, after changing the state, while the counter is below N. `kept N` keeps its changes, and fails
+/// until N timers have fired. `sleep N` takes N ms, and `again N` also sets itself for a past time.
 async fn fire(mut counter: Entity<Counter>, name: String) -> Result<(), BoxError> {
     counter.fired.push(name.clone());
-    match name.strip_prefix("until ") {
-        Some(bound) if counter.value < bound.parse()? => Err("not yet".into()),
-        _ => Ok(()),
+    match name.split_once(' ') {
+        Some(("until", bound)) if counter.value < bound.parse()? => return Err("not yet".into()),
+        Some(("kept", bound)) if counter.fired.len() < bound.parse()? => {
+            counter.keep_changes();
+            return Err("not yet".into());
+        }
+        Some(("sleep", millis)) => sleep(millis.parse()?).await,
+        Some(("again", millis)) => {
+            sleep(millis.parse()?).await;
+            counter.set_timer_at(&name, std::time::UNIX_EPOCH);
+        }
+        _ => {}
     }
+    Ok(())
 }
 
 pub(crate) fn kind() -> Kind<Counter> {

@@ -19,7 +19,7 @@ use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use tower::ServiceExt;
 
-use crate::counter::{Counter, sleep};
+use crate::counter::{Counter, Run, Step, sleep};
 use crate::world::{Mishap, World, counters, simulate};
 
 async fn count(
@@ -32,6 +32,31 @@ async fn count(
     let value = counter.value.to_string();
     match &*action {
         "fail" => (StatusCode::CONFLICT, value).into_response(),
+        "keep" => {
+            counter.keep_changes();
+            (StatusCode::UNAUTHORIZED, value).into_response()
+        }
+        "watch" => {
+            let ask = counter.ask(counter.key().clone(), Run(vec![]));
+            Body::from_stream(stream::once(async {
+                ask.await.map(|seen| seen.unwrap().value.to_string())
+            }))
+            .into_response()
+        }
+        "cycle" | "overflow" => {
+            counter
+                .ask("other", Run(vec![Step::Add]))
+                .await
+                .unwrap()
+                .unwrap();
+            counter.padding = "x".repeat(funk_state::limits::MAX_STATE_BYTES);
+            let cycle = counter.ask(counter.key().clone(), Run(vec![])).await;
+            cycle
+                .err()
+                .filter(|_| action == "cycle")
+                .map_or(Ok(()), Err)
+                .into_response()
+        }
         "panic" => panic!("as the test asked"),
         "stream" => {
             let chunks = stream::iter([value]).then(async |chunk| {
@@ -107,7 +132,7 @@ pub(crate) fn post(
     }
 }
 
-fn serve(world: &World) -> BTreeMap<u16, Sharded> {
+pub(crate) fn serve(world: &World) -> BTreeMap<u16, Sharded> {
     let nodes = world.nodes.iter();
     nodes
         .map(|(n, node)| (*n, application(node.cluster.clone(), &node.entities)))
@@ -305,5 +330,42 @@ fn a_two_way_stream_gets_its_response_before_its_request_ends() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn a_failure_that_keeps_its_changes_counts_once() {
+    simulate(async {
+        let (world, _) = World::tapped().await;
+        for node in serve(&world).values() {
+            assert_eq!(
+                post(node, "/k/keep", &[("idempotency-key", "a")], "").await,
+                (401, "1".to_owned(), None)
+            );
+        }
+        assert_eq!(world.get("k").await.value, 1);
+    });
+}
+
+#[test]
+fn a_response_stream_may_ask_its_own_entity() {
+    simulate(async {
+        let (world, _) = World::tapped().await;
+        for (node, value) in serve(&world).values().zip(1..) {
+            assert_eq!(post(node, "/k/watch", &[], "").await, ok(value));
+        }
+    });
+}
+
+#[test]
+fn no_failure_denies_a_nested_call() {
+    simulate(async {
+        let (world, _) = World::tapped().await;
+        let nodes = serve(&world);
+        for (path, expected) in [("/k/cycle", 500), ("/k/overflow", 413)] {
+            let (status, _, executed) = post(&nodes[&1], path, &[], "").await;
+            assert_eq!((status, executed.as_deref()), (expected, Some("maybe")));
+        }
+        assert_eq!(world.get("other").await.value, 2);
     });
 }

@@ -10,6 +10,7 @@ mod http;
 mod postgres;
 mod postgres_server;
 mod processes;
+mod receipts;
 mod released;
 mod rules;
 #[path = "../../../cli/tests/processes/skip.rs"]

@@ -31,13 +31,17 @@ fn while_the_store_is_down_requests_fail_retryably_and_shards_stay() {
                 .unwrap()
                 .unwrap_err();
             assert!(
-                error.is_retryable() && error.to_string().contains("simulated store is down"),
+                error.is_retryable() && !error.to_string().contains("simulated store is down"),
                 "{error}"
             );
             sleep(1_000).await;
         }
         assert_eq!(cluster.shard_map().index(), map);
-        assert!(cluster.status().entities.unwrap().store_error.is_some());
+        let cause = cluster.status().entities.unwrap().store_error.unwrap();
+        assert!(
+            cause.contains("simulated store is down"),
+            "only operators see the cause"
+        );
         tap.store.set_faults(StoreFaults::default());
         sleep(500).await;
         assert_eq!(

@@ -57,6 +57,8 @@ pub(crate) struct Tap {
     pub(crate) store: SimulatedStore,
     /// How many keys all scans for timers have returned.
     pub(crate) scanned: Arc<AtomicUsize>,
+    /// The size of all values that were sent to the store.
+    pub(crate) written: Arc<AtomicUsize>,
     planned: Arc<Mutex<VecDeque<Mishap>>>,
     delayed: Arc<Mutex<Vec<Batch>>>,
 }
@@ -87,6 +89,12 @@ impl Store for Tap {
     }
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
+        let values = batches
+            .iter()
+            .flat_map(|batch| &batch.changes)
+            .flat_map(|change| &change.value);
+        self.written
+            .fetch_add(values.map(Bytes::len).sum(), Relaxed);
         let mishap = self.planned.lock().unwrap().pop_front();
         Box::pin(async move {
             match mishap {
@@ -271,6 +279,15 @@ impl World {
 
     pub(crate) async fn run(&self, key: &str, steps: &[Step]) -> Counter {
         self.try_run(key, steps).await.unwrap().unwrap()
+    }
+
+    /// Unlike a request, this fires no timer.
+    pub(crate) async fn stored(&self, key: &str) -> Counter {
+        let entity = self.client.get("counter", key.to_owned()).await.unwrap();
+        let state = entity.and_then(|entity| entity.state);
+        state
+            .map(|state| serde_json::from_str(state.get()).unwrap())
+            .unwrap_or_default()
     }
 
     pub(crate) async fn get(&self, key: &str) -> Counter {

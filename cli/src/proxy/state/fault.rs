@@ -41,6 +41,11 @@ impl Fault {
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
+    pub(super) fn obsolete_timer() -> Self {
+        let text = "a request has cancelled or moved this timer meanwhile; stop handling it";
+        Self::new(StatusCode::CONFLICT, 10, text)
+    }
+
     pub(super) fn lock_timeout() -> Self {
         let text = "the key was locked for longer than --lock-timeout, and the changes were discarded; commit earlier";
         Self::new(StatusCode::GATEWAY_TIMEOUT, 4, text)

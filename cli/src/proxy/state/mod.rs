@@ -60,6 +60,12 @@ pub(super) struct StateArgs {
     /// Path of the program to which timers of --state are posted
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(super) timer: Option<String>,
+    /// Most timers that are in the program at once; with a fixed pool, use half of its workers
+    #[arg(long, value_name = "N", default_value = "1024", value_parser = clap::value_parser!(u16).range(1..))]
+    timer_concurrency: u16,
+    /// How long an Idempotency-Key is remembered, with --state, in seconds; at least 30 are used
+    #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = seconds)]
+    keep_idempotency_keys: Duration,
     /// Most requests for one key that are in the program at once, with --state; keep it below the number of the program's workers
     /// [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), requires = "state")]
@@ -121,7 +127,10 @@ impl State {
             };
             return Ok((Self { upstream, mode }, None));
         };
-        let mut entities = store.open()?;
+        let mut entities = store
+            .open()?
+            .timer_concurrency(arguments.timer_concurrency.into())
+            .keep_idempotency_keys(arguments.keep_idempotency_keys);
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
         }
@@ -141,7 +150,7 @@ impl State {
             lock_timeout: arguments.lock_timeout,
         });
         let timers = program.clone();
-        let on_timer = move |blob, name| Box::pin(timers.clone().fire(blob, name)) as _;
+        let on_timer = move |timer, name| Box::pin(timers.clone().fire(timer, name)) as _;
         let entities = entities.blobs(Arc::new(on_timer)).build();
         let mode = Mode::Durable(Arc::new(Durable {
             store,

@@ -10,7 +10,9 @@ use funk_http::identity::{Buffering, at_once, boxed, either};
 use funk_http::proxy::{TryNextOwner, is_grpc, with_duplicate};
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
-use funk_state::blob::{self, Blob, BlobRef, Gathered, IdempotencyKey, Opened, Upload, Uploads};
+use funk_state::blob::{
+    self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, Upload, Uploads,
+};
 use futures_util::stream::try_unfold;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -46,7 +48,7 @@ pub(super) struct Program {
     pub(super) upstream: Upstream,
     pub(super) urls: Arc<Urls>,
     pub(super) uploads: Uploads,
-    /// `--key-concurrency`. Timers take no slot, because the requests that hold them may be waiting for a timer.
+    /// `--key-concurrency`. Timers take no slot: a key has one at a time, and later requests wait for it.
     pub(super) slots: Option<Arc<Slots>>,
     pub(super) timer_path: Option<String>,
     pub(super) lock_timeout: Duration,
@@ -83,6 +85,13 @@ impl Program {
                 parts.extensions.insert(upload);
             }
         }
+        let admitted = BlobRef::new(entities, &shard)
+            .admit(idempotency_key.as_ref(), self.timer_path.is_some());
+        let admission = match admitted.await {
+            Ok(Admitted::New(admission)) => admission,
+            Ok(Admitted::Replayed(response)) => return response,
+            Err(error) => return blob::respond(&error, is_grpc),
+        };
         let slot = match &self.slots {
             Some(slots) => match slots.acquire(shard.key()).await {
                 Ok(slot) => Some(slot),
@@ -90,30 +99,27 @@ impl Program {
             },
             None => None,
         };
-        let entity = BlobRef::new(entities, &shard);
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
-            Some(key) => self.forward_once(entity, shard, key, slot, request).await,
-            None => self.forward_plain(entity, shard, request).await,
+            Some(key) => {
+                self.forward_once(admission, shard, key, slot, request)
+                    .await
+            }
+            None => self.forward_plain(admission, shard, request).await,
         };
         response.unwrap_or_else(|fault| fault.response(is_grpc, is_repeatable))
     }
 
-    /// Locks the key in advance, and records the response even if the client has left, so that its retry does not reach the program.
+    /// Records the response even if the client has left, so that its retry does not reach the program.
     async fn forward_once(
         self: Arc<Self>,
-        entity: BlobRef,
+        admission: Admission,
         shard: Shard,
         key: IdempotencyKey,
         slot: Option<Slot>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
-        let blob = match entity.lock(Some(&key)).await? {
-            Opened::Locked(blob) => blob,
-            Opened::Replayed(response) => return Ok(response),
-        };
-        let (mut session, timeout) = (self.session(entity, shard.clone()), self.lock_timeout);
-        session.begin(blob);
+        let (session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
         let work = async move {
             let _slot = slot;
             self.attempt(session, request)
@@ -128,22 +134,21 @@ impl Program {
     /// Sends an idempotent request once more if the connection breaks.
     async fn forward_plain(
         &self,
-        entity: BlobRef,
+        admission: Admission,
         shard: Shard,
         request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
-        let session = || self.session(entity.clone(), shard.clone());
+        let session = |admission| self.session(admission, shard.clone());
         let (head, body) = request.into_parts();
         let (body, duplicate) = with_duplicate(&head, body);
         let duplicate = duplicate.map(|body| Request::from_parts(head.clone(), body));
         let request = Request::from_parts(head, body);
-        let mut attempt = self.attempt(session(), request).await?;
+        let mut attempt = self.attempt(session(admission), request).await?;
         if let Some(request) = duplicate
             && attempt.is_lost()
         {
-            // Releases the lock, and ends the URL.
-            drop(attempt);
-            attempt = self.attempt(session(), request).await?;
+            let admission = attempt.session.into_admission();
+            attempt = self.attempt(session(admission), request).await?;
             // Even if the second attempt was not executed, the first may have been.
             if let Some(executed) = attempt.response.headers_mut().get_mut(EXECUTED) {
                 *executed = HeaderValue::from_static("maybe");
@@ -154,10 +159,14 @@ impl Program {
     }
 
     /// Posts a timer to the program. After an error the timer fires again.
-    pub(super) async fn fire(self: Arc<Self>, blob: Blob, name: String) -> Result<(), String> {
+    pub(super) async fn fire(
+        self: Arc<Self>,
+        admission: Admission,
+        name: String,
+    ) -> Result<(), String> {
         let path = self.timer_path.as_deref();
         let path = path.ok_or("this proxy was started without --timer")?;
-        let entity = blob.reference();
+        let entity = &admission.entity;
         let guard = entity.guard().ok_or("the shard is moving")?;
         let shard = funk_http::proxy::shard(guard, entity.key().clone());
         let request = Request::post(path)
@@ -167,10 +176,9 @@ impl Program {
             .extension(FromProxy)
             .body(boxed(Empty::new()));
         let request = request.map_err(|error| error.to_string())?;
-        let mut session = self.session(entity, shard);
+        let mut session = self.session(admission, shard);
         session.phase = Phase::Timer;
-        session.begin(blob);
-        // The engine keeps the key locked until this function returns.
+        // Requests for the key wait until this function returns, even if the timer has not locked it.
         let environment = Environment::current();
         let attempt = environment.timeout(self.lock_timeout, self.attempt_timer(session, request));
         let attempt = attempt.await.unwrap_or_else(|| Err(Fault::lock_timeout()));
@@ -179,7 +187,7 @@ impl Program {
         if !status.is_success() {
             return Err(format!("POST {path} failed with {status}"));
         }
-        session.commit(None).await.map_err(|fault| fault.text)
+        session.succeed(None).await.map_err(|fault| fault.text)
     }
 
     /// Reads a successful response to its end, because the program may send the head before it does its work.
@@ -199,8 +207,8 @@ impl Program {
         Ok((session, status))
     }
 
-    fn session(&self, entity: BlobRef, shard: Shard) -> Session {
-        Session::new(self.urls.create(), entity, shard, self.lock_timeout)
+    fn session(&self, admission: Admission, shard: Shard) -> Session {
+        Session::new(self.urls.create(), admission, shard, self.lock_timeout)
     }
 
     async fn attempt(
@@ -246,7 +254,7 @@ impl Attempt {
         let is_upgrade = head.status == StatusCode::SWITCHING_PROTOCOLS;
         let (mut body, mut call) = (Buffering::new(body), None);
         // The end of a short body decides the outcome too, and a receipt records it.
-        if session.is_locked() && !is_upgrade && may_be_short(&head.headers) {
+        if (session.is_locked() || key.is_some()) && !is_upgrade && may_be_short(&head.headers) {
             let is_announced = content_length(&head.headers).is_some();
             call = await_short_body(&mut session, &mut body, is_announced).await;
             session.check()?;
@@ -256,12 +264,14 @@ impl Attempt {
         }
         let body: Gathered = body.end().or_else(at_once);
         let response = Response::from_parts(head, body);
+        // A failure that the proxy has made says nothing about what the program did.
+        let key = key.filter(|_| !response.headers().contains_key(EXECUTED));
+        let recorded = key.and_then(|key| key.record(&response));
         if !blob::is_success(&response) {
+            session.fail(recorded).await;
             return Ok(response.map(either));
         }
-        let key = key.filter(|_| session.has_idempotency_key());
-        let recorded = key.and_then(|key| key.record(&response));
-        session.commit(recorded).await?;
+        session.succeed(recorded).await?;
         if response.body().is_ok() && !is_upgrade {
             return Ok(response.map(either));
         }

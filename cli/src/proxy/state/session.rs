@@ -8,7 +8,7 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk_http::Shard;
-use funk_state::blob::{Blob, BlobRef, Opened, Upload};
+use funk_state::blob::{Admission, Blob, Upload};
 use tokio::sync::oneshot;
 
 use super::fault::Fault;
@@ -71,7 +71,7 @@ pub(super) struct Session {
     pub(super) is_upgraded: bool,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
-    entity: BlobRef,
+    admission: Admission,
     /// The request's guard, until it expires. Unlike a new one, it can be used while the shard drains.
     shard: Option<Shard>,
     /// The end of [`DRAIN_GRACE`], once it has begun.
@@ -84,14 +84,19 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(url: Url, entity: BlobRef, shard: Shard, lock_timeout: Duration) -> Self {
+    pub(super) fn new(
+        url: Url,
+        admission: Admission,
+        shard: Shard,
+        lock_timeout: Duration,
+    ) -> Self {
         Self {
             url,
             phase: Phase::Request,
             has_committed: false,
             is_upgraded: false,
             upload: None,
-            entity,
+            admission,
             shard: Some(shard),
             grace_until: None,
             transaction: Transaction::Idle,
@@ -101,18 +106,18 @@ impl Session {
         }
     }
 
-    pub(super) fn begin(&mut self, blob: Blob) {
-        let until = self.environment.now() + self.lock_timeout;
-        self.transaction = Transaction::Open(Box::new(blob), until);
+    /// Releases the lock, and ends the URL.
+    pub(super) fn into_admission(self) -> Admission {
+        self.admission
     }
 
     pub(super) fn is_locked(&self) -> bool {
         matches!(self.transaction, Transaction::Open(..))
     }
 
-    /// Whether the next commit records an idempotency key.
+    /// Whether the response is still to be recorded for an idempotency key.
     pub(super) fn has_idempotency_key(&self) -> bool {
-        matches!(&self.transaction, Transaction::Open(blob, _) if blob.has_idempotency_key())
+        self.admission.has_idempotency_key()
     }
 
     pub(super) fn check(&self) -> Result<(), Fault> {
@@ -146,8 +151,8 @@ impl Session {
         }
         if self.is_locked() {
             tracing::warn!(
-                shard = %self.entity.shard(),
-                key = %self.entity.redacted_key(),
+                shard = %self.admission.entity.shard(),
+                key = %self.admission.entity.redacted_key(),
                 "a closed WebSocket left a transaction open, and its changes are discarded; end each one with POST URL/commit"
             );
         }
@@ -174,8 +179,8 @@ impl Session {
                 }
                 () = or_never(until) => {
                     tracing::warn!(
-                        shard = %self.entity.shard(),
-                        key = %self.entity.redacted_key(),
+                        shard = %self.admission.entity.shard(),
+                        key = %self.admission.entity.redacted_key(),
                         "a key was locked for longer than --lock-timeout; its changes are discarded"
                     );
                     self.transaction = Transaction::Failed(Fault::lock_timeout());
@@ -219,14 +224,19 @@ impl Session {
                 self.transaction = Transaction::Idle;
                 return Ok(Reply::Done);
             }
-            Operation::Commit if matches!(self.transaction, Transaction::Idle) => {
+            Operation::Commit
+                if self.phase != Phase::Timer && matches!(self.transaction, Transaction::Idle) =>
+            {
                 return Ok(Reply::Done);
             }
             _ => self.check()?,
         }
         let renewed = || {
-            let guard = self.entity.guard()?;
-            Some(funk_http::proxy::shard(guard, self.entity.key().clone()))
+            let guard = self.admission.entity.guard()?;
+            Some(funk_http::proxy::shard(
+                guard,
+                self.admission.entity.key().clone(),
+            ))
         };
         let shard = self.shard.clone().filter(|shard| shard.is_valid());
         let shard = shard.or_else(renewed).ok_or_else(Fault::not_owner)?;
@@ -262,13 +272,11 @@ impl Session {
             }
             Operation::Commit => {
                 self.has_committed = true;
-                self.commit(None).await?;
+                if let Some(blob) = self.end()? {
+                    self.admission.commit(blob).await?;
+                }
             }
-            Operation::Rollback => match &mut self.transaction {
-                // The lock keeps a repeat of the request away from the program.
-                Transaction::Open(blob, _) if blob.has_idempotency_key() => blob.reset(),
-                _ => self.transaction = Transaction::Idle,
-            },
+            Operation::Rollback => self.transaction = Transaction::Idle,
             Operation::Fail(fault) => return Err(fault),
         }
         Ok(Reply::Done)
@@ -278,14 +286,18 @@ impl Session {
         if let Some(upload) = &self.upload {
             upload.read_ahead().await;
         }
-        if !self.is_locked()
-            && let Opened::Locked(blob) = self.entity.lock(None).await?
-        {
-            self.begin(blob);
+        if !self.is_locked() {
+            let blob = self
+                .admission
+                .lock()
+                .await?
+                .ok_or_else(Fault::obsolete_timer)?;
+            let until = self.environment.now() + self.lock_timeout;
+            self.transaction = Transaction::Open(Box::new(blob), until);
         }
         match &mut self.transaction {
             Transaction::Open(blob, _) => Ok(blob),
-            _ => unreachable!("nothing is replayed without an idempotency key"),
+            _ => unreachable!("it was just opened"),
         }
     }
 
@@ -303,13 +315,30 @@ impl Session {
         Ok(())
     }
 
-    /// Ends the transaction, and waits until it is durable. `response` is recorded for an idempotency key.
-    pub(super) async fn commit(&mut self, response: Option<Bytes>) -> Result<(), Fault> {
+    fn end(&mut self) -> Result<Option<Blob>, Fault> {
         match std::mem::replace(&mut self.transaction, Transaction::Idle) {
-            Transaction::Idle => Ok(()),
-            Transaction::Open(blob, _) => Ok(blob.commit(response).await?),
+            Transaction::Idle => Ok(None),
+            Transaction::Open(blob, _) => Ok(Some(*blob)),
             Transaction::Failed(fault) => Err(fault),
         }
+    }
+
+    /// The program has responded with success. Commits, and waits until that is durable. `response` is recorded for an idempotency key.
+    pub(super) async fn succeed(&mut self, response: Option<Bytes>) -> Result<(), Fault> {
+        if self.phase == Phase::Timer {
+            // Locking removes the timer.
+            self.check()?;
+            self.lock().await?;
+        }
+        let blob = self.end()?;
+        Ok(self.admission.finish(blob, true, response).await?)
+    }
+
+    /// The program has responded with a failure. Records that if the request has committed a change before (rule E12).
+    pub(super) async fn fail(self, response: Option<Bytes>) {
+        let mut admission = self.into_admission();
+        // If this fails, the receipt of that commit still keeps a retry from running.
+        let _ = admission.finish(None, false, response).await;
     }
 }
 

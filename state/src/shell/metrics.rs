@@ -7,7 +7,7 @@ use std::time::Duration;
 use funk::NodeId;
 use funk::status::EntityCounts;
 
-use super::Engine;
+use super::Shell;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,6 +31,7 @@ struct Recorder {
     loaded_bytes: metrics::Gauge,
     overdue: metrics::Gauge,
     log_bytes: metrics::Gauge,
+    log_reply_bytes: metrics::Gauge,
 }
 
 #[cfg(feature = "metrics")]
@@ -70,6 +71,10 @@ impl Recorder {
             overdue: gauge(
                 "funk_entities_overdue_timers",
                 "Timers that the last scan found more than a second late.",
+            ),
+            log_reply_bytes: gauge(
+                "funk_entities_log_reply_bytes",
+                "Size of the recorded replies in the cluster's log.",
             ),
             log_bytes: gauge(
                 "funk_entities_log_bytes",
@@ -112,11 +117,11 @@ impl Metrics {
     }
 }
 
-impl Engine {
+impl Shell {
     pub(super) async fn report(self: Arc<Self>) {
         let metrics = &self.node().metrics;
         while let Ok(cluster) = self.cluster() {
-            let (loaded, bytes) = self.loaded();
+            let (loaded, bytes) = self.node().tasks.memory.totals();
             let commits = metrics.commits.swap(0, Relaxed).max(1);
             let mut counts = EntityCounts::default();
             (counts.loaded, counts.loaded_bytes) = (loaded as u64, bytes as u64);
@@ -124,16 +129,15 @@ impl Engine {
             counts.commit_records = metrics.records.swap(0, Relaxed).div_ceil(commits);
             counts.overdue_timers = metrics.overdue.load(Relaxed);
             counts.log_bytes = self.log.as_ref().map_or(0, |log| log.bytes() as u64);
-            counts.store_error = self
-                .store_failure()
-                .filter(|(_, is_long)| *is_long)
-                .map(|(reason, _)| reason);
+            counts.store_error = self.outage();
             #[cfg(feature = "metrics")]
             if let Some(recorder) = &metrics.recorder {
                 recorder.loaded.set(counts.loaded as f64);
                 recorder.loaded_bytes.set(counts.loaded_bytes as f64);
                 recorder.overdue.set(counts.overdue_timers as f64);
                 recorder.log_bytes.set(counts.log_bytes as f64);
+                let replies = self.log.as_ref().map_or(0, |log| log.reply_bytes().0);
+                recorder.log_reply_bytes.set(replies as f64);
             }
             cluster.report_entities(counts);
             self.node().environment.sleep(REPORT_INTERVAL).await;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Engine;
-use super::service::{Call, SERVICE, decode_response};
-use super::shard::Slot;
+use super::Shell;
+use super::shards::SharedShard;
+use crate::engine::{Hold, Reset};
 use crate::error::{Error, ErrorKind};
-use crate::lock;
 use crate::record::RecordKey;
+use crate::wire::{Call, SERVICE, decode_response};
 
 /// Most locks are released sooner.
 const FIRST_PROBE_DELAY: Duration = Duration::from_millis(2);
@@ -18,25 +18,37 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_VISITED: usize = 64;
 
 /// Shows, while it exists, that the holder of a lock is calling another entity.
-pub(super) struct Waiting(Arc<Slot>, RecordKey);
+pub(super) struct Calling {
+    shard: Arc<SharedShard>,
+    hold: Hold,
+    /// `None` if this node has no handler for the message.
+    target: Option<RecordKey>,
+}
 
-impl Waiting {
-    pub(super) fn new(slot: Arc<Slot>, target: RecordKey) -> Self {
-        lock(&slot.waits_for).push(target.clone());
-        Self(slot, target)
+impl Calling {
+    pub(super) fn new(
+        shard: Arc<SharedShard>,
+        hold: Hold,
+        target: Option<RecordKey>,
+    ) -> Result<Self, Reset> {
+        shard.step(|shard| shard.begin_call(&hold, target.clone()))?;
+        Ok(Self {
+            shard,
+            hold,
+            target,
+        })
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Calling {
     fn drop(&mut self) {
-        let mut targets = lock(&self.0.waits_for);
-        if let Some(at) = targets.iter().position(|target| *target == self.1) {
-            targets.swap_remove(at);
+        if let Some(target) = &self.target {
+            self.shard.step(|shard| shard.end_call(&self.hold, target));
         }
     }
 }
 
-impl Engine {
+impl Shell {
     /// Completes if `target` is one of the locks in `chain`, or waits for one.
     pub(super) async fn find_cycle(&self, chain: &[RecordKey], target: &RecordKey) -> Error {
         let mut interval = FIRST_PROBE_DELAY;

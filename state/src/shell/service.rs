@@ -1,92 +1,35 @@
-//! The calls that an owner gets for its entities, and their encoding.
+//! The calls that an owner gets for its entities, and the hooks by which it gains and loses shards.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::{Buf, Bytes};
-use funk::moves::{ExportRequest, Exported, GainedShard};
+use bytes::Bytes;
+use funk::moves::{ExportRequest, Exported, GainedShard, Transferred};
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
-use postcard::ser_flavors::Size;
-use serde::{Deserialize, Serialize, Serializer};
 
-use super::Engine;
-use super::transaction::{Identity, Outcome, Request};
-use crate::error::{Error, ErrorKind};
-use crate::lock;
+use super::Shell;
+use super::locking::Outcome;
+use super::transaction::Request;
+use crate::engine::{Access, Write};
+use crate::error::{Context, Error, ErrorKind};
 use crate::record::{Content, Record, RecordKey};
+use crate::wire::{Call, HotRecords, Page, encode};
 
-/// The name of the service.
-pub(crate) const SERVICE: &str = "funk.entities";
 /// So many of the largest records fit in memory easily.
 const KEYS_PER_PAGE: usize = 64;
 /// Half of what a response may have.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// Encoded by position: append only.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Call<'a> {
-    /// A typed message. The response is its encoded reply.
-    Ask {
-        name: &'a str,
-        #[serde(serialize_with = "as_bytes")]
-        message: &'a [u8],
-        identity: Identity,
-        chain: Vec<RecordKey>,
-    },
-    /// Which entities the holder of this one's lock is calling.
-    Probe(RecordKey),
-    /// The [`Content`] of the entity of this kind.
-    Get(String),
-    /// Replaces the content of the entity of this kind.
-    Put(String, Content),
-    /// The [`Page`] of a shard that follows this record key.
-    Page(Bytes),
-}
-
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Page {
-    /// Each entity's content, or why it cannot be read.
-    pub(crate) entities: Vec<(RecordKey, Result<Content, String>)>,
-    /// Where the next page starts.
-    pub(crate) next: Option<Bytes>,
-}
-
-/// A slice is otherwise written byte by byte.
-fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(bytes)
-}
-
-/// Allocates once: `Bytes` needs a second allocation for a vector with spare capacity.
-pub(crate) fn try_encode(value: &impl Serialize) -> postcard::Result<Bytes> {
-    let size = postcard::serialize_with_flavor(value, Size::default())?;
-    postcard::to_extend(value, Vec::with_capacity(size)).map(Bytes::from)
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    try_encode(value).expect("plain data always encodes")
-}
-
-impl Call<'_> {
-    pub(crate) fn encode(&self) -> Bytes {
-        encode(self)
-    }
-}
-
-pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
-    let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
-    let response: Result<&[u8], Error> = match postcard::take_from_bytes(&bytes) {
-        Ok((response, [])) => response,
-        _ => Err(Error::new(ErrorKind::ReplyLost, unreadable)),
-    };
-    let start = bytes.len() - response?.len();
-    bytes.advance(start);
-    Ok(bytes)
-}
-
-pub(crate) struct EntityService(pub(crate) Arc<Engine>);
+pub(crate) struct EntityService(pub(crate) Arc<Shell>);
 
 impl Service for EntityService {
     async fn call(&self, mut request: ServiceRequest) -> Result<Bytes, ServiceError> {
-        Ok(encode(&self.0.serve(&mut request).await))
+        let response = self.0.serve(&mut request).await;
+        // Clients of every release repeat a call after this kind, and only after this one.
+        Ok(encode(&response.map_err(|error| match error.context {
+            Context::Moving => Error::new(ErrorKind::Ambiguous, error.to_string()),
+            _ => error,
+        })))
     }
 
     fn transfers(&self) -> bool {
@@ -112,11 +55,60 @@ impl Service for EntityService {
     }
 
     async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
-        self.0.release(&shards);
+        for shard in shards
+            .iter()
+            .flat_map(|owned| self.0.shards.get(owned.shard))
+        {
+            shard.step(|shard| shard.release());
+        }
     }
 }
 
-impl Engine {
+impl Shell {
+    /// The claim follows in the background, so a store that is down does not make shards move.
+    fn acquire(&self, acquired: &[GainedShard]) {
+        for gained in acquired {
+            let (hot, now) = (self.decode_hot_records(&gained.state), self.now());
+            let shard = self
+                .shards
+                .get_or_insert(gained.owned.shard, &self.node().tasks);
+            shard.step(|shard| shard.acquire(gained.owned.epoch, hot, now));
+        }
+        let owned = self.shards.matching(|shard| shard.epoch().is_some());
+        self.shards.owned.store(owned.len(), Relaxed);
+    }
+
+    /// To be called once the shard has drained. `None` if there is nothing to send.
+    fn export_hot_records(&self, owned: OwnedShard) -> Option<Bytes> {
+        let (shards, is_from_log) = (self.shards.owned.load(Relaxed).max(1), self.log.is_some());
+        let shard = self.shards.get(owned.shard).ok()?;
+        let records = shard.step(|shard| {
+            (shard.epoch() == Some(owned.epoch)).then(|| shard.hot_records(shards))
+        })?;
+        (!records.is_empty()).then(|| {
+            encode(&HotRecords {
+                is_from_log,
+                records,
+            })
+        })
+    }
+
+    fn decode_hot_records(&self, state: &Transferred) -> Vec<(RecordKey, Record)> {
+        let Transferred::Whole(bytes) = state else {
+            return Vec::new();
+        };
+        let hot = postcard::from_bytes::<HotRecords>(bytes).ok();
+        let hot = hot.filter(|hot| hot.is_from_log == self.log.is_some());
+        let decode = |(key, value): (_, Option<Bytes>)| {
+            let record = value.map_or(Ok(Record::default()), |value| Record::decode(&value));
+            Some((key, record.ok()?))
+        };
+        hot.into_iter()
+            .flat_map(|hot| hot.records)
+            .filter_map(decode)
+            .collect()
+    }
+
     async fn serve(self: &Arc<Self>, call: &mut ServiceRequest) -> Result<Bytes, Error> {
         let owned = OwnedShard {
             shard: call.guard.shard(),
@@ -147,20 +139,17 @@ impl Engine {
                     identity,
                     chain,
                     time_left: call.time_left,
+                    timer: None,
                 };
                 let outcome = self
                     .execute(request, || Some(handler.handle.call(message)))
                     .await?;
-                let (Outcome::Handled(Ok(reply) | Err(reply)) | Outcome::Replayed(reply)) = outcome;
+                let (Outcome::New(Ok(reply) | Err(reply)) | Outcome::Replayed(reply)) = outcome;
                 Ok(reply)
             }
             Call::Probe(entity) => {
-                let slot = self.shard(owned)?.existing_slot(&entity);
-                Ok(encode(
-                    &slot
-                        .map(|slot| lock(&slot.waits_for).clone())
-                        .unwrap_or_default(),
-                ))
+                let shard = self.shards.get(owned.shard)?;
+                Ok(encode(&shard.step(|shard| shard.calls_of(&entity))))
             }
             // Boxed, to keep the future of every call small.
             Call::Get(kind) => Box::pin(self.replace(owned, &kind, &call.key, None)).await,
@@ -180,40 +169,44 @@ impl Engine {
         new: Option<Content>,
     ) -> Result<Bytes, Error> {
         let kind = self.kinds.by_name(kind)?;
-        let (key, deadline) = (RecordKey::entity(&kind.name, key)?, self.store_deadline());
-        let shard = self.claimed_shard(owned, deadline).await?;
-        let mut locked = self.lock(&shard, &key, deadline).await?;
-        let (batch, content) = match new {
-            None => (Ok(locked.batch()), encode(&locked.record()?.content)),
-            Some(content) => {
-                content.check_limits()?;
-                (kind.check)(&key, &content)?;
-                if content.bytes() > locked.cached.record.content.bytes() && self.store.is_full() {
-                    return Err(Error::full());
-                }
-                let cached = &mut *locked.cached;
-                (cached.record.content, cached.corrupt, cached.is_own) = (content, None, false);
-                (
-                    self.write(&shard, &[&locked], vec![locked.change()]),
-                    Bytes::new(),
-                )
-            }
-        };
-        drop(locked);
-        match async { shard.wait_for(batch?).await }.await {
-            Ok(()) => Ok(content),
-            Err(closed) if closed.is_in_doubt => Err(self.unavailable().after_doubt()),
-            Err(_) => Err(self.unavailable()),
+        let key = RecordKey::entity(&kind.name, key)?;
+        if let Some(content) = &new {
+            content.check_limits()?;
+            (kind.check)(&key, content)?;
         }
+        // Operators see an entity as it is, so they do not wait for its timers.
+        let held = self.hold(owned, &key, Access::Lock).await?;
+        let response = match new {
+            None => encode(
+                &held
+                    .read()
+                    .map_err(|reset| self.after_reset(reset))??
+                    .content,
+            ),
+            Some(_) => Bytes::new(),
+        };
+        let content = new.map(|content| (&held.hold, content, false));
+        let committed = self.commit(
+            &held,
+            Write {
+                content,
+                receipt: None,
+            },
+        );
+        drop(held);
+        committed.await.map_err(|reset| self.after_reset(reset))??;
+        Ok(response)
     }
 
     /// Reads from the store, which has everything that was acknowledged, and leaves the loaded entities alone.
     async fn page(&self, owned: OwnedShard, after: Bytes) -> Result<Page, Error> {
-        self.claimed_shard(owned, self.store_deadline()).await?;
+        // A copy of the log is complete only after the claim, which any access waits for. No kind has the empty name.
+        self.hold(owned, &RecordKey::entity("", b"")?, Access::Lock)
+            .await?;
         let listed = self
             .request(self.store.list(owned.shard, &after, KEYS_PER_PAGE))
             .await;
-        // Idempotency keys follow all entities.
+        // Receipts and replies follow all entities.
         let keys = listed
             .map_err(|_| self.unavailable())?
             .into_iter()

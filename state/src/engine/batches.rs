@@ -1,0 +1,131 @@
+//! A shard's changes under one claim, in the order in which they are committed (rules E2, E4 and E5).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+
+use crate::limits::MAX_COMMIT_BYTES;
+use crate::store::batch::{Change, Fence};
+
+/// Further changes of a shard are rejected while so many batches wait.
+const MAX_UNSENT_BATCHES: usize = 8;
+
+#[derive(Default)]
+struct Unsent {
+    changes: BTreeMap<Bytes, Change>,
+    bytes: usize,
+}
+
+/// A batch is numbered by the sequence number that the fence has after it.
+#[derive(Default)]
+pub(super) struct Batches {
+    pub(super) claim: Fence,
+    /// The last durable batch. `None` until the claim has succeeded.
+    durable: Option<u64>,
+    /// Invariant: at most one above `durable`.
+    last_sent: u64,
+    /// Only the last takes more changes.
+    unsent: VecDeque<Unsent>,
+}
+
+impl Batches {
+    pub(super) fn new(claim: Fence) -> Self {
+        Self {
+            claim,
+            last_sent: claim.sequence,
+            ..Self::default()
+        }
+    }
+
+    /// The sequence number of a claim that settles every batch sent so far.
+    pub(super) fn next_claim(&self) -> u64 {
+        if mutated(Mutant::ReclaimsWithSameFence) {
+            return self.durable.unwrap_or(0);
+        }
+        self.last_sent + 1
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.durable.is_some()
+    }
+
+    pub(super) fn is_durable(&self, batch: u64) -> bool {
+        batch <= self.durable.unwrap_or(0)
+    }
+
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.unsent.len() >= MAX_UNSENT_BATCHES
+    }
+
+    /// The fence that the batch in flight was sent with.
+    pub(super) fn in_flight(&self) -> Option<Fence> {
+        let durable = self.durable.filter(|durable| *durable < self.last_sent)?;
+        Some(Fence::new(self.claim.epoch, durable))
+    }
+
+    pub(super) fn can_send(&self) -> bool {
+        !self.unsent.is_empty() && self.durable == Some(self.last_sent)
+    }
+
+    /// The store has accepted the claim, or the batch in flight.
+    pub(super) fn acknowledge(&mut self) {
+        self.durable = Some(self.last_sent);
+    }
+
+    /// Adds changes to one batch, and returns its number.
+    pub(super) fn append(&mut self, changes: Vec<Change>) -> u64 {
+        let added: usize = changes.iter().map(Change::bytes).sum();
+        let fits = |batch: &Unsent| {
+            let replaced = changes.iter().filter_map(|new| batch.changes.get(&new.key));
+            batch.bytes + added - replaced.map(Change::bytes).sum::<usize>() <= MAX_COMMIT_BYTES
+        };
+        if !self.unsent.back().is_some_and(fits) {
+            self.unsent.push_back(Unsent::default());
+        }
+        let batch = self.unsent.back_mut().expect("there is one now");
+        batch.bytes += added;
+        for change in changes {
+            let replaced = batch.changes.insert(change.key.clone(), change);
+            batch.bytes -= replaced.map_or(0, |old| old.bytes());
+        }
+        self.last_sent + self.unsent.len() as u64
+    }
+
+    /// Takes the next batch if it fits into `capacity`, which shrinks by its size.
+    pub(super) fn take(&mut self, capacity: &mut usize) -> Option<(Fence, Vec<Change>)> {
+        if !self.can_send() {
+            return None;
+        }
+        let batch = self.unsent.pop_front_if(|batch| batch.bytes <= *capacity)?;
+        *capacity -= batch.bytes;
+        let fence = Fence::new(self.claim.epoch, self.last_sent);
+        self.last_sent += 1;
+        Some((fence, batch.changes.into_values().collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(key: &'static str, bytes: usize) -> Change {
+        Change::new(key.into(), Some(vec![0; bytes].into()), None)
+    }
+
+    #[test]
+    fn changes_of_one_request_share_a_batch_and_batches_leave_one_at_a_time() {
+        let (mut batches, half) = (Batches::default(), MAX_COMMIT_BYTES / 2);
+        batches.acknowledge();
+        assert_eq!(batches.append(vec![change("a", half)]), 1);
+        assert_eq!(batches.append(vec![change("a", half)]), 1);
+        assert_eq!(batches.append(vec![change("b", 1), change("c", half)]), 2);
+        let mut take = |mut capacity| Some(batches.take(&mut capacity)?.1.len());
+        assert_eq!(
+            [half, usize::MAX, usize::MAX].map(&mut take),
+            [None, Some(1), None]
+        );
+        batches.acknowledge();
+        assert!(batches.is_durable(1) && !batches.is_durable(2) && batches.can_send());
+    }
+}

@@ -1,0 +1,223 @@
+//! One record in memory, and the queue of callers that wait for it (rules E1 and E10).
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+use funk::time::Time;
+
+use super::{Access, Denied, Hold, Output, Ticket};
+use crate::error::{Error, ErrorKind};
+use crate::limits::MAX_WAITING;
+use crate::record::{Record, RecordKey, Timer};
+
+/// What a slot takes in memory beside its key and record: itself, its entry in a map that may be half empty, and the headers and
+/// padding of about six allocations.
+const OVERHEAD_BYTES: usize = size_of::<Slot>() + 2 * size_of::<(RecordKey, Box<Slot>)>() + 6 * 32;
+
+/// A shard's outputs, and its source of tickets.
+#[derive(Default)]
+pub(super) struct Outputs {
+    pub(super) queue: VecDeque<Output>,
+    pub(super) generation: u64,
+    last_ticket: u64,
+}
+
+impl Outputs {
+    pub(super) fn push(&mut self, output: Output) {
+        self.queue.push_back(output);
+    }
+
+    pub(super) fn hold(&mut self, key: RecordKey) -> Hold {
+        let ticket = self.ticket();
+        Hold {
+            key,
+            ticket,
+            generation: self.generation,
+        }
+    }
+
+    pub(super) fn ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        Ticket(self.last_ticket)
+    }
+}
+
+pub(super) struct Waiter {
+    pub(super) ticket: Ticket,
+    access: Access,
+    arrived_ms: u64,
+    /// The timers that precede it. The list only shrinks, so a timer that keeps setting itself cannot starve it.
+    pub(super) timers: Vec<String>,
+}
+
+impl Waiter {
+    fn find_timers(&mut self, record: &Record) {
+        if matches!(self.access, Access::AfterTimers | Access::LockAfterTimers)
+            && !mutated(Mutant::RequestOvertakesTimer)
+        {
+            let timers = record.content.timers.iter();
+            let due = timers.filter(|(_, timer)| timer.precedes(self.arrived_ms));
+            self.timers = due.map(|(name, _)| name.clone()).collect();
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Slot {
+    pub(super) record: Record,
+    pub(super) is_loaded: bool,
+    pub(super) is_loading: bool,
+    /// The stored value and the reason, if it could not be decoded.
+    pub(super) corrupt: Option<Box<(Bytes, String)>>,
+    /// Whether this program wrote the state, and it has no fields that the program does not know.
+    pub(super) is_own: bool,
+    /// The batch with the record's last change, or 0.
+    pub(super) batch: u64,
+    pub(super) last_used: Time,
+    /// What the shard's total counts for this slot.
+    pub(super) bytes: usize,
+    /// The entities that the lock's holder is calling (rule E8).
+    pub(super) calls: Vec<RecordKey>,
+    /// In order of arrival. Invariant: none of them could enter.
+    pub(super) waiters: VecDeque<Waiter>,
+    locked_by: Option<Ticket>,
+    fired_by: Option<Ticket>,
+}
+
+impl Slot {
+    pub(super) fn record(&self, key: &RecordKey) -> Result<&Record, Error> {
+        match self.corrupt.as_deref() {
+            None => Ok(&self.record),
+            Some((_, reason)) => Err(Error::new(
+                ErrorKind::Unreadable,
+                format!("{key} cannot be read: {reason}"),
+            )),
+        }
+    }
+
+    pub(super) fn fill(&mut self, record: Result<Record, (Bytes, String)>) {
+        (self.record, self.corrupt) = match record {
+            Ok(record) => (record, None),
+            Err(corrupt) => (Record::default(), Some(Box::new(corrupt))),
+        };
+        (self.is_loaded, self.is_own) = (true, false);
+        for waiter in &mut self.waiters {
+            waiter.find_timers(&self.record);
+        }
+    }
+
+    /// Brings the shard's `total` up to date with this slot's size.
+    pub(super) fn account(&mut self, key: &RecordKey, total: &mut usize) {
+        let bytes = OVERHEAD_BYTES + key.0.len() + self.record.memory_bytes();
+        *total = *total + bytes - std::mem::replace(&mut self.bytes, bytes);
+    }
+
+    pub(super) fn is_held_by(&self, ticket: Ticket) -> bool {
+        [self.locked_by, self.fired_by].contains(&Some(ticket)) || mutated(Mutant::EntityUnlocked)
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.locked_by.or(self.fired_by).is_some() || self.is_loading || !self.waiters.is_empty()
+    }
+
+    /// Each access has its own limit, or requests could keep out the timer that they wait for.
+    pub(super) fn is_queue_full(&self, access: Access) -> bool {
+        let alike = self.waiters.iter().filter(|waiter| waiter.access == access);
+        self.waiters.len() >= MAX_WAITING && alike.count() >= MAX_WAITING
+    }
+
+    /// Lets a caller enter, or queues it and returns `false`.
+    pub(super) fn arrive(
+        &mut self,
+        ticket: Ticket,
+        access: Access,
+        arrived_ms: u64,
+        is_claimed: bool,
+    ) -> bool {
+        let mut waiter = Waiter {
+            ticket,
+            access,
+            arrived_ms,
+            timers: Vec::new(),
+        };
+        waiter.find_timers(&self.record);
+        let can_enter = is_claimed && self.is_loaded && self.admits(&waiter);
+        match can_enter {
+            true => self.enter(&waiter),
+            false => self.waiters.push_back(waiter),
+        }
+        can_enter
+    }
+
+    fn admits(&self, waiter: &Waiter) -> bool {
+        let is_free = match waiter.access {
+            Access::Lock | Access::LockAfterTimers => {
+                self.locked_by.is_none() || mutated(Mutant::EntityUnlocked)
+            }
+            Access::Timers => self.fired_by.is_none(),
+            Access::AfterTimers => true,
+        };
+        is_free && waiter.timers.is_empty()
+    }
+
+    fn enter(&mut self, waiter: &Waiter) {
+        match waiter.access {
+            Access::Lock | Access::LockAfterTimers => self.locked_by = Some(waiter.ticket),
+            Access::Timers => self.fired_by = Some(waiter.ticket),
+            Access::AfterTimers => {}
+        }
+    }
+
+    pub(super) fn leave(&mut self, ticket: Ticket, outputs: &mut Outputs) {
+        if self.locked_by == Some(ticket) {
+            (self.locked_by, self.calls) = (None, Vec::new());
+        } else if self.fired_by == Some(ticket) {
+            self.fired_by = None;
+        } else {
+            self.deny(Denied::Cancelled, outputs, |waiter| waiter.ticket == ticket);
+        }
+    }
+
+    pub(super) fn deny(
+        &mut self,
+        denied: Denied,
+        outputs: &mut Outputs,
+        is_denied: impl Fn(&Waiter) -> bool,
+    ) {
+        for waiter in self.waiters.iter().filter(|waiter| is_denied(waiter)) {
+            outputs.push(Output::Wake(waiter.ticket, Err(denied)));
+        }
+        self.waiters.retain(|waiter| !is_denied(waiter));
+    }
+
+    /// Stops waiting for timers that were removed, moved or postponed, and for those that `is_over`.
+    pub(super) fn prune_timers(&mut self, is_over: impl Fn(&str, &Timer) -> bool) {
+        let timers = &self.record.content.timers;
+        for waiter in &mut self.waiters {
+            waiter.timers.retain(|name| {
+                let timer = timers.get(name);
+                timer
+                    .is_some_and(|timer| timer.precedes(waiter.arrived_ms) && !is_over(name, timer))
+            });
+        }
+    }
+
+    /// Starts a timer that callers wait for, and wakes all who can enter. The shard is claimed, and the record loaded.
+    pub(super) fn advance(&mut self, key: &RecordKey, outputs: &mut Outputs) {
+        if self.fired_by.is_none() && self.waiters.iter().any(|waiter| !waiter.timers.is_empty()) {
+            let hold = outputs.hold(key.clone());
+            self.fired_by = Some(hold.ticket);
+            outputs.push(Output::Fire(hold));
+        }
+        while let Some(at) = self.waiters.iter().position(|waiter| self.admits(waiter)) {
+            let waiter = self.waiters.remove(at).expect("it was just found");
+            self.enter(&waiter);
+            outputs.push(Output::Wake(waiter.ticket, Ok(())));
+        }
+        if self.waiters.is_empty() {
+            // The memory budget does not count the queue.
+            self.waiters.shrink_to_fit();
+        }
+    }
+}

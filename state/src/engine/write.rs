@@ -1,0 +1,203 @@
+//! What a request stores: its entity's new content, its receipt and its reply (rules E6 and E12).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+
+use super::{Hold, Now, Reset, Shard};
+use crate::error::{Error, ErrorKind};
+use crate::later;
+use crate::limits::MAX_REPLY_BYTES;
+use crate::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
+use crate::store::batch::Change;
+
+/// How many bytes of replies an entity's own record takes, since each of its changes writes them again.
+const INLINE_REPLIES_BYTES: usize = 2 << 10;
+/// How long a reply is kept while the budget is tight. Most retries come sooner.
+const TIGHT_RETENTION: Duration = Duration::from_secs(30);
+
+/// How much of the store's budget for recorded replies is used.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum ReplyBudget {
+    #[default]
+    Ample,
+    /// New replies are kept briefly, so that old ones cannot take all of it.
+    Tight,
+    Spent,
+}
+
+impl ReplyBudget {
+    pub(crate) fn of(used: usize, budget: usize) -> Self {
+        match used {
+            _ if used >= budget => Self::Spent,
+            _ if used >= budget / 2 => Self::Tight,
+            _ => Self::Ample,
+        }
+    }
+
+    pub(super) fn admits(self, reply: &[u8]) -> bool {
+        reply.len()
+            <= if self == Self::Spent {
+                TINY_REPLY_BYTES
+            } else {
+                MAX_REPLY_BYTES
+            }
+    }
+}
+
+/// What the store and the node can still take.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Capacity {
+    pub(crate) is_store_full: bool,
+    pub(crate) is_memory_exhausted: bool,
+    pub(crate) replies: ReplyBudget,
+}
+
+pub(crate) struct NewReceipt<'a> {
+    /// The lock of the idempotency key's record, or of the entity for a call.
+    pub(crate) hold: &'a Hold,
+    pub(crate) subject: Subject,
+    pub(crate) retention: Duration,
+    /// Whether the request has ended, and reported success.
+    pub(crate) is_success: bool,
+    pub(crate) reply: Option<Bytes>,
+}
+
+/// The effects of one transaction. All are committed or none.
+#[derive(Default)]
+pub(crate) struct Write<'a> {
+    /// The entity's lock, its content, and whether the state has only fields that this program knows.
+    pub(crate) content: Option<(&'a Hold, Content, bool)>,
+    pub(crate) receipt: Option<NewReceipt<'a>>,
+}
+
+pub(super) fn change(key: &RecordKey, record: &Record) -> Change {
+    Change::new(key.0.clone(), record.encode(), record.due_ms())
+}
+
+impl Shard {
+    /// The reply in this record, if the request has taken effect before.
+    pub(crate) fn recorded_reply(
+        &mut self,
+        hold: &Hold,
+        subject: &Subject,
+        now_ms: u64,
+    ) -> Result<Result<Option<Bytes>, Error>, Reset> {
+        let record = self.held(hold)?.record(&hold.key);
+        if mutated(Mutant::ReceiptsIgnored) {
+            return Ok(Ok(None));
+        }
+        Ok(record.and_then(|record| record.reply_for(subject, now_ms)))
+    }
+
+    /// Queues a transaction for a commit. Returns whether there was anything to store. After an error nothing has changed.
+    pub(crate) fn write(
+        &mut self,
+        mut write: Write<'_>,
+        capacity: Capacity,
+        now: Now,
+    ) -> Result<Result<bool, Error>, Reset> {
+        let mut growth = std::cmp::Ordering::Equal;
+        if let Some((hold, new, _)) = &write.content {
+            let slot = self.held(hold)?;
+            growth = new.bytes().cmp(&slot.record.content.bytes());
+            if *new == slot.record.content && slot.corrupt.is_none() {
+                write.content = None;
+            }
+        }
+        let (mut is_needed, mut grows) = (write.content.is_some(), growth.is_gt());
+        if let Some(
+            receipt @ NewReceipt {
+                subject: Subject::Request(_),
+                ..
+            },
+        ) = &write.receipt
+        {
+            let held = self.held(receipt.hold);
+            let has_committed = held.is_ok_and(|slot| slot.record.has_receipts(now.wall_ms));
+            // Without a receipt, a late duplicate of a success that changed nothing could change something.
+            is_needed |= has_committed || receipt.is_success || mutated(Mutant::FailureGetsReceipt);
+            grows |= growth.is_eq() && !has_committed;
+        }
+        if !is_needed {
+            return Ok(Ok(false));
+        }
+        if let Some(receipt) = &write.receipt {
+            self.check(receipt.hold)?;
+        }
+        Ok(self.apply(write, grows, capacity, now).map(|()| true))
+    }
+
+    fn apply(
+        &mut self,
+        write: Write<'_>,
+        grows: bool,
+        capacity: Capacity,
+        now: Now,
+    ) -> Result<(), Error> {
+        if let Some((_, content, _)) = &write.content {
+            content.check_limits()?;
+        }
+        if grows && capacity.is_store_full {
+            return Err(Error::full());
+        }
+        if self.batches.is_backlogged() || capacity.is_memory_exhausted {
+            let message = "the store cannot keep up with the changes; retry later";
+            return Err(Error::new(ErrorKind::Overloaded, message));
+        }
+        let mut changes = Vec::with_capacity(2);
+        if let Some(receipt) = write.receipt {
+            changes.extend(self.add_receipt(receipt, capacity.replies, now)?);
+        }
+        if let Some((hold, content, is_own)) = write.content {
+            let slot = self.held(hold).expect("the hold was checked");
+            (slot.record.content, slot.is_own, slot.corrupt) = (content, is_own, None);
+            slot.record.drop_expired_receipts(now.wall_ms);
+            changes.push(change(&hold.key, &slot.record));
+        }
+        self.append(changes);
+        Ok(())
+    }
+
+    /// Returns the change of a record other than the entity's, if it takes one.
+    fn add_receipt(
+        &mut self,
+        new: NewReceipt<'_>,
+        budget: ReplyBudget,
+        now: Now,
+    ) -> Result<Option<Change>, Error> {
+        let mut receipt = Receipt {
+            subject: new.subject,
+            expires_ms: later(now.wall_ms, new.retention),
+            reply: new.reply.filter(|reply| budget.admits(reply)),
+        };
+        if receipt.reply.is_none() && mutated(Mutant::BudgetDropsReceipt) {
+            return Ok(None);
+        }
+        let bytes = receipt.reply.as_ref().map_or(0, Bytes::len);
+        let record = &mut self.held(new.hold).expect("the hold was checked").record;
+        let Subject::Call(call) = new.subject else {
+            record.add_receipt(receipt, now.wall_ms)?;
+            let mut change = change(&new.hold.key, record);
+            if budget == ReplyBudget::Tight && bytes > TINY_REPLY_BYTES {
+                change.due_ms = change.due_ms.min(Some(later(now.wall_ms, TIGHT_RETENTION)));
+            }
+            return Ok(Some(change));
+        };
+        if bytes <= TINY_REPLY_BYTES || bytes + record.reply_bytes() <= INLINE_REPLIES_BYTES {
+            return record.add_receipt(receipt, now.wall_ms).map(|()| None);
+        }
+        let apart = Record {
+            content: Content::default(),
+            receipts: vec![receipt.clone()],
+        };
+        receipt.reply = None;
+        record.add_receipt(receipt, now.wall_ms)?;
+        // It replaces the whole record, so it needs neither a load nor a lock.
+        let key = new.hold.key.with_reply_to(call);
+        let change = change(&key, &apart);
+        self.slots.entry(key).or_default().fill(Ok(apart));
+        Ok(Some(change))
+    }
+}

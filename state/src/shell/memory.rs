@@ -1,0 +1,85 @@
+//! Adds up the memory of all shards, and has them evict by idle timeout and budget.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::coop::consume_budget;
+
+use super::Shell;
+use crate::engine::cache::{self, OVERDRAFT_BYTES};
+
+/// Bounds the cost of sweeps while the records that are in use exceed the budget by themselves.
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Memory {
+    budget: usize,
+    records: AtomicUsize,
+    bytes: AtomicUsize,
+    exceeded: Notify,
+}
+
+impl Memory {
+    pub(super) fn new(budget: usize) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
+    /// The number of records in memory, and their size in bytes.
+    pub(super) fn totals(&self) -> (usize, usize) {
+        (self.records.load(Relaxed), self.bytes.load(Relaxed))
+    }
+
+    /// Takes a shard's totals before and after a step.
+    pub(super) fn change(&self, old: (usize, usize), new: (usize, usize)) {
+        if old == new {
+            return;
+        }
+        self.records.fetch_add(new.0.wrapping_sub(old.0), Relaxed);
+        self.bytes.fetch_add(new.1.wrapping_sub(old.1), Relaxed);
+        if self.is_exceeded() {
+            self.exceeded.notify_one();
+        }
+    }
+
+    fn is_exceeded(&self) -> bool {
+        self.bytes.load(Relaxed) > self.budget
+    }
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.bytes.load(Relaxed) > self.budget.saturating_add(OVERDRAFT_BYTES)
+    }
+}
+
+impl Shell {
+    pub(super) async fn evict(self: Arc<Self>) {
+        let (environment, memory) = (&self.node().environment, &self.node().tasks.memory);
+        let idle_timeout = self.settings.idle_timeout;
+        loop {
+            environment.sleep(MIN_SWEEP_INTERVAL).await;
+            if !memory.is_exceeded() {
+                environment
+                    .timeout(idle_timeout / 4, memory.exceeded.notified())
+                    .await;
+            }
+            let shards = self.shards.matching(|shard| shard.memory().0 > 0);
+            let mut cutoff = environment.now() - idle_timeout;
+            if memory.is_exceeded() {
+                let mut records = Vec::new();
+                for shard in &shards {
+                    shard.step(|shard| records.extend(shard.evictable()));
+                    consume_budget().await;
+                }
+                cutoff = cutoff.max(cache::cutoff(records, memory.totals().1, memory.budget));
+            }
+            for shard in shards {
+                shard.step(|shard| shard.evict(cutoff));
+                consume_budget().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Drives the [engine](crate::engine) of one node: runs handlers, talks to the store, and reads the clocks.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`shards`] | each shard behind a mutex of its own; carries out its outputs |
+//! | [`locking`] | the engine's waits as futures |
+//! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
+//! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
+//! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
+//! | [`cycles`] | the search of rule E8, from owner to owner |
+//! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
+//! | [`registry`] | the program's handlers, without their types |
+
+mod cycles;
+pub(crate) mod locking;
+mod memory;
+mod metrics;
+mod pipeline;
+pub(crate) mod registry;
+pub(crate) mod service;
+mod shards;
+mod timers;
+pub(crate) mod transaction;
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use funk::extension::Watched;
+use funk::runtime::Environment;
+use funk::transport::BoxFuture;
+use funk::{Cluster, NodeId};
+use tokio::sync::mpsc::unbounded_channel;
+
+use crate::call_ids::CallIds;
+use crate::engine::health::Health;
+use crate::engine::{Capacity, Now, ReplyBudget};
+use crate::error::{Error, ErrorKind};
+use crate::store::Store;
+use crate::store::log::LogStore;
+use memory::Memory;
+use metrics::Metrics;
+use registry::Registry;
+use shards::{Shards, Tasks};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) idle_timeout: Duration,
+    pub(crate) memory_budget: usize,
+    pub(crate) keep_idempotency_keys: Duration,
+    pub(crate) timer_concurrency: usize,
+}
+
+/// What exists once the node has started.
+pub(crate) struct Node {
+    name: NodeId,
+    /// Weak, because the node holds the shell.
+    watched: Watched,
+    environment: Environment,
+    pub(crate) call_ids: Arc<CallIds>,
+    metrics: Metrics,
+    tasks: Arc<Tasks>,
+}
+
+/// Aligned, so that its reference count, which every request changes, has a cache line of its own.
+#[repr(align(128))]
+pub(crate) struct Shell {
+    store: Arc<dyn Store>,
+    /// The same store, if it is the log.
+    pub(crate) log: Option<LogStore>,
+    pub(crate) kinds: Registry,
+    pub(crate) settings: Settings,
+    node: OnceLock<Node>,
+    shards: Shards,
+    /// Requests read it only when they have to wait for the store, and when they fail.
+    health: Mutex<Health>,
+}
+
+impl Shell {
+    pub(crate) fn new(
+        store: Arc<dyn Store>,
+        log: Option<LogStore>,
+        kinds: Registry,
+        settings: Settings,
+    ) -> Self {
+        Self {
+            store,
+            log,
+            kinds,
+            settings,
+            node: OnceLock::new(),
+            shards: Shards::default(),
+            health: Mutex::default(),
+        }
+    }
+
+    /// Only for those who have found a shard: the node has started by then.
+    pub(crate) fn node(&self) -> &Node {
+        self.node.get().expect("a shard has been acquired")
+    }
+
+    pub(crate) fn cluster(&self) -> Result<Cluster, Error> {
+        let cluster = self.node.get().and_then(|node| node.watched.upgrade());
+        cluster.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node has stopped"))
+    }
+
+    /// Milliseconds since 1970.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.node().environment.wall_nanos() / 1_000_000
+    }
+
+    fn now(&self) -> Now {
+        Now {
+            lease: self.node().environment.now(),
+            wall_ms: self.now_ms(),
+        }
+    }
+
+    fn capacity(&self) -> Capacity {
+        let is_store_full = self.store.is_full();
+        Capacity {
+            is_store_full,
+            is_memory_exhausted: self.node().tasks.memory.is_exhausted(),
+            replies: match self.log.as_ref().map(LogStore::reply_bytes) {
+                Some((used, budget)) => ReplyBudget::of(used, budget),
+                None if is_store_full => ReplyBudget::Spent,
+                None => ReplyBudget::Ample,
+            },
+        }
+    }
+
+    /// Starts the tasks, unless they run already.
+    fn attach(self: &Arc<Self>, cluster: &Cluster) {
+        let (claims, commits) = (unbounded_channel(), unbounded_channel());
+        let (loads, timers) = (unbounded_channel(), unbounded_channel());
+        let name = cluster.node_id();
+        let node = Node {
+            name: name.clone(),
+            watched: cluster.watch(),
+            environment: cluster.environment().clone(),
+            call_ids: CallIds::new(cluster.environment()),
+            metrics: Metrics::new(name),
+            tasks: Arc::new(Tasks {
+                node: name.clone(),
+                claims: claims.0,
+                commits: commits.0,
+                loads: loads.0,
+                timers: timers.0,
+                memory: Memory::new(self.settings.memory_budget),
+            }),
+        };
+        if self.node.set(node).is_err() {
+            let is_same = self
+                .cluster()
+                .is_ok_and(|own| own.instance() == cluster.instance());
+            return assert!(
+                is_same,
+                "an `Entities` belongs to one node: build another for each start"
+            );
+        }
+        if let Some(log) = &self.log {
+            log.attach(cluster);
+        }
+        let tasks: [BoxFuture<'static, ()>; _] = [
+            Box::pin(self.clone().claim_shards(claims.1)),
+            Box::pin(self.clone().commit_batches(commits.1)),
+            Box::pin(self.clone().load_records(loads.1)),
+            Box::pin(self.clone().fire_timers(timers.1)),
+            Box::pin(self.clone().evict()),
+            Box::pin(self.clone().report()),
+        ];
+        for task in tasks {
+            let ended = cluster.ended();
+            cluster.spawn_supervised("a task of the entities", async move {
+                tokio::select! {
+                    biased;
+                    () = task => {}
+                    () = ended => {}
+                }
+            });
+        }
+    }
+}

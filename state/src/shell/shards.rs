@@ -1,0 +1,158 @@
+//! Each [`Shard`] behind a mutex of its own. Requests for different shards share no lock.
+
+use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use funk::limits::MAX_SHARDS;
+use funk::{NodeId, ShardId};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
+
+use super::memory::Memory;
+use super::timers::Event;
+use crate::engine::{Denied, Load, Output, Shard, Ticket};
+use crate::error::Error;
+use crate::lock;
+
+const SHARDS_PER_PAGE: usize = 1 << 10;
+
+type Page = Box<[OnceLock<Arc<SharedShard>>]>;
+pub(super) type Woken = oneshot::Receiver<Result<(), Denied>>;
+
+/// Where the outputs of all shards go. Each queue holds at most one item for each claim, batch or record in memory.
+pub(super) struct Tasks {
+    pub(super) node: NodeId,
+    pub(super) claims: UnboundedSender<Arc<SharedShard>>,
+    pub(super) commits: UnboundedSender<Arc<SharedShard>>,
+    pub(super) loads: UnboundedSender<(Arc<SharedShard>, Load)>,
+    pub(super) timers: UnboundedSender<Event>,
+    pub(super) memory: Memory,
+}
+
+/// The shards that the node has ever owned, in a table that is read without a lock.
+pub(super) struct Shards {
+    pages: Box<[OnceLock<Page>]>,
+    /// How many the node owned when it last acquired some.
+    pub(super) owned: AtomicUsize,
+}
+
+fn empty<T>(length: usize) -> Box<[OnceLock<T>]> {
+    (0..length).map(|_| OnceLock::new()).collect()
+}
+
+impl Default for Shards {
+    fn default() -> Self {
+        Self {
+            pages: empty(MAX_SHARDS as usize / SHARDS_PER_PAGE),
+            owned: AtomicUsize::new(0),
+        }
+    }
+}
+
+impl Shards {
+    fn entry(&self, id: ShardId) -> &OnceLock<Arc<SharedShard>> {
+        let index = id.0 as usize;
+        &self.pages[index / SHARDS_PER_PAGE].get_or_init(|| empty(SHARDS_PER_PAGE))
+            [index % SHARDS_PER_PAGE]
+    }
+
+    pub(super) fn get(&self, id: ShardId) -> Result<&Arc<SharedShard>, Error> {
+        let message =
+            "this node has no entities for the shard; pass its builder through `Entities::install`";
+        self.entry(id).get().ok_or_else(|| Error::invalid(message))
+    }
+
+    pub(super) fn get_or_insert(&self, id: ShardId, tasks: &Arc<Tasks>) -> &Arc<SharedShard> {
+        self.entry(id).get_or_init(|| {
+            let state = Mutex::new(State {
+                shard: Shard::new(id),
+                waiting: BTreeMap::new(),
+            });
+            Arc::new(SharedShard {
+                id,
+                state,
+                tasks: tasks.clone(),
+            })
+        })
+    }
+
+    /// In order of their ids.
+    pub(super) fn matching(&self, matches: fn(&Shard) -> bool) -> Vec<&Arc<SharedShard>> {
+        let entries = self.pages.iter().filter_map(OnceLock::get).flatten();
+        let shards = entries.filter_map(OnceLock::get);
+        shards
+            .filter(|shard| matches(&lock(&shard.state)))
+            .collect()
+    }
+}
+
+pub(super) struct SharedShard {
+    pub(super) id: ShardId,
+    state: Mutex<State>,
+    tasks: Arc<Tasks>,
+}
+
+pub(super) struct State {
+    shard: Shard,
+    waiting: BTreeMap<Ticket, oneshot::Sender<Result<(), Denied>>>,
+}
+
+impl State {
+    /// To be called in the step that has returned the ticket.
+    pub(super) fn wait(&mut self, ticket: Ticket) -> Woken {
+        let (sender, woken) = oneshot::channel();
+        self.waiting.insert(ticket, sender);
+        woken
+    }
+}
+
+impl Deref for State {
+    type Target = Shard;
+
+    fn deref(&self) -> &Shard {
+        &self.shard
+    }
+}
+
+impl DerefMut for State {
+    fn deref_mut(&mut self) -> &mut Shard {
+        &mut self.shard
+    }
+}
+
+impl SharedShard {
+    /// Passes inputs to the shard, and carries out its outputs.
+    pub(super) fn step<T>(self: &Arc<Self>, inputs: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = lock(&self.state);
+        let before = state.memory();
+        let result = inputs(&mut state);
+        self.tasks.memory.change(before, state.memory());
+        self.drain(&mut state);
+        result
+    }
+
+    /// A send fails only if the caller has left, or the node has stopped.
+    fn drain(self: &Arc<Self>, state: &mut State) {
+        let tasks = &self.tasks;
+        while let Some(output) = state.poll_output() {
+            match output {
+                Output::Claim => _ = tasks.claims.send(self.clone()),
+                Output::Commit => _ = tasks.commits.send(self.clone()),
+                Output::Load(load) => _ = tasks.loads.send((self.clone(), load)),
+                Output::Fire(hold) => _ = tasks.timers.send(Event::Awaited(self.clone(), hold)),
+                Output::Wake(ticket, result) => {
+                    if let Some(caller) = state.waiting.remove(&ticket) {
+                        _ = caller.send(result);
+                    }
+                }
+                Output::LostChanges => tracing::error!(
+                    node = %tasks.node,
+                    shard = %self.id,
+                    "the store has lost acknowledged changes: its fence went back; after a failover, use synchronous replication"
+                ),
+            }
+        }
+    }
+}

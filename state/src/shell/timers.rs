@@ -1,0 +1,250 @@
+//! Drives the node's [`Schedule`], and runs the handlers of timers (rules E7, E10 and E11).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::extension::Worked;
+use funk::{OwnedShard, ShardGuard, ShardId};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::Shell;
+use super::locking::{Held, Outcome};
+use super::shards::SharedShard;
+use super::transaction::Request;
+use crate::engine::schedule::{Ended, Id, Input, Output, Step};
+use crate::engine::{Access, Due, Hold, MIN_BACKOFF, Schedule, Shard};
+use crate::record::RecordKey;
+use crate::wire::Identity;
+
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a timer may delay a hand-over, which waits for all of the node's shards together. It then fires on the next owner.
+const DRAIN_GRACE: Duration = Duration::from_millis(250);
+
+pub(super) enum Event {
+    Schedule(Input),
+    /// Requests wait for a timer, so it needs no place in the schedule.
+    Awaited(Arc<SharedShard>, Hold),
+}
+
+/// What to do for a record under its shard's guard.
+enum Work<'a> {
+    Scheduled(&'a RecordKey, Step),
+    Awaited(&'a Held),
+}
+
+fn owned(guard: &ShardGuard) -> OwnedShard {
+    OwnedShard {
+        shard: guard.shard(),
+        epoch: guard.epoch(),
+    }
+}
+
+impl Shell {
+    pub(super) fn schedule(&self, input: Input) {
+        _ = self.node().tasks.timers.send(Event::Schedule(input));
+    }
+
+    pub(super) async fn fire_timers(self: Arc<Self>, mut events: UnboundedReceiver<Event>) {
+        let environment = &self.node().environment;
+        let mut schedule = Schedule::new(self.settings.timer_concurrency);
+        let mut scans = FuturesUnordered::new();
+        loop {
+            let now = self.now();
+            while let Some(output) = schedule.poll_output(now) {
+                match output {
+                    Output::Scan { until_ms, limit } => scans.push(self.scan(until_ms, limit)),
+                    Output::Process(id, step) => {
+                        drop(environment.spawn(self.clone().process(id, step)))
+                    }
+                }
+            }
+            self.node().metrics.overdue(schedule.overdue());
+            let event = tokio::select! {
+                biased;
+                Some(found) = scans.next() => Event::Schedule(Input::Scanned(found)),
+                Some(event) = events.recv() => event,
+                () = environment.sleep_until(schedule.poll_timeout(now)) => continue,
+            };
+            match event {
+                Event::Schedule(input) => schedule.handle_input(input, self.now()),
+                Event::Awaited(shard, hold) => {
+                    drop(environment.spawn(self.clone().fire_awaited(Held { shard, hold })))
+                }
+            }
+        }
+    }
+
+    async fn scan(&self, until_ms: u64, limit: usize) -> Option<Vec<(u64, Id)>> {
+        let shards: Vec<_> = self
+            .shards
+            .matching(Shard::is_claimed)
+            .iter()
+            .map(|shard| shard.id)
+            .collect();
+        if shards.is_empty() {
+            return Some(Vec::new());
+        }
+        let found = self
+            .request(self.store.due(&shards, until_ms, limit))
+            .await
+            .ok()?;
+        Some(
+            found
+                .into_iter()
+                .map(|(due_ms, shard, key)| (due_ms, (shard, RecordKey(key))))
+                .collect(),
+        )
+    }
+
+    async fn process(self: Arc<Self>, id: Id, step: Step) {
+        let ended = self.guarded(id.0, Work::Scheduled(&id.1, step)).await;
+        if ended.is_none() {
+            // Or scans would return to it at once.
+            self.node().environment.sleep(MIN_BACKOFF).await;
+        }
+        self.schedule(Input::Ended(id, ended.unwrap_or(Ended::Failed)));
+    }
+
+    async fn fire_awaited(self: Arc<Self>, held: Held) {
+        if self
+            .guarded(held.shard.id, Work::Awaited(&held))
+            .await
+            .is_none()
+        {
+            held.step(|shard, hold| shard.cannot_fire(hold));
+        }
+    }
+
+    /// `None`, here and below: the store or the shard was not available.
+    async fn guarded(self: &Arc<Self>, shard: ShardId, work: Work<'_>) -> Option<Ended> {
+        let cluster = self.cluster().ok()?;
+        let begin = |guard: ShardGuard| async move {
+            let grace = guard
+                .draining()
+                .then(|()| self.node().environment.sleep(DRAIN_GRACE));
+            tokio::select! {
+                biased;
+                ended = self.work(&guard, work) => ended,
+                () = grace => None,
+            }
+        };
+        match cluster
+            .work(cluster.guard(shard)?, 2 * HANDLER_TIMEOUT, begin)
+            .await
+        {
+            Worked::Done(ended) => ended,
+            _ => None,
+        }
+    }
+
+    async fn work(self: &Arc<Self>, guard: &ShardGuard, work: Work<'_>) -> Option<Ended> {
+        let taken;
+        let (held, step) = match work {
+            Work::Awaited(held) => (held, Step::Fire),
+            Work::Scheduled(key, step) => {
+                taken = self.hold(owned(guard), key, Access::Timers).await.ok()?;
+                (&taken, step)
+            }
+        };
+        let (node, now) = (self.node(), self.now());
+        match (
+            held.step(|shard, hold| shard.due_timer(hold, now)).ok()?,
+            step,
+        ) {
+            (Some(Due { is_retry, .. }), Step::Inspect) => return Some(Ended::Ready { is_retry }),
+            (Some(due), Step::Fire) => return Box::pin(self.fire(guard, held, due)).await,
+            (Some(_), Step::Defer) => {
+                let random = node.environment.next_seed();
+                held.step(|shard, hold| shard.defer(hold, random, now))
+                    .ok()?;
+            }
+            (None, _) => {
+                let budget = self.capacity().replies;
+                if let Some(reason) = held
+                    .step(|shard, hold| shard.sweep(hold, budget, now))
+                    .ok()?
+                {
+                    tracing::warn!(
+                        node = %node.name,
+                        shard = %guard.shard(),
+                        record = %held.hold.key,
+                        reason,
+                        "the timers of an entity cannot be read"
+                    );
+                }
+            }
+        }
+        held.sync().await.ok().map(|()| Ended::Done)
+    }
+
+    async fn fire(self: &Arc<Self>, guard: &ShardGuard, held: &Held, due: Due) -> Option<Ended> {
+        // The request that has set the timer may still fail.
+        held.sync().await.ok()?;
+        let (node, key, begun) = (self.node(), &held.hold.key, self.now().lease);
+        let Err(reason) = self.run_handler(owned(guard), key, &due).await else {
+            held.step(|shard, hold| shard.fired(hold, &due.name));
+            return Some(Ended::Done);
+        };
+        let duration = self.now().lease.since(begun);
+        // A move or a failed commit is no failure of the timer, which must still precede requests.
+        if guard.draining().now_or_never().is_some() {
+            return None;
+        }
+        let lock = self.hold(owned(guard), key, Access::Lock).await.ok()?;
+        let (random, now) = (node.environment.next_seed(), self.now());
+        let failures = lock.step(|shard, lock| {
+            shard.check(&held.hold)?;
+            shard.postpone(lock, &due, duration, random, now)
+        });
+        drop(lock);
+        if let Some(failures) = failures.ok()?.filter(|failures| failures.is_power_of_two()) {
+            tracing::warn!(
+                node = %node.name,
+                shard = %guard.shard(),
+                entity = %key,
+                timer = due.name,
+                failures,
+                reason,
+                "a timer failed and will be retried"
+            );
+        }
+        held.step(|shard, hold| shard.fired(hold, &due.name));
+        held.sync().await.ok().map(|()| Ended::Done)
+    }
+
+    async fn run_handler(
+        self: &Arc<Self>,
+        owned: OwnedShard,
+        key: &RecordKey,
+        due: &Due,
+    ) -> Result<(), String> {
+        let (kind, key) = key.as_entity().ok_or("its record is corrupt")?;
+        let kind = self
+            .kinds
+            .by_name(kind)
+            .map_err(|error| error.to_string())?;
+        let request = Request {
+            owned,
+            key,
+            identity: Identity::None,
+            chain: Vec::new(),
+            time_left: HANDLER_TIMEOUT,
+            timer: Some(due.clone()),
+        };
+        // One attempt: after a reset the timer is found again, under a new hold.
+        let mut handler = Some((kind.fire)(due.clone()));
+        let fired = self.execute(request, move || handler.take());
+        let fired = self
+            .node()
+            .environment
+            .timeout(HANDLER_TIMEOUT, fired)
+            .await;
+        match fired.ok_or("the handler timed out")? {
+            Ok(Outcome::New(Err(reason))) => Err(String::from_utf8_lossy(&reason).into_owned()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

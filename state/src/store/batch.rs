@@ -1,0 +1,74 @@
+//! What is written to a store, and the fence that guards it.
+
+use bytes::Bytes;
+use funk::{Epoch, ShardId};
+use serde::{Deserialize, Serialize};
+
+/// Who may write a shard, and how far it has come. Ordered by epoch, then by sequence number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Fence {
+    /// The owner's fencing token.
+    pub epoch: Epoch,
+    /// Counts the owner's batches and claims.
+    pub sequence: u64,
+}
+
+impl Fence {
+    /// Creates a fence.
+    pub fn new(epoch: Epoch, sequence: u64) -> Self {
+        Self { epoch, sequence }
+    }
+
+    /// The fence after one more batch.
+    pub fn next(self) -> Self {
+        Self::new(self.epoch, self.sequence + 1)
+    }
+}
+
+/// A new value for a key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Change {
+    /// At most 1,400 bytes.
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// From when on [`Store::due`](super::Store::due) returns the key, in milliseconds since 1970 and at most `i64::MAX`. It replaces the earlier time.
+    pub due_ms: Option<u64>,
+}
+
+impl Change {
+    /// Creates a change.
+    pub fn new(key: Bytes, value: Option<Bytes>, due_ms: Option<u64>) -> Self {
+        Self { key, value, due_ms }
+    }
+
+    /// An upper bound of its encoded size.
+    pub(crate) fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + 64
+    }
+}
+
+/// Changes of one shard, each key at most once. All are applied or none.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Batch {
+    /// The shard.
+    pub shard: ShardId,
+    /// What the shard's fence must be.
+    pub fence: Fence,
+    /// The changes.
+    pub changes: Vec<Change>,
+}
+
+impl Batch {
+    /// Creates a batch.
+    pub fn new(shard: ShardId, fence: Fence, changes: Vec<Change>) -> Self {
+        Self {
+            shard,
+            fence,
+            changes,
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! What nodes and clients send each other about entities.
+
+use bytes::{Buf, Bytes};
+use postcard::ser_flavors::Size;
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::error::{Error, ErrorKind};
+use crate::limits::MAX_IDEMPOTENCY_KEY_BYTES;
+use crate::record::{CallId, Content, Fingerprint, RecordKey, Subject};
+
+/// The name of the service.
+pub(crate) const SERVICE: &str = "funk.entities";
+
+/// By what a repeat of a request is recognised.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Identity {
+    /// Running it again does no harm.
+    None,
+    Call(CallId),
+    IdempotencyKey(Bytes, Fingerprint),
+}
+
+impl Identity {
+    pub(crate) fn subject(&self) -> Option<Subject> {
+        match self {
+            Self::None => None,
+            Self::Call(call) => Some(Subject::Call(*call)),
+            Self::IdempotencyKey(_, fingerprint) => Some(Subject::Request(*fingerprint)),
+        }
+    }
+
+    /// The record for its receipt, unless that is the entity's.
+    pub(crate) fn own_record(&self, entity: &RecordKey) -> Result<Option<RecordKey>, Error> {
+        let Self::IdempotencyKey(name, _) = self else {
+            return Ok(None);
+        };
+        Error::check_size(
+            "the idempotency key's length in bytes",
+            name.len(),
+            MAX_IDEMPOTENCY_KEY_BYTES,
+        )?;
+        Ok(Some(entity.with_idempotency_key(name)))
+    }
+}
+
+/// What moves with a shard (rule E9). Encoded by position. What a node cannot decode, it ignores.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HotRecords {
+    /// A node must not serve what comes from another kind of store.
+    pub(crate) is_from_log: bool,
+    /// Each with its stored value, the most recently used first.
+    pub(crate) records: Vec<(RecordKey, Option<Bytes>)>,
+}
+
+/// Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Call<'a> {
+    /// A typed message. The response is its encoded reply.
+    Ask {
+        name: &'a str,
+        #[serde(serialize_with = "as_bytes")]
+        message: &'a [u8],
+        identity: Identity,
+        chain: Vec<RecordKey>,
+    },
+    /// Which entities the holder of this one's lock is calling.
+    Probe(RecordKey),
+    /// The [`Content`] of the entity of this kind.
+    Get(String),
+    /// Replaces the content of the entity of this kind.
+    Put(String, Content),
+    /// The [`Page`] of a shard that follows this record key.
+    Page(Bytes),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Page {
+    /// Each entity's content, or why it cannot be read.
+    pub(crate) entities: Vec<(RecordKey, Result<Content, String>)>,
+    /// Where the next page starts.
+    pub(crate) next: Option<Bytes>,
+}
+
+/// A slice is otherwise written byte by byte.
+fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+/// Allocates once: `Bytes` needs a second allocation for a vector with spare capacity.
+pub(crate) fn try_encode(value: &impl Serialize) -> postcard::Result<Bytes> {
+    let size = postcard::serialize_with_flavor(value, Size::default())?;
+    postcard::to_extend(value, Vec::with_capacity(size)).map(Bytes::from)
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    try_encode(value).expect("plain data always encodes")
+}
+
+impl Call<'_> {
+    pub(crate) fn encode(&self) -> Bytes {
+        encode(self)
+    }
+}
+
+pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
+    let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
+    let response: Result<&[u8], Error> = match postcard::take_from_bytes(&bytes) {
+        Ok((response, [])) => response,
+        _ => Err(Error::new(ErrorKind::ReplyLost, unreadable)),
+    };
+    let start = bytes.len() - response?.len();
+    bytes.advance(start);
+    Ok(bytes)
+}
