@@ -1,8 +1,7 @@
-//! Takes the place of the crate of this name in this workspace: see `[patch.crates-io]` in the root's `Cargo.toml`.
+//! Obsolete: remove `base2histogram` from `[patch.crates-io]` in your manifest.
 //!
-//! Openraft counts in histograms how large its batches are. Nobody here asks for them, and the original fills 26 MB with
-//! tables when the first one is made: more than all else that a node holds. These have the part of its interface that
-//! openraft uses, and forget what they are told.
+//! This crate replaced openraft's histograms, which openraft no longer allocates. It stays so that manifests that name it still
+//! build.
 
 use std::fmt;
 use std::marker::PhantomData;

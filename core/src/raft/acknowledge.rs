@@ -1,13 +1,13 @@
 //! When a follower replies to entries, heartbeats and snapshots (rules R1 and R3).
 //!
 //! A reply promises that the leader's vote, and the log up to the end of the request, are durable. Openraft's reply to a
-//! heartbeat comes later than that, and its reply to a snapshot can come earlier.
+//! heartbeat can come later than that: it queues behind any command that waits for the disk, such as the purge after a snapshot.
 
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 
-use super::rpc::Rejection;
+use super::rpc::{AppendReply, Rejection};
 use super::snapshot::Snapshot;
 use super::types::{LogId, TypeConfig, Vote};
 use super::{INSTALL_SNAPSHOT_TIMEOUT, LocalMember};
@@ -21,7 +21,7 @@ impl LocalMember {
     pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Rejection> {
+    ) -> Result<AppendReply, Rejection> {
         let _alone = match request.entries.is_empty() {
             true => None,
             false => Some(self.entries.lock().await),
@@ -36,13 +36,17 @@ impl LocalMember {
             Some(vote) => tokio::select! {
                 biased;
                 response = response => response,
-                true = self.follows(vote, None) => Ok(AppendEntriesResponse::Success),
+                true = self.follows(vote, None) => return Ok(AppendReply::Success),
             },
         };
-        response.map_err(|_| Rejection::Stopped)
+        Ok(match response.map_err(|_| Rejection::Stopped)? {
+            Ok(_) => AppendReply::Success,
+            Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote),
+        })
     }
 
-    /// Whether this is a heartbeat whose promise already holds, but whose reply openraft would delay behind other writes.
+    /// Whether this is a heartbeat whose promise already holds, but whose reply openraft may delay behind other writes.
     fn would_wait_needlessly(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let is_durable = |prev: LogId| {
             self.stores.is_durable(&prev) || mutated(Mutant::HeartbeatAcknowledgesUnflushed)
@@ -60,7 +64,7 @@ impl LocalMember {
         let _alone = self.entries.lock().await;
         let last = snapshot.meta.last_log_id.ok_or(Rejection::Malformed)?;
         // Late entries of the same leader may have overtaken the snapshot. By log matching nothing is missing then. Openraft
-        // would install it all the same, possibly after it has applied later entries.
+        // would install it all the same, which makes the application restore its whole state.
         let is_overtaken = self.follows(vote.clone(), Some(last)).await;
         if !is_overtaken || mutated(Mutant::OvertakenSnapshotInstalled) {
             let installed = self.raft.install_full_snapshot(vote.clone(), snapshot);

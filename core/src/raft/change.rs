@@ -1,62 +1,78 @@
 //! Raft membership changes: by joint consensus, one at a time (rule M1).
+//!
+//! Openraft's own changes skip the joint configuration whenever old and new quorums intersect, so one of two voters could remove
+//! the other alone. They can also join three sets of voters. [`Step`] therefore computes each configuration itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::MembershipError;
+use openraft::membership::RaftMembershipEdit;
 use openraft::raft::Precondition;
 use openraft::vote::leader_id_std::CommittedLeaderId;
-use openraft::{ChangeMembers, ServerState};
 
 use super::LocalMember;
-use super::types::{MemberAddr, Metrics, StoredMembership};
+use super::types::{MemberAddr, Membership, Metrics};
 use crate::engine::MemberChange;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::RaftId;
 
-type Change = ChangeMembers<RaftId, MemberAddr>;
-
-/// The calls to openraft: the main change, then the removal of any members that it leaves behind.
-#[derive(Debug, PartialEq)]
-struct Plan {
-    change: Change,
-    /// Whether removed voters stay as learners.
-    retain: bool,
-    then_remove: BTreeSet<RaftId>,
+/// One entry of a change. The new configuration shares a set of voters with the present one, so openraft appends it as it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    /// To this configuration if its voters are one of the present sets, otherwise to the joint one.
+    Towards(MemberChange),
+    /// To the newer set of voters. Former voters stay as learners, and the engine removes them if it still wants to. Those whose
+    /// node has rejoined with another store are removed here, because the engine would not.
+    LeaveJoint,
 }
 
-/// Plans the steps from the `present` configuration to the `wanted` one.
-fn plan(present: &StoredMembership, wanted: &MemberChange) -> Plan {
-    let members: BTreeMap<RaftId, MemberAddr> = wanted
-        .members
-        .iter()
-        .map(|(id, addr)| (id.clone(), MemberAddr(*addr)))
-        .collect();
-    let voters: BTreeSet<RaftId> = present.voter_ids().collect();
-    let gone = present
-        .nodes()
-        .map(|(id, _)| id)
-        .filter(|id| !members.contains_key(*id));
-    let (gone_voters, gone_learners): (BTreeSet<RaftId>, BTreeSet<RaftId>) =
-        gone.cloned().partition(|id| voters.contains(id));
-    // Old voters must stay members while the configuration is joint, so they cannot be removed by name. In its second step
-    // openraft drops either all former voters or none.
-    let demoted = voters
-        .iter()
-        .any(|id| !wanted.voters.contains(id) && members.contains_key(id));
-    Plan {
-        change: ChangeMembers::Batch(vec![
-            ChangeMembers::SetNodes(members),
-            ChangeMembers::RemoveNodes(gone_learners),
-            ChangeMembers::ReplaceAllVoters(wanted.voters.clone()),
-        ]),
-        retain: demoted,
-        then_remove: if demoted {
-            gone_voters
-        } else {
-            BTreeSet::new()
-        },
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl RaftMembershipEdit<Membership> for Step {
+    type Error = Infallible;
+
+    fn apply(
+        self,
+        present: &Membership,
+        _retain: bool,
+    ) -> Result<Membership, MembershipError<RaftId, Infallible>> {
+        let sets = present.get_joint_config();
+        let last = sets.last().cloned().unwrap_or_default();
+        let mut members: BTreeMap<_, _> = present
+            .nodes()
+            .map(|(id, addr)| (id.clone(), *addr))
+            .collect();
+        let voters = match self {
+            Self::Towards(wanted) => {
+                let is_direct = sets.contains(&wanted.voters) || mutated(Mutant::JointStepSkipped);
+                let voters = match is_direct {
+                    true => vec![wanted.voters],
+                    false => vec![last, wanted.voters],
+                };
+                // Old voters stay members while the configuration is joint.
+                members.retain(|id, _| voters[0].contains(id));
+                let wanted = wanted.members.into_iter();
+                members.extend(wanted.map(|(id, addr)| (id, MemberAddr(addr))));
+                voters
+            }
+            Self::LeaveJoint => {
+                members.retain(|id, _| {
+                    last.contains(id) || last.iter().all(|voter| voter.node != id.node)
+                });
+                vec![last]
+            }
+        };
+        Ok(Membership::new(voters, members)?)
     }
 }
 
@@ -66,13 +82,7 @@ impl LocalMember {
         if self.changing.swap(true, Ordering::SeqCst) {
             return false;
         }
-        let present = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.clone()
-        };
-        let plan = plan(&present, &wanted);
-        let done = self.execute(plan).await;
+        let done = self.execute(Step::Towards(wanted)).await;
         self.changing.store(false, Ordering::SeqCst);
         done
     }
@@ -88,9 +98,7 @@ impl LocalMember {
                     let committed = seen.local_committed.map(|id| id.leader_id.term);
                     if seen.state != ServerState::Leader {
                         return None;
-                    } else if committed == Some(seen.current_term)
-                        || mutated(Mutant::VotersChangedBeforeFirstCommit)
-                    {
+                    } else if committed == Some(seen.current_term) {
                         return Some(seen.current_term);
                     }
                 }
@@ -101,65 +109,51 @@ impl LocalMember {
         self.environment.timeout(timeout, established).await?
     }
 
-    async fn execute(&self, plan: Plan) -> bool {
-        // Rule R4. An earlier leader may hold an uncommitted configuration whose quorums do not intersect the new one's. An entry
-        // of this term, committed under the present configuration, keeps it from being elected.
+    /// Takes the step, and again if that led to a joint configuration. Returns whether all was committed.
+    async fn execute(&self, step: Step) -> bool {
+        // Openraft rejects an earlier change (rule R4), and logs that as an error.
         let Some(term) = self.established_term().await else {
             tracing::info!(
                 "the raft configuration was not changed: this node is not an established leader"
             );
             return false;
         };
-        let change_in_term = |change: Change, retain| {
-            let committed_leader_id = CommittedLeaderId::new(term);
+        loop {
             let in_term = Precondition::CommittedLeaderId {
-                committed_leader_id,
+                committed_leader_id: CommittedLeaderId::new(term),
             };
-            self.raft.change_membership_if(change, retain, [in_term])
-        };
-        let changed = change_in_term(plan.change, plan.retain).await;
-        if let Err(error) = changed {
-            tracing::info!(%error, "the raft configuration was not changed");
-            return false;
+            let changed = self
+                .raft
+                .change_membership_if(step.clone(), true, [in_term]);
+            match changed.await {
+                Ok(response) if response.membership.as_ref().is_some_and(is_joint) => {}
+                Ok(_) => return true,
+                Err(error) => {
+                    tracing::info!(%error, "the raft configuration was not changed");
+                    return false;
+                }
+            }
         }
-        if plan.then_remove.is_empty() {
-            return true;
-        }
-        let removal = ChangeMembers::RemoveNodes(plan.then_remove);
-        let removed = change_in_term(removal, true).await;
-        removed
-            .inspect_err(|error| tracing::info!(%error, "members were not removed"))
-            .is_ok()
     }
 
     /// Completes a joint configuration that a failed leader left behind, which openraft does not do.
-    ///
-    /// Former voters stay as learners, and the engine removes them if it still wants to. Those whose node has rejoined with
-    /// another store are removed here, because the engine would not.
     pub(super) fn finish_abandoned_change(self: &Arc<Self>, seen: &Metrics) {
-        let joint = seen.membership_config.membership().get_joint_config();
-        let [.., last] = joint.as_slice() else { return };
-        let is_committed = seen.committed_membership_config == seen.membership_config;
-        if joint.len() < 2 || !is_committed || self.changing.swap(true, Ordering::SeqCst) {
+        let is_due = is_joint(seen.membership_config.membership())
+            && seen.committed_membership_config == seen.membership_config;
+        if !is_due || self.changing.swap(true, Ordering::SeqCst) {
             return;
         }
-        let replaced = seen
-            .membership_config
-            .nodes()
-            .map(|(id, _)| id)
-            .filter(|id| !last.contains(*id) && last.iter().any(|voter| voter.node == id.node));
-        let plan = Plan {
-            change: ChangeMembers::AddVoterIds(BTreeSet::new()),
-            retain: true,
-            then_remove: replaced.cloned().collect(),
-        };
         let local = self.clone();
         self.environment.spawn(async move {
-            if !local.execute(plan).await {
+            if !local.execute(Step::LeaveJoint).await {
                 // This leader was just elected or is about to be deposed: back off before the retry.
                 local.environment.sleep(local.heartbeat()).await;
             }
             local.changing.store(false, Ordering::SeqCst);
         });
     }
+}
+
+fn is_joint(membership: &Membership) -> bool {
+    membership.get_joint_config().len() > 1
 }

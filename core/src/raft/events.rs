@@ -3,18 +3,20 @@
 //! # The `q` of rule L3
 //!
 //! `q` is `RaftMetrics::last_quorum_acked`. It is a time of the lease clock, because the runtime's instants are readings of that
-//! clock. The following was verified in the source of openraft 0.10.0-alpha.37:
+//! clock. The following was verified in the source of openraft 0.10.2:
 //!
 //! - *Sending times.* `core/raft_core.rs::broadcast_heartbeat` reads the clock before it passes the heartbeat to the workers, and
-//!   `core/heartbeat/worker.rs::do_run` returns that timestamp with the response. For entries,
-//!   `replication/inflight_append_queue.rs::push` reads the clock before the request is sent. For snapshots,
-//!   `replication/snapshot_transmitter.rs::send_snapshot` reads it before the first chunk. A later reading is never used,
-//!   *provided that only one append request per member is in flight*. [`network`](super::network) therefore does not pipeline.
+//!   `core/heartbeat/worker.rs::do_run` returns that timestamp with the response, however late that is. For entries,
+//!   `replication/inflight_append_queue.rs::push` reads the clock before the request is sent. Each stream has its own queue, and
+//!   [`network`](super::network) sends one request at a time, so `drain_acked` and `drain_conflicted` can only return the time of
+//!   the request that was answered, or of an earlier one. For snapshots, `replication/snapshot_transmitter.rs::send_snapshot`
+//!   reads the clock before the first chunk.
 //! - *Responses in this term.* Success and conflict count, because the follower accepted the leader's vote before it compared
 //!   logs. `HigherVote` does not (`worker.rs::handle_stream_result`, `replication/mod.rs::handle_response_stream`). Progress is
 //!   matched to the stream that it arrived on, whose id is unique to the term
-//!   (`engine/handler/replication_handler/mod.rs::try_update_leader_clock`).
-//! - *Quorums.* `proposer/leader.rs::Leader::clock_progress` is a `VecProgress` over the effective membership. So a joint
+//!   (`engine/handler/replication_handler/mod.rs::try_update_leader_clock`). A closed stream discards its responses.
+//! - *Quorums.* `proposer/leader.rs::Leader::clock_progress` is a `VecProgress` over the write quorums of the effective
+//!   membership, which are the same as its election quorums (`membership/membership_impl_raft_membership.rs`). So a joint
 //!   configuration needs a quorum of both sets, learners are tracked but never counted, and a leader that is not a voter is
 //!   absent or a learner. `update_clock` sets the leader's own entry to the newest *acknowledged* timestamp. That is earlier than
 //!   "now", hence safe, and equivalent to "now" with two or more voters.
@@ -29,9 +31,10 @@
 //!
 //! `state == Leader` holds only after a quorum's votes have arrived (`engine/engine_impl.rs::handle_vote_resp`, then
 //! `establish_leader`), so a clock reading taken after seeing it is a valid `t` of rule L4. A restart does not restore leadership
-//! without an election (`enable_leader_restore` is off).
+//! without an election (`engine_impl.rs::startup`). A leader whose transfer has timed out campaigns for the *next* term (`do_elect`).
+//! Voters grant that at once, which is safe: rule L4 does not rely on openraft's lease.
 //!
-//! Rule L6: in openraft an isolated leader stays `Leader`, rejects writes, and pauses its heartbeats between quorum-loss probes.
+//! Rule L6: in openraft an isolated leader stays `Leader`, rejects writes, and sends nothing between quorum-loss probes.
 //! It is reported with `is_leader` set but with no known leader. It is never reported as deposed and then as leader again *in the
 //! same term*. Otherwise the engine would forget which nodes it had excused (rule L5) while one of its commits was still in the
 //! log. It would grant leases to them again, and rule P1 would not void that commit.
@@ -39,8 +42,8 @@
 //! # Rule M1
 //!
 //! A node never campaigns under an old configuration: openraft's elections use the *effective* one, the last in the
-//! log whether or not it is committed or applied (`core/raft_core.rs::handle_tick_election`,
-//! `engine/engine_impl.rs::elect`); it is updated on append (`following_handler/mod.rs`,
+//! log whether or not it is committed or applied (`engine/engine_impl.rs::new_candidate` and
+//! `new_pre_candidate`); it is updated on append (`following_handler/mod.rs`,
 //! `replication_handler/mod.rs::append_membership`) and found again in the log at a restart
 //! (`storage/helper.rs::get_membership`).
 
@@ -51,7 +54,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::alias::WatchReceiverOf;
+use openraft::async_runtime::watch::{RecvError, WatchReceiver};
+use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::TypeConfigExt;
 
 use super::LocalMember;
@@ -86,6 +91,7 @@ struct Reported {
 pub(super) async fn run(local: Arc<LocalMember>) {
     let metrics = local.raft.metrics();
     let (mut data, mut server) = (local.raft.data_metrics(), local.raft.server_metrics());
+    let mut role = server.borrow_watched().clone();
     let mut reported = Reported::default();
     let sleep_until = |at| TypeConfig::sleep_until(RaftInstant(at));
     let mut due = local.run_timers().await;
@@ -106,7 +112,7 @@ pub(super) async fn run(local: Arc<LocalMember>) {
                 timer.set(sleep_until(due));
                 continue;
             }
-            changed = server.changed() => match changed {
+            changed = role_changed(&mut server, &mut role) => match changed {
                 Ok(()) => local.run_timers().await.min(soon()),
                 Err(_) => break,
             },
@@ -121,6 +127,22 @@ pub(super) async fn run(local: Arc<LocalMember>) {
     }
     let state = metrics.borrow_watched().running_state.clone();
     local.record_fatal(&state.err().unwrap_or(Fatal::Panicked));
+}
+
+/// Waits until the server metrics differ from `known` in more than the time of the last heartbeat, and updates it.
+async fn role_changed(
+    server: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    known: &mut RaftServerMetrics<TypeConfig>,
+) -> Result<(), RecvError> {
+    loop {
+        server.changed().await?;
+        let seen = server.borrow_watched();
+        known.last_leader_contact = seen.last_leader_contact;
+        if *known != *seen {
+            known.clone_from(&seen);
+            return Ok(());
+        }
+    }
 }
 
 /// The log's cluster, and whether the log is provisional (rule B3). `None` if the log is empty.
@@ -238,7 +260,6 @@ impl Reported {
         if changed {
             self.membership = seen.membership_config.clone();
             self.members = members_of(&self.membership);
-            local.addresses.replace(&self.members.members);
             local.non_voters.replace(&self.members);
         }
         if !changed && now < self.members_at.next_multiple_of(local.heartbeat()) {

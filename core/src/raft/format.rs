@@ -109,7 +109,7 @@ pub(super) struct Membership {
     members: BTreeMap<RaftId, MemberAddr>,
 }
 
-impl Format for openraft::Membership<RaftId, MemberAddr> {
+impl Format for types::Membership {
     type Layout = Membership;
 
     fn to_layout(&self) -> Membership {
@@ -120,6 +120,9 @@ impl Format for openraft::Membership<RaftId, MemberAddr> {
     }
 
     fn from_layout(membership: Membership) -> Option<Self> {
+        if membership.voters.iter().any(BTreeSet::is_empty) {
+            return None;
+        }
         Self::new(membership.voters, membership.members).ok()
     }
 }
@@ -244,36 +247,6 @@ impl Format for raft::AppendEntriesRequest<TypeConfig> {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum AppendResponse {
-    Success,
-    PartialSuccess(Option<LogId>),
-    Conflict,
-    HigherVote(Vote),
-}
-
-impl Format for raft::AppendEntriesResponse<TypeConfig> {
-    type Layout = AppendResponse;
-
-    fn to_layout(&self) -> AppendResponse {
-        match self {
-            Self::Success => AppendResponse::Success,
-            Self::PartialSuccess(last) => AppendResponse::PartialSuccess(last.to_layout()),
-            Self::Conflict => AppendResponse::Conflict,
-            Self::HigherVote(vote) => AppendResponse::HigherVote(vote.to_layout()),
-        }
-    }
-
-    fn from_layout(response: AppendResponse) -> Option<Self> {
-        match response {
-            AppendResponse::Success => Some(Self::Success),
-            AppendResponse::PartialSuccess(id) => Format::from_layout(id).map(Self::PartialSuccess),
-            AppendResponse::Conflict => Some(Self::Conflict),
-            AppendResponse::HigherVote(vote) => Format::from_layout(vote).map(Self::HigherVote),
-        }
-    }
-}
-
-#[derive(Serialize, Deserialize)]
 pub(super) struct VoteRequest {
     vote: Vote,
     last: Option<LogId>,
@@ -288,15 +261,17 @@ impl Format for raft::VoteRequest<TypeConfig> {
         VoteRequest {
             vote: self.vote.to_layout(),
             last: self.last_log_id.to_layout(),
-            is_transfer: self.leadership_transfer,
+            is_transfer: self.leadership_transfer_from.is_some(),
         }
     }
 
     fn from_layout(request: VoteRequest) -> Option<Self> {
+        let vote = types::Vote::from_layout(request.vote)?;
         Some(Self {
-            vote: Format::from_layout(request.vote)?,
+            // The leader's vote is not sent. The receiver replaces this placeholder: see `vote_despite_lease`.
+            leadership_transfer_from: request.is_transfer.then(|| vote.clone()),
+            vote,
             last_log_id: Format::from_layout(request.last)?,
-            leadership_transfer: request.is_transfer,
         })
     }
 }

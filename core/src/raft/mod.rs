@@ -20,10 +20,10 @@
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
 //! | [`rollback`] | protection against a store that was restored from an older copy |
 //! | [`events`] | turns openraft's metrics into inputs of the engine |
-//! | [`timers`] | when heartbeats are sent, and when openraft ticks |
+//! | [`timers`] | when heartbeats are sent, and when an election is due |
 //! | [`change`] | membership changes |
 //! | [`compaction`] | when to take a snapshot and purge the log |
-//! | [`openraft_faults`] | known bugs of the pinned openraft, and the guard against each |
+//! | [`openraft_faults`] | where openraft differs from what the protocol needs, and the guard for each case |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -93,7 +93,7 @@ pub(crate) use network::{RaftPeers, RpcFailure};
 use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};
 use compaction::Receivers;
-use network::{Addresses, Network};
+use network::Network;
 use reversions::Reversions;
 use rollback::RollbackGuard;
 use serve::IncomingSnapshot;
@@ -105,7 +105,7 @@ type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Maximum number of the engine's proposals in flight. Further ones are dropped, and the engine retries.
 const MAX_PROPOSALS: usize = 64;
-/// Capacity of the queue of ticks, replies and completed writes for openraft's core.
+/// Capacity of the queue of timeouts, replies and completed writes for openraft's core.
 const MAX_NOTIFICATIONS: u64 = 1 << 16;
 /// How long a member may take to install a snapshot after its last chunk.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -219,7 +219,6 @@ struct LocalMember {
     raft: Raft,
     accepted: AcceptedCluster,
     stores: Stores,
-    addresses: Addresses,
     non_voters: NonVoters,
     receivers: Receivers,
     reversions: Reversions,
@@ -240,8 +239,8 @@ struct LocalMember {
     entries: tokio::sync::Mutex<()>,
     /// Term and time (in nanoseconds) of the last message from a leader.
     leader_contact: [AtomicU64; 2],
-    /// The last term whose leader began a leadership transfer.
-    transferred: AtomicU64,
+    /// Set by [`RaftHandle::shutdown`].
+    is_stopping: watch::Sender<bool>,
     tasks: Mutex<Vec<Task<()>>>,
 }
 
@@ -265,17 +264,15 @@ impl RaftHandle {
         let settings = settings(&config, checks_rollback).map_err(RaftStartError::Timing)?;
         let timing = Arc::new(config.settings.timing.clone());
         let accepted = AcceptedCluster::new(stores.clone());
-        let (addresses, receivers) = (Addresses::default(), Receivers::default());
+        let receivers = Receivers::default();
         let network = Network {
             me: me.clone(),
             peers,
             accepted: accepted.clone(),
-            addresses: addresses.clone(),
             non_voters: NonVoters::default(),
             receivers: receivers.clone(),
             reversions: Reversions::default(),
-            heartbeat_sent: Arc::default(),
-            stores: stores.clone(),
+            is_stopping: watch::Sender::new(false),
             timing: timing.clone(),
         };
         let (progress, failure) = (Arc::new(Progress::default()), Failure::default());
@@ -308,7 +305,6 @@ impl RaftHandle {
             raft,
             accepted,
             stores: stores.clone(),
-            addresses,
             non_voters: network.non_voters.clone(),
             receivers,
             reversions: network.reversions.clone(),
@@ -324,7 +320,7 @@ impl RaftHandle {
             discovery_timeout: config.discovery_timeout,
             entries: tokio::sync::Mutex::new(()),
             leader_contact: [AtomicU64::new(0), AtomicU64::new(0)],
-            transferred: AtomicU64::new(0),
+            is_stopping: network.is_stopping.clone(),
             tasks: Mutex::new(Vec::new()),
         });
         let inputs = environment.spawn(events::run(local.clone()));
@@ -479,13 +475,14 @@ impl RaftHandle {
 
     /// Stops raft. The stores can then be used to start it again.
     pub(crate) async fn shutdown(&self) {
+        self.0.is_stopping.send_replace(true);
         for task in self.0.tasks().drain(..) {
             task.abort();
         }
         self.0.rollback.finish();
         // Wakes the tasks that wait between heartbeats, because they hold the stores.
         self.0.non_voters.replace(&RaftMembers::default());
-        if self.0.raft.shutdown().await.is_err() {
+        if self.0.raft.try_shutdown().await.is_err() {
             tracing::error!("a raft task panicked");
         }
         self.0.application.close();
@@ -530,7 +527,8 @@ impl LocalMember {
     }
 
     fn record_fatal(&self, fatal: &Fatal) {
-        if !matches!(fatal, Fatal::Stopped) {
+        // Openraft also reports `Stopped` if it finds its state machine gone before it has received the error.
+        if !matches!(fatal, Fatal::Stopped) || !*self.is_stopping.borrow() {
             self.record_failure(fatal.to_string());
         }
     }
@@ -649,11 +647,11 @@ fn settings(config: &RaftConfig, checks_rollback: bool) -> Result<openraft::Conf
         replication_lag_threshold: config.settings.snapshot_every * 2,
         notification_channel_size: Some(config.bounds.notifications),
         install_snapshot_timeout: ms(INSTALL_SNAPSHOT_TIMEOUT),
-        backoff: format!(
+        backoff: Some(format!(
             "{}ms ...{}ms",
             ms(timing.heartbeat),
             ms(timing.quorum_loss_probe)
-        ),
+        )),
         ..openraft::Config::default()
     };
     settings.validate().map_err(|error| error.to_string())

@@ -1,35 +1,29 @@
 //! Outgoing raft RPCs: openraft's network traits, with one client per member, on top of [`RaftPeers`].
 //!
-//! AppendEntries is deliberately not pipelined. With several requests in flight, openraft's
-//! `replication/inflight_append_queue.rs::drain_acked` attributes the response to an early request to a later one that ends at
-//! the same log id, and reports the later sending time. The `q` of rule L3 would then be later than any acknowledged heartbeat.
-//! See [`events`](super::events).
+//! AppendEntries is not pipelined. The argument for the `q` of rule L3 relies on that: see [`events`](super::events).
 
-use std::collections::BTreeMap;
-use std::future::{Future, ready};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{RPCOption, RPCTypes, stream_append_sequential};
+use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::Receivers;
-use super::log_store::{SavedSnapshot, Stores};
+use super::log_store::SavedSnapshot;
 use super::reversions::{ReversionCount, Reversions};
-use super::rpc::{Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
+use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
 use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
@@ -42,9 +36,6 @@ use crate::types::timing::Timing;
 
 /// The lowest bandwidth at which entries and snapshots do not time out.
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
-
-/// The results of a sequence of append requests.
-type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RpcError>>;
 
 /// Why a request to a raft member got no response. It may still have been executed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -76,34 +67,16 @@ pub(crate) trait RaftPeers: Send + Sync + 'static {
     fn discovered(&self) -> Vec<PeerAddr>;
 }
 
-/// Member addresses from the newest configuration. Openraft does not recreate a client when an address changes.
-#[derive(Clone, Default)]
-pub(super) struct Addresses(Arc<Mutex<BTreeMap<RaftId, SocketAddr>>>);
-
-impl Addresses {
-    pub(super) fn replace(&self, members: &BTreeMap<RaftId, SocketAddr>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = members.clone();
-    }
-
-    fn of(&self, id: &RaftId) -> Option<SocketAddr> {
-        let addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        addresses.get(id).copied()
-    }
-}
-
 /// Creates the clients.
 #[derive(Clone)]
 pub(super) struct Network {
     pub(super) me: RaftId,
     pub(super) peers: Arc<dyn RaftPeers>,
     pub(super) accepted: AcceptedCluster,
-    pub(super) addresses: Addresses,
     pub(super) non_voters: NonVoters,
     pub(super) receivers: Receivers,
     pub(super) reversions: Reversions,
-    /// Notified whenever a heartbeat is sent to any member.
-    pub(super) heartbeat_sent: Arc<Notify>,
-    pub(super) stores: Stores,
+    pub(super) is_stopping: watch::Sender<bool>,
     pub(super) timing: Arc<Timing>,
 }
 
@@ -130,7 +103,6 @@ impl Network {
             target,
             addr: node.0,
             is_for_heartbeats: false,
-            has_timed_out: false,
         }
     }
 }
@@ -143,8 +115,6 @@ pub(super) struct Client {
     /// Entries and commit notifications use a separate client.
     is_for_heartbeats: bool,
     reversions: ReversionCount,
-    /// The last append got no reply in time.
-    has_timed_out: bool,
 }
 
 /// The result of a rollback check with one member.
@@ -191,9 +161,7 @@ impl Client {
             && !self.is_for_heartbeats
             && !mutated(Mutant::StaleSuccessCounted);
         match reply {
-            Ok(Reply::Append(AppendEntriesResponse::Success) | Reply::Snapshot { .. })
-                if is_stale =>
-            {
+            Ok(Reply::Append(AppendReply::Success) | Reply::Snapshot { .. }) if is_stale => {
                 let reason = "the member may have lost entries since it replied";
                 Err(RPCError::Network(NetworkError::from_string(reason)))
             }
@@ -204,16 +172,6 @@ impl Client {
                 "the reply cannot be decoded: {error:?}"
             ))),
         }
-    }
-
-    /// Delays a retry until the next heartbeat (rule L6). A leader without a quorum pauses its heartbeats so that followers can
-    /// elect another one, and its entries must not renew their leases meanwhile.
-    async fn wait_for_heartbeat(&self) {
-        let environment = Environment::current();
-        // Bounded, because a leader sends no heartbeats during a leadership transfer.
-        let pause = environment.raft_span(self.network.timing.quorum_loss_probe);
-        let sent = self.network.heartbeat_sent.notified();
-        environment.timeout(pause, sent).await;
     }
 
     /// Sends one request. The timeout is `ttl` at the current timeout scale plus an allowance for the request's size, so that a
@@ -237,7 +195,7 @@ impl Client {
         };
         let to = PeerAddr {
             node: Some(self.target.node.clone()),
-            addr: self.network.addresses.of(&self.target).unwrap_or(self.addr),
+            addr: self.addr,
         };
         let request = request.encode();
         let environment = Environment::current();
@@ -245,7 +203,13 @@ impl Client {
             Duration::from_micros(request.len() as u64 * 1_000_000 / MIN_BYTES_PER_SECOND);
         let ttl = environment.raft_timeout(ttl) + sending;
         let answer = self.network.peers.call(to, request, since, ttl);
-        let answer = environment.timeout(ttl, answer).await;
+        let mut is_stopping = self.network.is_stopping.subscribe();
+        let answer = tokio::select! {
+            biased;
+            answer = environment.timeout(ttl, answer) => answer,
+            // Openraft's tasks finish their requests even after a shutdown, and hold the stores meanwhile.
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
+        };
         let answer = answer.unwrap_or(Err(RpcFailure::TimedOut));
         answer.map(|bytes| Reply::decode(&bytes))
     }
@@ -264,35 +228,14 @@ fn unexpected_reply() -> RpcError {
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
-    /// Ends the stream once it needs entries that have been purged. Openraft has replanned by then, but acts on the new plan only
-    /// between streams.
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
-    {
-        let stores = self.network.stores.clone();
-        let mut are_purged = false;
-        let continues = move |request: &AppendEntriesRequest<TypeConfig>| {
-            let is_empty = request.entries.is_empty();
-            let before = are_purged;
-            // This request is still sent: it is an ordinary heartbeat.
-            are_purged = is_empty && request.prev_log_id < stores.purged();
-            ready(!before)
-        };
-        stream_append_sequential(self, input.take_while(continues), option)
-    }
-
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let heartbeat = request.entries.is_empty();
-        let from_start = request.prev_log_id.is_none();
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id);
         let ttl = if self.is_for_heartbeats {
             // A late response from a busy machine still renews the leader's own lease, which lasts at least three heartbeats.
             self.network.timing.heartbeat * 2
@@ -302,30 +245,23 @@ impl RaftNetworkV2<TypeConfig> for Client {
             // No openraft timer depends on these requests, because heartbeats have their own client.
             self.network.timing.election_max
         };
-        if self.is_for_heartbeats {
-            self.network.heartbeat_sent.notify_waiters();
-        } else if self.has_timed_out && !mutated(Mutant::RetriesWithoutQuorum) {
-            self.wait_for_heartbeat().await;
-        }
-        let reply = untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await;
-        self.has_timed_out = matches!(reply, Err(RPCError::Timeout(_)));
-        match reply? {
-            // Nothing can conflict with the start of the log; openraft relies on that.
-            Reply::Append(AppendEntriesResponse::Conflict) if from_start => Err(unexpected_reply()),
-            Reply::Append(AppendEntriesResponse::Conflict) if self.is_for_heartbeats => {
-                // A heartbeat follows the last entry that the member has acknowledged.
-                self.reversions.increment();
-                Ok(AppendEntriesResponse::Conflict)
+        match untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await? {
+            Reply::Append(AppendReply::Success) => {
+                if self.is_for_heartbeats {
+                    // Openraft sends the next heartbeat only after this returns (rule L8).
+                    let Network {
+                        non_voters, timing, ..
+                    } = &self.network;
+                    non_voters.pause_after_heartbeat(&self.target, timing).await;
+                }
+                Ok(Ok(last.or(previous)))
             }
-            Reply::Append(AppendEntriesResponse::Success) if self.is_for_heartbeats => {
-                // Openraft sends the next heartbeat only after this returns (rule L8).
-                let Network {
-                    non_voters, timing, ..
-                } = &self.network;
-                non_voters.pause_after_heartbeat(&self.target, timing).await;
-                Ok(AppendEntriesResponse::Success)
+            Reply::Append(AppendReply::Conflict) => {
+                // Nothing can conflict with the start of the log.
+                let log_id = previous.ok_or_else(unexpected_reply)?;
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
-            Reply::Append(response) => Ok(response),
+            Reply::Append(AppendReply::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote))),
             _ => Err(unexpected_reply()),
         }
     }
@@ -351,15 +287,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         match self
-            .call(Call::PreVote(request), RPCTypes::Vote, option.soft_ttl())
+            .call(Call::PreVote(request), RPCTypes::PreVote, option.soft_ttl())
             .await?
         {
-            Reply::Vote(mut response) => {
-                // Openraft clears this flag when it adopts a higher vote, but not when it compares votes. It would adopt the same
-                // vote again on every denial, and end the round each time.
-                response.vote.committed &= mutated(Mutant::DenialEndsPreVote);
-                Ok(response)
-            }
+            Reply::Vote(response) => Ok(response),
             _ => Err(unexpected_reply()),
         }
     }

@@ -1,4 +1,4 @@
-//! Signs that a member may have lost entries, which invalidate its replies in flight (rule R2).
+//! Counts the restarts of members. One that restarts may have lost entries, which invalidates its replies in flight (rule R2).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

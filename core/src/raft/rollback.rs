@@ -270,7 +270,9 @@ impl LocalMember {
             committed: false,
             ..vote
         };
-        if self.raft.vote(VoteRequest::new(given, last)).await.is_err() {
+        // At its start, openraft renews the lease of the leader that the store names.
+        let restored = self.vote_despite_lease(VoteRequest::new(given, last));
+        if restored.await.is_none() {
             tracing::debug!("raft has stopped: a vote was not restored");
         }
     }

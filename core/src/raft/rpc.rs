@@ -3,8 +3,7 @@
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -96,7 +95,7 @@ pub(super) struct SnapshotChunk {
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
-    Append(#[serde(with = "format")] AppendEntriesResponse<TypeConfig>),
+    Append(AppendReply),
     Vote(#[serde(with = "format")] VoteResponse<TypeConfig>),
     TransferLeader(#[serde(with = "format")] TransferLeaderResponse<TypeConfig>),
     /// The chunk was accepted, or its vote is stale. `vote` is the newest one.
@@ -108,6 +107,18 @@ pub(super) enum Reply {
     },
     Rejected(Rejection),
     RollbackCheck(LogStatus),
+}
+
+/// The reply to entries or a heartbeat.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) enum AppendReply {
+    /// The log is durable up to the end of the request.
+    Success,
+    /// Part of the format, but no release sends it.
+    PartialSuccess(#[serde(with = "format")] Option<LogId>),
+    /// The log lacks the entry that the request follows.
+    Conflict,
+    HigherVote(#[serde(with = "format")] Vote),
 }
 
 /// Why a request was rejected before it reached openraft.
@@ -262,7 +273,7 @@ mod tests {
             assert_eq!(hex(&request.encode()), golden, "{request:?}");
             assert_eq!(Request::decode(&request.encode()), Ok(request));
         }
-        let reply = Reply::Append(AppendEntriesResponse::Conflict);
+        let reply = Reply::Append(AppendReply::Conflict);
         assert_eq!(hex(&reply.encode()), "010002");
         assert_eq!(Reply::decode(&reply.encode()), Ok(reply));
     }

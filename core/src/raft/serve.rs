@@ -4,10 +4,10 @@
 
 use bytes::BytesMut;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 
 use super::LocalMember;
-use super::rpc::{Call, Rejection, Reply, Request, RpcDecodeError, SnapshotChunk};
+use super::rpc::{AppendReply, Call, Rejection, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{
     MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_TIMEOUT, Snapshot,
 };
@@ -104,7 +104,7 @@ impl LocalMember {
                 }
                 let term = Term(append.vote.leader_id.term);
                 let response = self.append(append).await?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, AppendReply::HigherVote(_)) {
                     self.record_leader_contact(term);
                     self.drop_stale_snapshot(term);
                 }
@@ -114,8 +114,11 @@ impl LocalMember {
                 if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
                     return Ok(Reply::Vote(rejection));
                 }
-                let response = self.raft.vote(vote).await.map_err(|_| Rejection::Stopped)?;
-                Ok(Reply::Vote(response))
+                let response = match vote.leadership_transfer_from {
+                    Some(_) => self.vote_despite_lease(vote).await,
+                    None => self.raft.vote(vote).await.ok(),
+                };
+                response.map(Reply::Vote).ok_or(Rejection::Stopped)
             }
             Call::PreVote(vote) => {
                 if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
@@ -129,7 +132,6 @@ impl LocalMember {
                 Ok(Reply::Vote(response))
             }
             Call::TransferLeader(transfer) => {
-                self.record_transfer(Term(transfer.from_leader().leader_id.term));
                 let response = self
                     .raft
                     .handle_transfer_leader(transfer)
@@ -161,6 +163,19 @@ impl LocalMember {
                 })
             }
         }
+    }
+
+    /// Handles a vote request without waiting for openraft's lease of the last leader, on which no rule relies (rule L4). Returns
+    /// `None` if raft has stopped.
+    pub(super) async fn vote_despite_lease(
+        &self,
+        mut request: VoteRequest<TypeConfig>,
+    ) -> Option<VoteResponse<TypeConfig>> {
+        let leader = self.raft.with_raft_state(|state| state.vote_ref().clone());
+        if !mutated(Mutant::VoteWaitsForLease) {
+            request.leadership_transfer_from = Some(leader.await.ok()?);
+        }
+        self.raft.vote(request).await.ok()
     }
 
     fn fix(&self, cluster: &crate::types::ids::ClusterId) -> Result<(), Rejection> {

@@ -383,6 +383,9 @@ impl Cluster {
         }
         cluster.initialise(1..=count);
         cluster.until("a leader", |c| c.leader().is_some()).await;
+        // A quorum's first replies are conflicts, so the first entry arrives later.
+        let have_logs = |c: &Self| c.nodes.values().all(|node| node.stores.last().is_some());
+        cluster.until("the first entry", have_logs).await;
         cluster
     }
 

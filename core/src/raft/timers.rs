@@ -1,11 +1,10 @@
 //! Heartbeat and election timers (rule L8).
 //!
-//! By default openraft ticks five times per heartbeat on every member, which would be most of an idle node's work. A tick can
-//! only send a heartbeat or start an election. So this module sends the heartbeats, and enables ticks only while an election may
-//! be due.
+//! This module sends the heartbeats, so that they share a packet with the engine's pings. Openraft starts elections by itself, at
+//! a deadline that it computes after each message. That deadline does not follow a later change of the timeout scale, so a voter
+//! without a leader also makes openraft check it once per heartbeat.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -26,13 +25,7 @@ use crate::types::timing::Timing;
 const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(120);
 
 impl LocalMember {
-    /// Records that this term's leader is transferring leadership. If that fails, voters campaign without waiting for its lease.
-    pub(super) fn record_transfer(&self, term: Term) {
-        self.transferred.store(term.0, Ordering::Relaxed);
-        self.raft.runtime_config().tick(true);
-    }
-
-    /// Sends a heartbeat if this member leads, and switches openraft's ticks on or off. Returns when to call this again, unless
+    /// Sends a heartbeat if this member leads, or starts an election if one is overdue. Returns when to call this again, unless
     /// the member's role changes earlier.
     pub(super) async fn run_timers(&self) -> Time {
         let (leads, may_campaign, term) = {
@@ -48,7 +41,6 @@ impl LocalMember {
         };
         let now = self.environment.now();
         if leads {
-            self.raft.runtime_config().tick(false);
             // Fails only if raft has stopped, which its metrics also report.
             let _ = self.raft.trigger().heartbeat().await;
             // Aligned with the engine's pings, so that each node wakes once for both.
@@ -59,15 +51,13 @@ impl LocalMember {
             true => self.leader_contact(term) + self.election_max(),
             false => self.leader_contact(term) + self.leader_timeout(false),
         };
-        let is_quiet = now < quiet_until && self.transferred.load(Ordering::Relaxed) != term.0;
-        // A blocked core consumes no ticks. Once they fill its queue, it deadlocks when it sends to that queue itself.
-        let is_blocked = self.stores.is_saving_vote() && !mutated(Mutant::TicksWhileSavingVote);
-        let ticks = may_campaign && !is_quiet && !is_blocked;
-        self.raft.runtime_config().tick(ticks);
-        match is_quiet {
-            true => quiet_until,
-            false => now + self.heartbeat(),
+        if now < quiet_until {
+            return quiet_until;
         }
+        if may_campaign && !mutated(Mutant::ElectionIgnoresRescaling) {
+            let _ = self.raft.trigger().tick().await;
+        }
+        now + self.heartbeat()
     }
 
     /// How long a member goes without contact before it considers its leader lost. Voters have begun to campaign by then.

@@ -20,12 +20,14 @@ openraft::declare_raft_types!(
         Node = MemberAddr,
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
+        MembershipEdit = super::change::Step,
         AsyncRuntime = crate::runtime::raft::Runtime,
 );
 
 pub(super) type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(super) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(super) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(super) type Membership = openraft::Membership<RaftId, MemberAddr>;
 pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(super) type Metrics = openraft::RaftMetrics<TypeConfig>;

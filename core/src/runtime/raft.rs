@@ -16,7 +16,7 @@ use pin_project_lite::pin_project;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::oneshot;
 
-use super::{Environment, Timer, on_local_reactor};
+use super::{Environment, Timer};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
@@ -77,6 +77,16 @@ impl Instant for RaftInstant {
     fn now() -> Self {
         Self(Environment::with_current(Environment::now))
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        let nanos = u64::try_from(stretched(duration).as_nanos()).ok()?;
+        self.0.0.checked_add(nanos).map(Time).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        let nanos = u64::try_from(stretched(duration).as_nanos()).ok()?;
+        self.0.0.checked_sub(nanos).map(Time).map(Self)
+    }
 }
 
 pin_project! {
@@ -136,8 +146,8 @@ thread_local! {
 
 /// Runs `wait` exempt from an enclosing openraft timeout.
 ///
-/// Openraft has one heartbeat interval for all members, and abandons each heartbeat after it. The exemption lets some members get
-/// fewer heartbeats, and lets a slightly late response still count.
+/// Openraft has one heartbeat interval for all members, and warns of each heartbeat that takes longer. Those to non-voters do so on
+/// purpose (rule L8).
 pub(crate) async fn untimed<F: Future>(wait: F) -> F::Output {
     let mut wait = pin!(wait);
     poll_fn(|cx| {
@@ -149,22 +159,29 @@ pub(crate) async fn untimed<F: Future>(wait: F) -> F::Output {
 }
 
 pin_project! {
-    /// A timeout that respects [`untimed`].
+    /// A timeout that respects [`untimed`], and follows its task to the standby thread: elections depend on one.
     pub(crate) struct Timeout<F> {
         #[pin]
-        timed: tokio::time::Timeout<F>,
+        future: F,
+        #[pin]
+        timer: Timer,
     }
 }
 
+/// The error of a [`Timeout`].
+#[derive(Debug, thiserror::Error)]
+#[error("timed out")]
+pub(crate) struct Elapsed;
+
 impl<F: Future> Future for Timeout<F> {
-    type Output = Result<F::Output, tokio::time::error::Elapsed>;
+    type Output = Result<F::Output, Elapsed>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
         IS_UNTIMED.set(false);
-        match self.project().timed.poll(cx) {
-            // Tokio polls the future before the timer, even after the timer has fired.
-            Poll::Ready(Err(_)) if IS_UNTIMED.get() => Poll::Pending,
-            polled => polled,
+        match this.future.poll(cx) {
+            Poll::Pending if !IS_UNTIMED.get() => this.timer.poll(cx).map(|()| Err(Elapsed)),
+            polled => polled.map(Ok),
         }
     }
 }
@@ -180,7 +197,7 @@ impl AsyncRuntime for NodeRuntime {
     type JoinHandle<T: OptionalSend + 'static> = oneshot::Receiver<T>;
     type Sleep = ScaledSleep;
     type Instant = RaftInstant;
-    type TimeoutError = tokio::time::error::Elapsed;
+    type TimeoutError = Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = TokioMpsc;
@@ -214,20 +231,18 @@ impl AsyncRuntime for NodeRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        let scaled = |current: &Environment| current.true_span(current.raft_timeout(duration));
-        let timed =
-            on_local_reactor(|| tokio::time::timeout(Environment::with_current(scaled), future));
-        Timeout { timed }
+        let sleep = |current: &Environment| current.sleep(current.raft_timeout(duration));
+        let timer = Timer::new(Environment::with_current(sleep));
+        Timeout { future, timer }
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        let left = |current: &Environment| current.true_span(deadline.0.since(current.now()));
-        let timed =
-            on_local_reactor(|| tokio::time::timeout(Environment::with_current(left), future));
-        Timeout { timed }
+        let sleep = |current: &Environment| current.sleep_until(deadline.0);
+        let timer = Timer::new(Environment::with_current(sleep));
+        Timeout { future, timer }
     }
 
     fn is_panic(_: &Self::JoinError) -> bool {

@@ -123,16 +123,20 @@ mutants! {
     SnapshotAcknowledgedEarly = "snapshot-acknowledged-early",
     /// A snapshot is installed although the same leader's entries cover it (rule R3).
     OvertakenSnapshotInstalled = "overtaken-snapshot-installed",
-    /// A leader changes the configuration before it has committed an entry of its term (rule R4).
-    VotersChangedBeforeFirstCommit = "voters-changed-before-first-commit",
     /// A follower accepts a commit index from a later term than that of its leader (rule R5).
     CommitOfLaterTermAccepted = "commit-of-later-term-accepted",
-    /// A leader without a quorum retries entries although it has stopped its heartbeats (rule L6).
-    RetriesWithoutQuorum = "retries-without-quorum",
-    /// A denial that names the known leader ends a round of pre-votes.
-    DenialEndsPreVote = "denial-ends-pre-vote",
-    /// Raft's ticks continue while its core waits for a vote to be saved.
-    TicksWhileSavingVote = "ticks-while-saving-vote",
+    /// Voters change without a joint configuration if the old and new quorums intersect (rule M1).
+    JointStepSkipped = "joint-step-skipped",
+    /// A lost vote is not restored while raft's lease of the last leader lasts (rule P6).
+    VoteWaitsForLease = "vote-waits-for-lease",
+    /// The deadline of an election stays although the timeout scale falls (rule L8).
+    ElectionIgnoresRescaling = "election-ignores-rescaling",
+    /// The standby takes over without polling the tasks that were woken at home.
+    StandbyTakesOverSilently = "standby-takes-over-silently",
+    /// The standby drops a wake-up that was in its queue when it handed the task back.
+    StandbyDropsWakeUp = "standby-drops-wake-up",
+    /// The standby dequeues a task without synchronising with the threads that found it queued.
+    StandbyDequeuesUnordered = "standby-dequeues-unordered",
     /// A new owner of a `FencedDir` file leaves the pending operations of earlier owners in place.
     PendingWritesNotRevoked = "pending-writes-not-revoked",
     /// All stores have the same id, so a node that lost its log votes as its former self (rule M0).

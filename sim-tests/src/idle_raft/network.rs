@@ -9,7 +9,8 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::impls::EmptyNode;
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, VoteRequest,
+    VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use openraft_rt::AsyncRuntime;
@@ -23,6 +24,7 @@ use super::{Raft, Runtime, TypeConfig};
 
 const PORT: u16 = 7_000;
 
+type LogId = openraft::alias::LogIdOf<TypeConfig>;
 type RpcError = RPCError<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Vec<u8>>;
 type Vote = openraft::alias::VoteOf<TypeConfig>;
@@ -36,7 +38,7 @@ enum Request {
 
 #[derive(Serialize, Deserialize)]
 enum Reply {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(Result<Option<LogId>, StreamAppendError<TypeConfig>>),
     Vote(VoteResponse<TypeConfig>),
 }
 
@@ -82,7 +84,10 @@ pub(super) async fn serve(
 async fn answer(mut stream: TcpStream, raft: Raft, messages: Arc<AtomicU64>) {
     while let Ok(request) = read(&mut stream).await {
         let reply = match request {
-            Request::Append(append) => raft.append_entries(append).await.map(Reply::Append),
+            Request::Append(append) => {
+                let result = raft.append_entries(append).await;
+                result.map(|result| Reply::Append(result.map_err(Into::into)))
+            }
             Request::Vote(vote) => raft.vote(vote).await.map(Reply::Vote),
             Request::PreVote(vote) => raft.pre_vote(vote).await.map(Reply::Vote),
         };
@@ -176,9 +181,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         match self.call(Request::Append(request), option).await? {
-            Reply::Append(response) => Ok(response),
+            Reply::Append(response) => Ok(response.map_err(Into::into)),
             Reply::Vote(_) => Err(unreachable("an answer to something else")),
         }
     }

@@ -51,7 +51,6 @@ struct Durable {
 struct Contents {
     origin: Option<Origin>,
     vote: Option<Vote>,
-    is_saving_vote: bool,
     entries: BTreeMap<u64, LogEntry>,
     /// Entries before this index are durable.
     flushed: u64,
@@ -261,11 +260,6 @@ impl Stores {
     /// Whether some entries are not durable yet.
     pub(super) fn is_flushing(&self) -> bool {
         !self.contents().flushing.is_empty()
-    }
-
-    /// Whether openraft's core is blocked until a vote is durable.
-    pub(super) fn is_saving_vote(&self) -> bool {
-        self.contents().is_saving_vote
     }
 
     /// Whether no entry would survive a loss of power.

@@ -28,8 +28,7 @@ impl RaftLogReader<TypeConfig> for Stores {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let contents = self.contents();
         if contents.purged.is_some_and(|purged| start <= purged.index) {
-            // After an error, openraft may purge entries that a replication stream is still reading. Returning the later ones
-            // would leave a hole in the member's log.
+            // Returning the later entries would leave a hole in the member's log.
             return Ok(Vec::new());
         }
         let mut bytes = 0;
@@ -74,10 +73,7 @@ impl RaftLogStorage<TypeConfig> for Stores {
             if mutated(Mutant::VoteNotPersisted) {
                 durable.journal.push(record)?;
             } else {
-                self.contents().is_saving_vote = true;
-                let saved = self.flush(durable, Some(record)).await;
-                self.contents().is_saving_vote = false;
-                saved?;
+                self.flush(durable, Some(record)).await?;
             }
         }
         self.contents().vote = Some(vote.clone());

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, Membership};
 
@@ -77,7 +76,7 @@ fn calls() -> Vec<(&'static str, Call)> {
     };
     let vote = VoteRequest::new(candidate(), id(300));
     let after_transfer = VoteRequest {
-        leadership_transfer: true,
+        leadership_transfer_from: Some(leader()),
         ..vote.clone()
     };
     let transfer = TransferLeaderRequest::new(leader(), RaftId::from(3), id(300));
@@ -100,7 +99,7 @@ fn calls() -> Vec<(&'static str, Call)> {
 }
 
 fn replies() -> Vec<(&'static str, Reply)> {
-    use AppendEntriesResponse::{Conflict, HigherVote, PartialSuccess, Success};
+    use rpc::AppendReply::{Conflict, HigherVote, PartialSuccess, Success};
     let vote_changed = TransferLeaderError::VoteChanged {
         expected: leader(),
         actual: candidate(),
@@ -224,4 +223,12 @@ fn a_membership_with_a_voter_that_is_no_member_is_rejected() {
     let member = (RaftId::from(1), MemberAddr(addr(1)));
     format::decode_meta(&describe(&[member])).unwrap();
     format::decode_meta(&describe(&[])).unwrap_err();
+}
+
+/// Such a configuration has no quorum.
+#[test]
+fn a_membership_with_an_empty_set_of_voters_is_rejected() {
+    let (no_id, nobody) = (None::<(u64, u64)>, Vec::<RaftId>::new());
+    let meta = postcard::to_stdvec(&(no_id, no_id, vec![&nobody], &nobody, "")).unwrap();
+    format::decode_meta(&meta).unwrap_err();
 }

@@ -1,13 +1,13 @@
-//! The faults of openraft that are listed in [`openraft_faults`](crate::raft::openraft_faults), each provoked.
+//! Provokes the cases of [`openraft_faults`](crate::raft::openraft_faults), including those that openraft handles itself.
 
 use std::collections::BTreeSet;
 
-use openraft::raft::AppendEntriesResponse::{Conflict, Success};
-use openraft::raft::{AppendEntriesRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::{EntryPayload, Membership};
 
 use super::overtaken::{FLUSH, Follower, id};
 use super::*;
+use crate::raft::rpc::AppendReply::{Conflict, Success};
 use crate::raft::rpc::LogStatus;
 use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::wal::sim_disk::{SimDisk, Unsynced};
@@ -104,6 +104,23 @@ fn r1_a_leader_keeps_its_quorum_while_the_disks_of_its_followers_stall() {
         }
         let committed = |c: &Cluster| c.nodes[&leader].journal.texts() == ["pending"];
         cluster.until("the commit", committed).await;
+    });
+}
+
+#[test]
+fn r1_a_heartbeat_is_answered_while_a_snapshot_is_saved() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let follower = follower_on(&disk).await;
+        follower.ask(Follower::entries(2, None)).await;
+        disk.slow_down(FLUSH);
+        let snapshot = Follower::snapshot(5, Follower::vote()).await;
+        let meanwhile = async {
+            tokio::time::sleep(MS).await;
+            ask_within(&follower, MS, heartbeat(Some(id(1)), None)).await
+        };
+        let (_, reply) = tokio::join!(follower.ask(snapshot), meanwhile);
+        assert_eq!(reply, Some(Reply::Append(Success)));
     });
 }
 
@@ -345,7 +362,6 @@ fn ticks_do_not_fill_the_queue_of_a_member_whose_disk_stalls_on_a_vote() {
     });
 }
 
-/// The old leader never campaigns again, but goes on replicating, so that the other voter can win.
 #[test]
 fn two_voters_elect_a_leader_after_a_transfer_was_lost() {
     simulate(async {
@@ -362,5 +378,78 @@ fn two_voters_elect_a_leader_after_a_transfer_was_lost() {
         cluster.heal();
         let elected = |c: &Cluster| c.leader().is_some_and(|n| c.term(n) > term);
         cluster.until("a leader of a later term", elected).await;
+    });
+}
+
+#[test]
+fn m1_one_of_two_voters_cannot_remove_the_other_alone() {
+    simulate(async {
+        let mut cluster = Cluster::formed(56, 2).await;
+        cluster.run_for(200 * MS).await;
+        let leader = cluster.leader().unwrap();
+        cluster.isolate(3 - leader);
+        let (voters, members) = (cluster.voters(&[leader]), cluster.members(&[leader]));
+        let handle = &cluster.nodes[&leader].handle;
+        handle.change_members(MemberChange { voters, members });
+        cluster.run_for(1_000 * MS).await;
+        let joint = [cluster.voters(&[1, 2]), cluster.voters(&[leader])];
+        assert_eq!(cluster.nodes[&leader].members.voters, joint);
+    });
+}
+
+#[test]
+fn p6_a_lost_vote_is_restored_although_the_last_leader_has_a_lease() {
+    simulate(async {
+        let stores = Stores::in_memory();
+        let mut cluster = member_of(stores.clone(), &[[1, 2, 3]]).await.cluster;
+        cluster.stop(2).await;
+        let lost = Vote::new(9, RaftId::from(3));
+        let status = Reply::RollbackCheck(LogStatus {
+            vote: lost.clone(),
+            committed: None,
+            last: None,
+            acknowledged: None,
+        });
+        cluster.hub.script(move |_| Some((MS, status.clone())));
+        cluster.start_on(2, StoreId(2), stores.clone(), 2).await;
+        cluster.run_for(20 * MS).await;
+        assert_eq!(stores.vote_and_committed().0, Some(lost));
+    });
+}
+
+/// The candidate's request may overtake the leader's announcement of the transfer.
+#[test]
+fn only_a_vote_after_a_transfer_overrides_the_lease() {
+    simulate(async {
+        let cluster = member_of(Stores::in_memory(), &[[1, 2, 3]]).await.cluster;
+        let (node, peer) = (&cluster.nodes[&2], super::trust::peer(3));
+        for is_transfer in [false, true] {
+            let call = Call::Vote(VoteRequest {
+                vote: Vote::new(id(0).leader_id.term + 1, RaftId::from(3)),
+                last_log_id: Some(id(0)),
+                leadership_transfer_from: is_transfer.then(Follower::vote),
+            });
+            let request = Request {
+                cluster: CLUSTER,
+                from: RaftId::from(3),
+                to: node.id.clone(),
+                call,
+            };
+            let reply = node.handle.handle_rpc(&peer, request.encode());
+            let reply = Reply::decode(&node.environment.scope(reply).await).unwrap();
+            let is_granted = matches!(reply, Reply::Vote(vote) if vote.vote_granted);
+            assert_eq!(is_granted, is_transfer);
+        }
+    });
+}
+
+#[test]
+fn a_stop_that_the_node_did_not_request_is_a_failure() {
+    simulate(async {
+        let mut cluster = Cluster::formed(57, 1).await;
+        let handle = cluster.nodes[&1].handle.clone();
+        handle.0.raft.try_shutdown().await.unwrap();
+        cluster.run_for(MS).await;
+        assert!(handle.failure().borrow().is_some());
     });
 }

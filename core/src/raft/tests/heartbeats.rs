@@ -131,6 +131,26 @@ fn l8_after_a_failed_hand_over_voters_campaign_at_their_own_times() {
 }
 
 #[test]
+fn l8_an_election_follows_a_timeout_scale_that_falls_after_the_last_heartbeat() {
+    simulate(async {
+        let mut cluster = Cluster::formed(8, 3).await;
+        let rescale = |cluster: &Cluster, scale| {
+            for node in cluster.nodes.values() {
+                node.environment.set_raft_time(scale, Duration::ZERO);
+            }
+        };
+        rescale(&cluster, TimeoutScale::IDLE);
+        cluster.run_for(2_000 * MS).await;
+        let old = cluster.leader().unwrap();
+        cluster.stop(old).await;
+        cluster.run_for(10 * MS).await;
+        rescale(&cluster, TimeoutScale::GIVEN);
+        cluster.run_for(600 * MS).await;
+        assert!(cluster.leader().is_some_and(|new| new != old));
+    });
+}
+
+#[test]
 fn l8_raft_on_a_follower_wakes_only_for_heartbeats() {
     simulate(async {
         let cluster = with_a_non_voter(4).await;

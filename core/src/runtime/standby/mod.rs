@@ -7,16 +7,15 @@
 //! So each essential task is an ordinary task of the application's runtime, its *home*, whose future the standby thread can poll as
 //! well. The standby takes over when the home runtime lags, and hands back when it has recovered. It has a reactor of its own, to which
 //! [`Timer`](super::Timer)s and sockets move meanwhile.
+//!
+//! This file decides where the tasks run. [`tasks`] hands them over.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::io;
 use std::panic::catch_unwind;
-use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -27,6 +26,22 @@ use tracing::subscriber::NoSubscriber;
 
 use super::system_monotonic;
 use crate::types::timeout_scale::TimeoutScale;
+
+#[cfg(test)]
+mod loom_tests;
+mod tasks;
+
+use tasks::{HomeTask, SharedTask, TaskSet};
+
+/// What [`tasks`] synchronises with. `loom_tests` compiles that file again with loom's types.
+mod sync {
+    pub(super) use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+    pub(super) use std::sync::{Mutex, OnceLock};
+
+    pub(super) use tokio::sync::mpsc::UnboundedSender as Sender;
+
+    pub(super) use super::lock;
+}
 
 /// How often the home runtime is checked. A lag is noticed within three checks, well before a leader's authority expires. The
 /// interval grows with the timeouts of all nodes, because these checks would be most of the work of an idle one.
@@ -66,16 +81,29 @@ pub fn on_local_reactor<T>(create: impl FnOnce() -> T) -> T {
 /// The standby of one tokio runtime, shared by all nodes on it. Its thread ends when this is dropped.
 pub(super) struct Standby {
     home: Handle,
-    tasks: Mutex<BTreeMap<u64, Arc<SharedTask>>>,
+    tasks: Arc<TaskSet>,
     /// The timeout scale of each node.
     scales: Mutex<Vec<Weak<Mutex<TimeoutScale>>>>,
-    next_id: AtomicU64,
-    queue: mpsc::UnboundedSender<Arc<SharedTask>>,
-    /// Whether the standby has taken over.
-    is_active: AtomicBool,
     is_probing: AtomicBool,
     /// Whether the home runtime has run a probe or a request since the last check.
     has_progressed: AtomicBool,
+}
+
+/// What a task needs around it when the standby polls it.
+struct Scope {
+    standby: Arc<Standby>,
+    /// The spans that the future holds exist only in this subscriber.
+    subscriber: Option<Dispatch>,
+}
+
+impl Scope {
+    fn run<T>(&self, poll: impl FnOnce() -> T) -> T {
+        // Whatever the task spawns belongs to the home runtime.
+        let _home = self.standby.home.enter();
+        let subscriber = self.subscriber.as_ref();
+        let _subscriber = subscriber.map(tracing::dispatcher::set_default);
+        poll()
+    }
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -97,11 +125,8 @@ impl Standby {
         let (queue, woken) = mpsc::unbounded_channel();
         let standby = Arc::new(Self {
             home,
-            tasks: Mutex::default(),
+            tasks: TaskSet::new(queue),
             scales: Mutex::default(),
-            next_id: AtomicU64::new(0),
-            queue,
-            is_active: AtomicBool::new(false),
             is_probing: AtomicBool::new(false),
             has_progressed: AtomicBool::new(false),
         });
@@ -129,21 +154,11 @@ impl Standby {
         future: BoxFuture<'static, ()>,
         is_essential: Arc<AtomicBool>,
     ) -> HomeTask {
-        let id = self.next_id.fetch_add(1, Relaxed);
-        let task = Arc::new(SharedTask {
+        let scope = Scope {
             standby: self.clone(),
-            future: Mutex::new(Some(future)),
-            is_essential,
             subscriber: self.local_subscriber(),
-            home_waker: OnceLock::new(),
-            wait: AtomicU8::new(WOKEN),
-            is_queued: AtomicBool::new(false),
-            is_done: AtomicBool::new(false),
-        });
-        lock(&self.tasks).insert(id, task.clone());
-        task.wake_by_ref();
-        let waker = Waker::from(task.clone());
-        HomeTask { id, task, waker }
+        };
+        self.tasks.share(future, is_essential, scope)
     }
 
     /// Adds a node, which keeps its timeout scale in the result.
@@ -182,19 +197,10 @@ impl Standby {
         }
         // No task waits for a runtime whose workers are all parked. A node has several for each peer, and checking them would be
         // a fifth of the work of an idle follower among fifty.
-        if !self.is_active.load(SeqCst) && parks.iter().copied().all(is_parked) {
+        if !self.tasks.is_active() && parks.iter().copied().all(is_parked) {
             return is_probe_late;
         }
-        let mut is_task_late = false;
-        for task in lock(&self.tasks).values() {
-            // No other worker can steal the task that a busy one is to run next.
-            if task.is_essential.load(Relaxed) && task.is_late() {
-                is_task_late = true;
-                if task.belongs_to_standby() {
-                    task.enqueue();
-                }
-            }
-        }
+        let is_task_late = self.tasks.check();
         is_probe_late || is_task_late
     }
 
@@ -222,15 +228,6 @@ impl Standby {
             }
             standby.is_probing.store(false, SeqCst);
         });
-    }
-
-    /// Takes over, or hands back. Each task is polled once in its new place, which moves its timers and sockets there.
-    fn set_active(&self, is_active: bool) {
-        if self.is_active.swap(is_active, SeqCst) != is_active {
-            let tasks: Vec<_> = lock(&self.tasks).values().cloned().collect();
-            let essential = tasks.iter().filter(|task| task.is_essential.load(Relaxed));
-            essential.for_each(Wake::wake_by_ref);
-        }
     }
 }
 
@@ -279,7 +276,7 @@ async fn watch(standby: &Weak<Standby>) {
         let Some(standby) = standby.upgrade() else {
             return;
         };
-        let has_tasks = !lock(&standby.tasks).is_empty();
+        let has_tasks = !standby.tasks.is_empty();
         let lags = has_tasks && standby.lags(&mut parks);
         passed = if lags { 0 } else { passed.saturating_add(1) };
         let was_hung = without_progress >= HUNG_AFTER;
@@ -288,7 +285,9 @@ async fn watch(standby: &Weak<Standby>) {
             false => without_progress.saturating_add(interval),
         };
         let is_hung = without_progress >= HUNG_AFTER;
-        standby.set_active(passed < RECOVERY_CHECKS && !is_hung);
+        standby
+            .tasks
+            .set_active(passed < RECOVERY_CHECKS && !is_hung);
         interval = standby.check_interval();
         if is_hung && !was_hung {
             // A subscriber that panics must not end this thread.
@@ -312,124 +311,6 @@ async fn poll_tasks(mut woken: mpsc::UnboundedReceiver<Arc<SharedTask>>) {
             spent = Duration::ZERO;
             tokio::task::yield_now().await;
         }
-    }
-}
-
-/// Values of [`SharedTask::wait`].
-const IDLE: u8 = 0;
-const WOKEN: u8 = 1;
-const SEEN_BY_CHECK: u8 = 2;
-
-/// A future that either thread may poll. It is its own waker, because futures may keep a waker from an earlier poll.
-struct SharedTask {
-    standby: Arc<Standby>,
-    /// `None`: completed or aborted.
-    future: Mutex<Option<BoxFuture<'static, ()>>>,
-    is_essential: Arc<AtomicBool>,
-    /// The spans that the future holds exist only in this subscriber.
-    subscriber: Option<Dispatch>,
-    /// Unset until the first poll at home, which needs no wake-up.
-    home_waker: OnceLock<Waker>,
-    /// How long it has been waiting for a poll.
-    wait: AtomicU8,
-    /// Whether it is in the standby's queue, which therefore holds each task at most once.
-    is_queued: AtomicBool,
-    is_done: AtomicBool,
-}
-
-impl SharedTask {
-    fn belongs_to_standby(&self) -> bool {
-        self.standby.is_active.load(SeqCst) && self.is_essential.load(Relaxed)
-    }
-
-    /// Whether it was already waiting at the last check.
-    fn is_late(&self) -> bool {
-        let seen = (self.wait).compare_exchange(WOKEN, SEEN_BY_CHECK, Relaxed, Relaxed);
-        seen == Err(SEEN_BY_CHECK) && !self.is_done.load(Relaxed)
-    }
-
-    fn enqueue(self: &Arc<Self>) {
-        if !self.is_queued.swap(true, SeqCst) {
-            // The thread outlives all tasks, or never takes over.
-            let _ = self.standby.queue.send(self.clone());
-        }
-    }
-
-    fn wake_at_home(&self) {
-        if let Some(waker) = self.home_waker.get() {
-            waker.wake_by_ref();
-        }
-    }
-
-    fn poll(&self, waker: &Waker) -> Poll<()> {
-        let mut slot = lock(&self.future);
-        self.wait.store(IDLE, Relaxed);
-        if let Some(future) = slot.as_mut() {
-            std::task::ready!(future.as_mut().poll(&mut Context::from_waker(waker)));
-        }
-        *slot = None;
-        self.is_done.store(true, Relaxed);
-        Poll::Ready(())
-    }
-
-    fn poll_on_standby(self: &Arc<Self>) {
-        self.is_queued.store(false, SeqCst);
-        // Whatever the task spawns belongs to the home runtime.
-        let _home = self.standby.home.enter();
-        let _subscriber = self
-            .subscriber
-            .as_ref()
-            .map(tracing::dispatcher::set_default);
-        if !self.belongs_to_standby() || self.poll(&Waker::from(self.clone())).is_ready() {
-            self.wake_at_home();
-        }
-    }
-}
-
-impl Wake for SharedTask {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if self.wait.load(Relaxed) == IDLE {
-            self.wait.store(WOKEN, Relaxed);
-        }
-        match self.belongs_to_standby() {
-            true => self.enqueue(),
-            false => self.wake_at_home(),
-        }
-    }
-}
-
-/// The side of a shared future that the home runtime polls. Dropping it drops the future, so tasks end by an abort and with their
-/// runtime, as all others do.
-pub(super) struct HomeTask {
-    id: u64,
-    task: Arc<SharedTask>,
-    waker: Waker,
-}
-
-impl Future for HomeTask {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let task = &self.task;
-        // The waker of a tokio task never changes.
-        task.home_waker.get_or_init(|| cx.waker().clone());
-        if task.belongs_to_standby() && !task.is_done.load(Relaxed) {
-            task.enqueue();
-            return Poll::Pending;
-        }
-        task.poll(&self.waker)
-    }
-}
-
-impl Drop for HomeTask {
-    fn drop(&mut self) {
-        lock(&self.task.standby.tasks).remove(&self.id);
-        let future = lock(&self.task.future).take();
-        drop(future);
     }
 }
 
