@@ -1,7 +1,7 @@
 //! Deliberate faults: within how many seeds is each caught, by which simulator and which invariant?
 //!
 //! Every fault is tried in the engine simulator first, which is fast, then against the scripts of single rules, then in
-//! the swarm of the whole stack, then in the scripted scenarios.
+//! the swarm of the whole stack without and with entities, then in the scripted scenarios.
 
 use std::fmt;
 
@@ -14,6 +14,8 @@ pub enum Caught {
     Engine(u64),
     /// By the swarm of the whole stack, at this seed; all before it held.
     Swarm(u64),
+    /// The same with entities.
+    Entities(u64),
     /// By a scripted scenario, or the script of a rule.
     Scenario(&'static str),
 }
@@ -36,6 +38,7 @@ impl fmt::Display for Row {
                 let (by, seeds) = match caught {
                     Caught::Engine(seed) => ("engine".to_owned(), (seed + 1).to_string()),
                     Caught::Swarm(seed) => ("swarm".to_owned(), (seed + 1).to_string()),
+                    Caught::Entities(seed) => ("entities".to_owned(), (seed + 1).to_string()),
                     Caught::Scenario(name) => ((*name).to_owned(), "-".to_owned()),
                 };
                 let Violation { invariant, what } = violation;
@@ -52,6 +55,8 @@ pub struct Trials {
     pub engine: u64,
     /// Seeds of the swarm.
     pub swarm: u64,
+    /// Seeds of the swarm with entities.
+    pub entities: u64,
     /// Whether the scripted scenarios are tried.
     pub scenarios: bool,
 }
@@ -143,6 +148,16 @@ mod with_mutants {
         };
         if let Some((seed, seen)) = first(mutant, trials.swarm, by_swarm) {
             return Some((Caught::Swarm(seed), seen));
+        }
+        let with_entities = |seed| {
+            Some(
+                stack::run(&Plan::with_entities(seed, None))
+                    .err()?
+                    .violation,
+            )
+        };
+        if let Some((seed, seen)) = first(mutant, trials.entities, with_entities) {
+            return Some((Caught::Entities(seed), seen));
         }
         let all = scenarios::ALL.iter().filter(|_| trials.scenarios);
         set_mutant(Some(mutant));

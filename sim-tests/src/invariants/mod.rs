@@ -8,6 +8,7 @@ use std::fmt;
 use funk::engine::shard_map::ShardMap;
 use funk::ids::{Epoch, Instance, NodeId, ShardId};
 
+pub mod entities;
 pub mod i10_linearizable;
 pub mod i11_fault_tolerance;
 pub mod i1_single_owner;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use clap::Args;
 use funk_sim_tests::stack::Plan;
 use funk_sim_tests::stack::determinism::{Fingerprint, first_difference};
+use funk_sim_tests::stack::sweep::Mode;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{Transport, keep_panics_of_nodes_quiet, run_nodes_on_this_thread};
@@ -27,6 +28,8 @@ pub(crate) struct Arguments {
     /// Number of processes to run at once
     #[arg(long, default_value = "2")]
     jobs: NonZeroUsize,
+    #[command(flatten)]
+    mode: Mode,
     /// Network between the nodes; with tcp every byte is compared, with quic the lengths and times of packets
     #[arg(long, value_enum, default_value_t = Transport::Tcp)]
     transport: Transport,
@@ -167,7 +170,7 @@ impl Check<'_> {
     fn plan(&self, seed: u64) -> Plan {
         Plan {
             transport: self.arguments.transport.into(),
-            ..Plan::swarm(seed)
+            ..self.arguments.mode.plan(seed)
         }
     }
 
@@ -176,6 +179,7 @@ impl Check<'_> {
         command
             .args(["replay", &seed.to_string(), "--quiet"])
             .args(["--transport", self.arguments.transport.name()])
+            .args(self.arguments.mode.flags())
             .args(flags)
             .stderr(Stdio::null());
         let output = command

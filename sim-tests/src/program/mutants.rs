@@ -19,6 +19,9 @@ pub(crate) struct Arguments {
     /// Maximum number of seeds to try with whole nodes, if the engine simulator does not find the fault
     #[arg(long, default_value_t = 2_000)]
     swarm: u64,
+    /// Maximum number of seeds to try with entities, after that
+    #[arg(long, default_value_t = 300)]
+    entities: u64,
     /// Skip the scripted scenarios, which are tried last
     #[arg(long)]
     no_scenarios: bool,
@@ -45,6 +48,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
     let trials = Trials {
         engine: arguments.engine,
         swarm: arguments.swarm,
+        entities: arguments.entities,
         scenarios: !arguments.no_scenarios,
     };
     if !arguments.json {
@@ -69,6 +73,7 @@ fn as_json(row: &Row) -> serde_json::Value {
         let (by, seed) = match caught {
             Caught::Engine(seed) => ("engine", Some(*seed)),
             Caught::Swarm(seed) => ("swarm", Some(*seed)),
+            Caught::Entities(seed) => ("entities", Some(*seed)),
             Caught::Scenario(name) => (*name, None),
         };
         json!({ "by": by, "seed": seed, "invariant": seen.invariant, "what": seen.what })

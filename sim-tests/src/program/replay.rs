@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use funk_sim_tests::scenarios::{self, Scenario};
 use funk_sim_tests::stack::determinism::Fingerprint;
+use funk_sim_tests::stack::sweep::Mode;
 use funk_sim_tests::stack::timeline;
 use funk_sim_tests::stack::trace::Trace;
 use funk_sim_tests::stack::trace_chrome;
@@ -27,16 +28,18 @@ pub(crate) struct Arguments {
     #[arg(required_unless_present_any = ["plan", "scenario"])]
     seed: Option<u64>,
     /// Run the plan in this file, as written by `sim shrink` or --save
-    #[arg(long, value_name = "FILE", conflicts_with = "seed")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "entities"])]
     plan: Option<PathBuf>,
     /// Run this scripted scenario, with SEED if one is given; `list` prints the names of all scenarios
-    #[arg(long, value_name = "NAME", conflicts_with = "plan")]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["plan", "entities"])]
     scenario: Option<String>,
+    #[command(flatten)]
+    mode: Mode,
     /// Network between the nodes (default: tcp, or as in the plan)
     #[arg(long, value_enum)]
     transport: Option<Transport>,
     /// Run only the first 12 seconds, as `sim run --brief` does
-    #[arg(long, requires = "seed", conflicts_with = "scenario")]
+    #[arg(long, requires = "seed", conflicts_with_all = ["scenario", "entities"])]
     brief: bool,
     /// Write the plan to this file; you can edit it and run it with --plan
     #[arg(long, value_name = "FILE")]
@@ -176,7 +179,7 @@ fn subject(arguments: &Arguments) -> Result<Subject, String> {
             )
         }
         (None, None, Some(seed)) => {
-            let plan = Plan::swarm(seed);
+            let plan = arguments.mode.plan(seed);
             let plan = if arguments.brief { plan.brief() } else { plan };
             (format!("seed {seed}"), plan)
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use funk_sim_tests::scenarios::{self, Scenario};
-use funk_sim_tests::stack::sweep::{self, Kind, Ran, Report};
+use funk_sim_tests::stack::sweep::{self, Kind, Mode, Ran, Report};
 use funk_sim_tests::stack::sweep_reached::{self, Expected};
 use funk_sim_tests::sweep::{Seeds, Sweep};
 use indicatif::ProgressBar;
@@ -27,19 +27,21 @@ pub(crate) struct Arguments {
     #[arg(long)]
     seeds: Option<Seeds>,
     /// Run the pinned seeds of both simulators instead; each must pass all checks and reach its rare situation
-    #[arg(long, conflicts_with_all = ["seeds", "minutes", "transport", "brief", "scenario", "require_reached", "stop", "mutant"])]
+    #[arg(long, conflicts_with_all = ["seeds", "minutes", "transport", "brief", "entities", "scenario", "require_reached", "stop", "mutant"])]
     pinned: bool,
     /// Number of threads; each runs one seed at a time
     #[arg(long, default_value = "2")]
     jobs: NonZeroUsize,
+    #[command(flatten)]
+    mode: Mode,
     /// Network between the nodes
     #[arg(long, value_enum, default_value_t = Transport::Tcp)]
     transport: Transport,
     /// Run only the first 12 seconds of each seed, always with a load of idempotent puts: three times as fast
-    #[arg(long)]
+    #[arg(long, conflicts_with = "entities")]
     brief: bool,
     /// Play this scenario with each seed; `sim replay --scenario list` prints the names
-    #[arg(long, value_name = "NAME", value_parser = scenario, conflicts_with_all = ["brief", "require_reached"])]
+    #[arg(long, value_name = "NAME", value_parser = scenario, conflicts_with_all = ["brief", "entities", "require_reached"])]
     scenario: Option<&'static Scenario>,
     /// Run new seeds, counting up from the first, until this many minutes have passed
     #[arg(long)]
@@ -61,7 +63,7 @@ pub(crate) struct Arguments {
 impl Arguments {
     /// The swarm's situations that were not reached. A scenario is not meant to reach them.
     fn missing(&self, report: &Report) -> Vec<Expected> {
-        let mut missing = sweep_reached::missing(&report.tally);
+        let mut missing = sweep_reached::missing(&report.tally, self.mode.entities);
         missing.retain(|_| self.scenario.is_none());
         missing
     }
@@ -71,6 +73,9 @@ impl Arguments {
         let mut command = format!("{} replay {seed}", me());
         if self.transport != Transport::Tcp {
             command += &format!(" --transport {}", self.transport.name());
+        }
+        for flag in self.mode.flags() {
+            command += &format!(" {flag}");
         }
         if self.brief {
             command += " --brief";
@@ -95,6 +100,7 @@ Examples:
   sim run                                       300 seeds from a random one
   sim run --seeds 0..2000 --require-reached     these seeds; every rare situation must be reached
   sim run --seeds 0..2000 --brief               short runs that mainly test calls
+  sim run --seeds 0..1000 --entities            short runs with entities, on both stores
   sim run --minutes 10 --jobs 2                 new seeds for ten minutes
   sim run --seeds 0..200 --transport quic       over the transport that ships
   sim run --seeds 0..1000 --scenario rollouts   rollouts with bad hooks and faults
@@ -121,6 +127,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
         }
     };
     let kind = Kind {
+        mode: arguments.mode,
         transport: arguments.transport.into(),
         is_brief: arguments.brief,
         scenario: arguments.scenario,
@@ -150,7 +157,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
     };
     let report = sweep::sweep(&seeds, kind, prepare, after);
     bar.finish_and_clear();
-    let mut overdue = sweep_reached::overdue(&report.tally, report.ran());
+    let mut overdue = sweep_reached::overdue(&report.tally, report.ran(), arguments.mode.entities);
     overdue.retain(|_| arguments.scenario.is_none());
     if arguments.json {
         print_json(arguments, &seeds, &report, &overdue);
@@ -280,6 +287,7 @@ fn print_json(arguments: &Arguments, sweep: &Sweep, report: &Report, overdue: &[
     let summary = json!({
         "base_seed": sweep.seeds.from,
         "transport": arguments.transport.name(),
+        "entities": arguments.mode.entities,
         "mutant": arguments.mutant,
         "jobs": arguments.jobs,
         "seeds": report.ran(),

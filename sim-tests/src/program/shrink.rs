@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use funk_sim_tests::stack::Plan;
 use funk_sim_tests::stack::shrink::{self, Progress};
+use funk_sim_tests::stack::sweep::Mode;
 
 use super::replay::read_plan;
 use super::{Transport, keep_panics_of_nodes_quiet, me, run_nodes_on_this_thread};
@@ -17,8 +17,10 @@ pub(crate) struct Arguments {
     #[arg(required_unless_present = "plan")]
     seed: Option<u64>,
     /// Shrink the plan in this file instead of a seed
-    #[arg(long, value_name = "FILE", conflicts_with = "seed")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "entities"])]
     plan: Option<PathBuf>,
+    #[command(flatten)]
+    mode: Mode,
     /// Network between the nodes (default: tcp, or as in the plan)
     #[arg(long, value_enum)]
     transport: Option<Transport>,
@@ -42,7 +44,7 @@ Examples:
 pub(crate) fn run(arguments: &Arguments) -> Done {
     let (name, mut plan) = match (&arguments.plan, arguments.seed) {
         (Some(path), _) => ("plan".to_owned(), read_plan(path)?),
-        (None, Some(seed)) => (seed.to_string(), Plan::swarm(seed)),
+        (None, Some(seed)) => (seed.to_string(), arguments.mode.plan(seed)),
         (None, None) => return Err("give a SEED or --plan FILE".to_owned()),
     };
     if let Some(transport) = arguments.transport {

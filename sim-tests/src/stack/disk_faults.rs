@@ -380,7 +380,7 @@ impl Found {
 
 impl Hand<'_> {
     /// The place and the disk of a node that runs, whose store counts and whose disk works.
-    fn sound_disk(&self, target: Target) -> Option<(usize, SimDisk)> {
+    pub(super) fn sound_disk(&self, target: Target) -> Option<(usize, SimDisk)> {
         let at = self.place(target)?;
         let record = self.shared.lock();
         let view = &record.nodes[at].disk;
@@ -390,7 +390,7 @@ impl Hand<'_> {
         Some((at, self.sim.disk(&self.names[at])?))
     }
 
-    fn set_up(&self, at: usize, disk: &SimDisk, fault: DiskFault, down: Duration) {
+    pub(super) fn set_up(&self, at: usize, disk: &SimDisk, fault: DiskFault, down: Duration) {
         let view = &mut self.shared.lock().nodes[at].disk;
         view.fault = Some(fault);
         view.failures = disk.faults();

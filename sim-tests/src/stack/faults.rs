@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::ids::{Instance, NodeId};
@@ -10,13 +11,14 @@ use funk_sim::{Disk, End, SimCluster};
 use super::disk_faults::{
     self, come_back, come_back_after, cut_power, kill, may_leave, may_lose_store,
 };
+use super::entities::Workload;
 use super::plan::{Cut, Fault, Moment, Phase, Plan, Strike, Target, Unsynced};
 use super::record::Shared;
 use super::service::{Watched, write_all};
 use super::trace::Mark;
+use super::world::{Installed, lock};
 
 /// The course of faults.
-#[derive(Debug)]
 pub(super) struct Faults {
     /// Those that are still to come.
     coming: VecDeque<Strike>,
@@ -26,13 +28,21 @@ pub(super) struct Faults {
     loss: f64,
     /// How long the disk of each node takes for an fsync.
     fsync: Vec<Duration>,
+    entities: Option<Arc<Workload>>,
+    installed: Arc<Mutex<Vec<Installed>>>,
 }
 
 impl Faults {
-    pub(super) fn new(plan: &Plan) -> Self {
+    pub(super) fn new(
+        plan: &Plan,
+        entities: Option<Arc<Workload>>,
+        installed: Arc<Mutex<Vec<Installed>>>,
+    ) -> Self {
         Self {
             coming: plan.strikes.iter().copied().collect(),
             due: Vec::new(),
+            entities,
+            installed,
             latency: plan.latency,
             loss: f64::from(plan.loss_permille) / 1_000.0,
             fsync: plan.nodes.iter().map(|node| node.fsync).collect(),
@@ -88,6 +98,9 @@ impl Faults {
         simulation.set_latency(plan.latency);
         simulation.network().lose_datagrams(0.0);
         disk_faults::end_all(sim, names, &self.fsync);
+        if let Some(entities) = &self.entities {
+            entities.end_faults();
+        }
         for name in names {
             sim.simulation().resume(name);
             sim.simulation().end_certificate(name, false);
@@ -109,6 +122,8 @@ impl Faults {
             latency: self.latency,
             loss: self.loss,
             fsync: &self.fsync,
+            entities: self.entities.as_ref(),
+            installed: &self.installed,
             struck: Cell::new(None),
         };
         if !hand.strike(fault) {
@@ -205,6 +220,12 @@ fn name_of(fault: Fault) -> &'static str {
         Fault::SyncFails { .. } => "fsyncs about to fail",
         Fault::DiskFull { .. } => "disks with little room",
         Fault::SlowDisk { .. } => "slow disks",
+        Fault::SyncHangs { .. } => "disks that hung",
+        Fault::ZoneLost { .. } => "zones lost",
+        Fault::WallClockSteps { .. } => "wall clocks stepped",
+        Fault::StoreDown { .. } => "outages of the external store",
+        Fault::StoreUnreachable { .. } => "nodes cut off from the external store",
+        Fault::Upgrade { .. } => "nodes upgraded",
         Fault::Damage { .. } => "stores damaged",
         Fault::Lies { .. } => "disks that lied",
         Fault::SetBack { .. } => "backups made",
@@ -234,8 +255,10 @@ pub(super) struct Hand<'a> {
     latency: Duration,
     loss: f64,
     pub(super) fsync: &'a [Duration],
+    pub(super) entities: Option<&'a Arc<Workload>>,
+    installed: &'a Mutex<Vec<Installed>>,
     /// Whom the fault was found to strike.
-    struck: Cell<Option<usize>>,
+    pub(super) struck: Cell<Option<usize>>,
 }
 
 impl Hand<'_> {
@@ -271,6 +294,11 @@ impl Hand<'_> {
                 place,
                 down,
             } => self.damage(target, place, down),
+            Fault::SyncHangs { target, span } => self.hang_disk(target, span),
+            Fault::ZoneLost { zone, down } => self.lose_zone(zone, down),
+            Fault::WallClockSteps { target, offset } => self.step_wall_clock(target, offset),
+            Fault::StoreDown { span } => self.stop_store(span),
+            Fault::StoreUnreachable { target, span } => self.cut_store(target, span),
             Fault::Lies { target, span, down } => self.lie(target, span, down),
             Fault::SetBack { target, age, down } => self.set_back(target, age, down),
             Fault::Pause { target, span } => self.pause(target, span),
@@ -303,6 +331,12 @@ impl Hand<'_> {
             Fault::CertificateEnds { target, span } => self.end_certificate(target, span),
             Fault::Leave { target, back } => self.leave(target, back, Disk::Lost),
             Fault::Restart { target, back } => self.leave(target, back, Disk::Kept),
+            Fault::Upgrade { target, back } => {
+                if let Some(at) = self.place(target) {
+                    lock(self.installed)[at].app_version = "v2";
+                }
+                self.leave(target, back, Disk::Kept)
+            }
             Fault::LeaveAll { tells, back } => self.leave_all(tells, back),
             Fault::Tags { target, times } => self.change_tags(target, times),
             Fault::Hold { target, span } => self.hold(target, span),
@@ -329,7 +363,13 @@ impl Hand<'_> {
         self.sim.handle(&self.names[at]).map(|_| at)
     }
 
-    fn crash(&mut self, target: Target, down: Duration, disk: Disk, unsynced: Unsynced) -> bool {
+    pub(super) fn crash(
+        &mut self,
+        target: Target,
+        down: Duration,
+        disk: Disk,
+        unsynced: Unsynced,
+    ) -> bool {
         let Some(at) = self.place(target) else {
             return false;
         };

@@ -162,7 +162,7 @@ impl World {
         absent.find(|&at| self.sim.disk(&self.names[at]).is_none())
     }
 
-    fn lose(&mut self, at: usize) {
+    pub(super) fn lose(&mut self, at: usize) {
         self.absent.insert(at);
         self.crash(at);
     }

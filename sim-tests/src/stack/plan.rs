@@ -9,6 +9,7 @@ use funk_sim::Disk;
 use serde::{Deserialize, Serialize};
 
 use super::carts::Carts;
+use super::entities::EntityPlan;
 use super::operations::Operation;
 use super::travellers::PlannedMoves;
 
@@ -176,6 +177,39 @@ pub enum Fault {
         /// For how long.
         span: Duration,
     },
+    /// An fsync never returns. After a while the process is killed, and starts again with a disk that works.
+    SyncHangs {
+        /// Who.
+        target: Target,
+        /// How long until it is killed.
+        span: Duration,
+    },
+    /// Power cut of all nodes in a zone.
+    ZoneLost {
+        /// Which.
+        zone: usize,
+        /// For how long they are down.
+        down: Duration,
+    },
+    /// A wall clock steps forwards or backwards, for good.
+    WallClockSteps {
+        /// Whose.
+        target: Target,
+        /// What replaces its [`NodePlan::wall`].
+        offset: Duration,
+    },
+    /// The external store of entities rejects all requests.
+    StoreDown {
+        /// For how long.
+        span: Duration,
+    },
+    /// One node cannot reach the external store of entities.
+    StoreUnreachable {
+        /// Who.
+        target: Target,
+        /// For how long.
+        span: Duration,
+    },
     /// Power cut, and a bit of what was stored is another one. The node must not start; it comes back with an empty disk.
     Damage {
         /// Who.
@@ -263,6 +297,13 @@ pub enum Fault {
         /// After so long.
         back: Duration,
     },
+    /// The same, with a new version of the application.
+    Upgrade {
+        /// Who.
+        target: Target,
+        /// After so long.
+        back: Duration,
+    },
     /// All nodes are told to leave, one after the other, and come back with what their disks hold.
     LeaveAll {
         /// How long it takes to tell them.
@@ -297,6 +338,7 @@ impl Fault {
                 | Self::Loss { .. }
                 | Self::Slow { .. }
                 | Self::SlowDisk { .. }
+                | Self::SyncHangs { .. }
                 | Self::CertificateEnds { .. }
         )
     }
@@ -307,13 +349,16 @@ impl Fault {
             Self::Crash { down, .. }
             | Self::CrashAll { down, .. }
             | Self::Kill { down, .. }
+            | Self::ZoneLost { down, .. }
             | Self::PowerEnds { down, .. }
             | Self::SyncFails { down, .. }
             | Self::DiskFull { down, .. }
             | Self::Damage { down, .. } => down,
             Self::Lies { span, down, .. } => span + down,
             Self::SetBack { age, down, .. } => age + down,
-            Self::Leave { back, .. } | Self::Restart { back, .. } => back,
+            Self::Leave { back, .. } | Self::Restart { back, .. } | Self::Upgrade { back, .. } => {
+                back
+            }
             Self::LeaveAll { tells, back } => tells + back,
             Self::Pause { span, .. }
             | Self::Sleep { span, .. }
@@ -322,8 +367,11 @@ impl Fault {
             | Self::Loss { span, .. }
             | Self::Slow { span, .. }
             | Self::SlowDisk { span, .. }
+            | Self::SyncHangs { span, .. }
+            | Self::StoreDown { span }
+            | Self::StoreUnreachable { span, .. }
             | Self::Hold { span, .. } => span,
-            Self::StepDown | Self::Tags { .. } => Duration::ZERO,
+            Self::StepDown | Self::Tags { .. } | Self::WallClockSteps { .. } => Duration::ZERO,
         }
     }
 }
@@ -372,6 +420,9 @@ pub struct NodePlan {
     pub rate: f64,
     /// What its clock shows at a start.
     pub offset: Duration,
+    /// How far its wall clock is ahead of true time.
+    #[serde(default)]
+    pub wall: Duration,
     /// How long its disk takes for an fsync.
     pub fsync: Duration,
     /// Whether it may vote.
@@ -441,6 +492,12 @@ pub struct Plan {
     /// Whether nodes state a version, and have a service that prepares shards and transfers their state.
     #[serde(default)]
     pub planned_moves: Option<PlannedMoves>,
+    /// The entities and their load, if nodes have any.
+    #[serde(default)]
+    pub entities: Option<EntityPlan>,
+    /// The number of zones, to which the nodes are assigned in turn; 0 if they have none.
+    #[serde(default)]
+    pub zones: usize,
     /// The faults, by time.
     pub strikes: Vec<Strike>,
     /// When all faults end.
@@ -488,6 +545,8 @@ impl Plan {
             carts_over_http: false,
             measures_load: false,
             planned_moves: None,
+            entities: None,
+            zones: 0,
             strikes: Vec::new(),
             calm_at: Duration::ZERO,
             operations: Vec::new(),
@@ -526,6 +585,7 @@ impl NodePlan {
         Self {
             rate: 1.0,
             offset: Duration::ZERO,
+            wall: Duration::ZERO,
             fsync: Duration::ZERO,
             votes: true,
             starts_at: Duration::ZERO,
@@ -601,8 +661,9 @@ mod tests {
     #[test]
     fn a_plan_comes_back_from_json_as_it_was() {
         for seed in 0..500 {
-            let plan = Plan::swarm(seed);
-            assert_eq!(Plan::from_json(&plan.to_json()), Ok(plan), "seed {seed}");
+            for plan in [Plan::swarm(seed), Plan::with_entities(seed, None)] {
+                assert_eq!(Plan::from_json(&plan.to_json()), Ok(plan), "seed {seed}");
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use super::plan::{
     Unsynced,
 };
 
-const fn ms(ms: u64) -> Duration {
+pub(super) const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
@@ -31,6 +31,7 @@ impl Plan {
             .map(|at| NodePlan {
                 rate: 1.0 + skew * random.pick(&[-1.0, 1.0]),
                 offset: random.span(ms(0), ms(100_000)),
+                wall: Duration::ZERO,
                 fsync: random.pick(&[ms(0), ms(0), ms(1), ms(10)]),
                 votes: at < 3 || random.chance(0.8),
                 starts_at: random.pick(&[ms(0), ms(0), ms(500)]),
@@ -60,6 +61,8 @@ impl Plan {
             moves: Random::new(seed ^ 0x0add_4e55).chance(0.25),
             carts_over_http: Random::new(seed ^ 0x0047_7470).chance(0.3),
             planned_moves: None,
+            entities: None,
+            zones: 0,
             measures_load: Random::new(seed ^ 0x6c6f_6164).chance(0.1),
             strikes: Vec::new(),
             calm_at: random.span(ms(42_000), ms(48_000)),
@@ -118,7 +121,7 @@ fn far_apart(plan: &mut Plan) {
     }
 }
 
-fn timing(random: &mut Random) -> Timing {
+pub(super) fn timing(random: &mut Random) -> Timing {
     let mut timing = Timing::lan();
     timing.drain_timeout = random.pick(&[ms(400), ms(1_000)]);
     timing.acquire_timeout = ms(1_000);
@@ -142,7 +145,7 @@ fn manners(timing: &Timing, random: &mut Random) -> Manners {
 
 /// A kind of fault that a run has or has not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+pub(super) enum Kind {
     Crash,
     CrashAll,
     LoseStore,
@@ -164,7 +167,7 @@ enum Kind {
     Hold,
 }
 
-const KINDS: [Kind; 19] = [
+pub(super) const KINDS: [Kind; 19] = [
     Kind::Crash,
     Kind::CrashAll,
     Kind::LoseStore,
@@ -212,7 +215,7 @@ fn strikes(plan: &Plan, random: &mut Random) -> Vec<Strike> {
 }
 
 /// In one of four plans a disk is set back. Its course is drawn apart, for all other faults to stay as they are.
-fn set_back(plan: &Plan) -> Option<Strike> {
+pub(super) fn set_back(plan: &Plan) -> Option<Strike> {
     let mut random = Random::new(plan.seed ^ 0x5e7_bac4);
     let at = random.span(ms(1_000), plan.calm_at / 2);
     let fault = Fault::SetBack {
@@ -225,7 +228,7 @@ fn set_back(plan: &Plan) -> Option<Strike> {
 }
 
 /// In some runs all are told to leave once. From a generator of its own: what a seed means otherwise stays.
-fn departure(plan: &Plan) -> Option<Strike> {
+pub(super) fn departure(plan: &Plan) -> Option<Strike> {
     let random = &mut Random::new(plan.seed ^ 0x0a11_901e);
     let strike = Strike {
         at: random.span(ms(5_000), plan.calm_at),
@@ -256,7 +259,7 @@ fn certificates_end(plan: &Plan) -> Vec<Strike> {
 }
 
 /// In one of three runs nodes restart gracefully and single links are cut, among the other faults. Drawn apart.
-fn restarts_and_cut_links(plan: &Plan) -> Vec<Strike> {
+pub(super) fn restarts_and_cut_links(plan: &Plan) -> Vec<Strike> {
     let random = &mut Random::new(plan.seed ^ 0x4e57_a475);
     if !random.chance(0.33) {
         return Vec::new();
@@ -280,7 +283,7 @@ fn restarts_and_cut_links(plan: &Plan) -> Vec<Strike> {
 }
 
 /// In one of three runs an operator changes the cluster after the faults. Drawn apart.
-fn operations(seed: u64) -> Vec<Operation> {
+pub(super) fn operations(seed: u64) -> Vec<Operation> {
     let random = &mut Random::new(seed ^ 0x09e4_a704);
     if !random.chance(0.33) {
         return Vec::new();
@@ -311,7 +314,7 @@ fn quiet_windows(until: Duration, random: &mut Random) -> Vec<std::ops::Range<Du
     windows.collect()
 }
 
-fn moment(ambush: f64, random: &mut Random) -> Moment {
+pub(super) fn moment(ambush: f64, random: &mut Random) -> Moment {
     if !random.chance(ambush) {
         return Moment::Now;
     }
@@ -324,7 +327,7 @@ fn moment(ambush: f64, random: &mut Random) -> Moment {
     ])
 }
 
-fn target(nodes: usize, random: &mut Random) -> Target {
+pub(super) fn target(nodes: usize, random: &mut Random) -> Target {
     match random.below(3) {
         0 => Target::Leader,
         1 => Target::Follower(random.below(nodes as u64) as usize),
@@ -332,7 +335,7 @@ fn target(nodes: usize, random: &mut Random) -> Target {
     }
 }
 
-fn fault(kind: Kind, plan: &Plan, random: &mut Random) -> Fault {
+pub(super) fn fault(kind: Kind, plan: &Plan, random: &mut Random) -> Fault {
     let nodes = plan.nodes.len();
     let lease = plan.timing.lease;
     let target = target(nodes, random);

@@ -72,6 +72,7 @@ impl World {
         let host = NodeId::new(&host).expect("letters, digits and hyphens are a name");
         let (timing, shards) = (self.plan.timing.clone(), self.plan.shards);
         let votes = self.plan.nodes[at].votes;
+        let entities = self.entities.clone();
         let software = move |node: SimNode| {
             let builder = Cluster::builder("simulated", name.as_str())
                 .seeds(seeds.clone())
@@ -82,6 +83,10 @@ impl World {
                 .shards(shards)
                 .state(Replica::default());
             let builder = if votes { builder } else { builder.non_voter() };
+            let builder = match &entities {
+                Some(entities) => entities.build(at).install(builder),
+                None => builder,
+            };
             run_old_machine(node, name.clone(), builder, ends.clone())
         };
         self.sim.simulation().add(&host, Clock::default(), software);

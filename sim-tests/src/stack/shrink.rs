@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::carts::Carts;
+use super::entities::{EntityPlan, Store};
 use super::plan::{Cut, Fault, Load, Manners, NodePlan, Plan, Strike, Target};
 use super::{Failure, Outcome, run};
 
@@ -66,6 +67,7 @@ pub fn shrink(
         shrink.drop_operations();
         shrink.drop_nodes();
         shrink.simplify();
+        shrink.simplify_entities();
         if shrink.plan == before {
             break;
         }
@@ -187,6 +189,25 @@ impl Shrink<'_> {
         }
     }
 
+    fn simplify_entities(&mut self) {
+        let mut try_with = |what, change: fn(&mut EntityPlan)| {
+            self.try_with(what, |plan| plan.entities.iter_mut().for_each(change))
+        };
+        try_with("no drill", |plan| plan.drill = None);
+        try_with("one entity", |plan| plan.keys = 1);
+        try_with("only typed messages", |plan| plan.http = 0.0);
+        try_with("no timers", |plan| plan.timers = 0.0);
+        try_with("no nested calls", |plan| plan.nested = 0.0);
+        try_with("small replies", |plan| plan.large_replies = 0.0);
+        try_with("entities in the log", |plan| plan.store = Store::Log);
+        try_with("no eviction", |plan| {
+            (plan.memory_budget, plan.idle_timeout) = (1 << 20, Duration::from_secs(300))
+        });
+        try_with("half the requests", |plan| {
+            plan.every = LIGHT.min(plan.every * 2)
+        });
+    }
+
     /// Options that do not matter are left at their plainest.
     fn simplify(&mut self) {
         for _ in 0..HALVINGS {
@@ -234,6 +255,7 @@ impl Shrink<'_> {
             self.try_with("an exact clock", |plan| plan.nodes[at].rate = 1.0);
         }
         self.try_with("addresses that stay", |plan| plan.moves = false);
+        self.try_with("no planned moves", |plan| plan.planned_moves = None);
         self.try_with("no HTTP", |plan| plan.carts_over_http = false);
         let quiet = Plan::quiet(0, 1).load;
         self.try_with("a plain load", |plan| {
@@ -290,6 +312,10 @@ fn renumber(fault: &mut Fault, gone: usize, count: usize) {
         | Fault::CertificateEnds { target, .. }
         | Fault::Leave { target, .. }
         | Fault::Restart { target, .. }
+        | Fault::Upgrade { target, .. }
+        | Fault::SyncHangs { target, .. }
+        | Fault::WallClockSteps { target, .. }
+        | Fault::StoreUnreachable { target, .. }
         | Fault::Tags { target, .. }
         | Fault::Hold { target, .. } => renumber(target),
         Fault::Cut { cut, .. } => match cut {
@@ -318,6 +344,8 @@ fn renumber(fault: &mut Fault, gone: usize, count: usize) {
         },
         Fault::CrashAll { .. }
         | Fault::LeaveAll { .. }
+        | Fault::ZoneLost { .. }
+        | Fault::StoreDown { .. }
         | Fault::Loss { .. }
         | Fault::Slow { .. }
         | Fault::StepDown => {}
@@ -340,6 +368,12 @@ fn halve(fault: &mut Fault) {
         | Fault::Leave { back: span, .. }
         | Fault::Restart { back: span, .. }
         | Fault::LeaveAll { back: span, .. }
+        | Fault::Upgrade { back: span, .. }
+        | Fault::SyncHangs { span, .. }
+        | Fault::ZoneLost { down: span, .. }
+        | Fault::WallClockSteps { offset: span, .. }
+        | Fault::StoreDown { span }
+        | Fault::StoreUnreachable { span, .. }
         | Fault::Pause { span, .. }
         | Fault::Sleep { span, .. }
         | Fault::Cut { span, .. }

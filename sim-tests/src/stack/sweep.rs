@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use clap::{Args, ValueEnum};
+
+use super::entities::Drill;
 use super::plan::{Plan, Transport};
 use super::{Failure, Outcome, run};
 use crate::scenarios::Scenario;
@@ -17,9 +20,42 @@ pub struct Ran {
     pub result: Result<Outcome, Box<Failure>>,
 }
 
+/// Which plan a seed stands for.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct Mode {
+    /// Use the seed's plan with entities: a short run with dense faults, on the log or on an external store
+    #[arg(long)]
+    pub entities: bool,
+    /// End the run with this lasting fault; `docs/simulation.md` says which of them the cluster fails
+    #[arg(long, value_enum, requires = "entities")]
+    pub drill: Option<Drill>,
+}
+
+impl Mode {
+    /// The plan of a seed.
+    pub fn plan(self, seed: u64) -> Plan {
+        match self.entities {
+            true => Plan::with_entities(seed, self.drill),
+            false => Plan::swarm(seed),
+        }
+    }
+
+    /// The flags that select it.
+    pub fn flags(self) -> impl Iterator<Item = String> {
+        let drill = self.drill.and_then(|drill| drill.to_possible_value());
+        let drill = drill.map(|drill| format!("--drill={}", drill.get_name()));
+        self.entities
+            .then(|| "--entities".to_owned())
+            .into_iter()
+            .chain(drill)
+    }
+}
+
 /// What the runs of a sweep have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
+    /// Which plans.
+    pub mode: Mode,
     /// Network between the nodes.
     pub transport: Transport,
     /// Only the first seconds of each plan: see [`Plan::brief`].
@@ -33,7 +69,7 @@ impl Kind {
     pub fn plan(self, seed: u64) -> Plan {
         let plan = Plan {
             transport: self.transport,
-            ..Plan::swarm(seed)
+            ..self.mode.plan(seed)
         };
         if self.is_brief { plan.brief() } else { plan }
     }

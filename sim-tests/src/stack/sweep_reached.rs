@@ -52,6 +52,35 @@ pub const OFTEN: &[&str] = &[
 /// What takes [`PLENTY`] seeds.
 pub const RARELY: &[&str] = &["snapshots installed during a change"];
 
+/// What [`ENOUGH`] seeds with entities reach.
+pub const WITH_ENTITIES: &[&str] = &[
+    "entity changes checked",
+    "entity changes discarded and made again",
+    "entity cycles detected",
+    "entity handlers that panicked",
+    "entity replies dropped by the budget",
+    "entity replies over HTTP",
+    "entity replies replayed",
+    "entity replies to nested calls",
+    "entity replies to typed messages",
+    "entity replies withheld from other callers",
+    "entity requests left in doubt",
+    "entity timers fired",
+    "drills at the limit of timers",
+    "drills with hanging timers",
+    "drills without a zone",
+    "disks that hung",
+    "zones lost",
+    "wall clocks stepped",
+    "outages of the external store",
+    "nodes cut off from the external store",
+    "nodes upgraded",
+    "nodes stopped by a failed fsync",
+    "power ended in the middle of a write",
+    "snapshots installed",
+    "machines replaced",
+];
+
 /// A situation that a sweep should reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expected {
@@ -62,24 +91,29 @@ pub struct Expected {
 }
 
 /// Everything that should be reached.
-pub fn expected() -> impl Iterator<Item = Expected> {
+pub fn expected(has_entities: bool) -> impl Iterator<Item = Expected> {
     let of = |names: &'static [&'static str], within| {
         names.iter().map(move |&name| Expected { name, within })
     };
-    of(OFTEN, ENOUGH).chain(of(RARELY, PLENTY))
+    let (often, rarely) = if has_entities {
+        (WITH_ENTITIES, &[][..])
+    } else {
+        (OFTEN, RARELY)
+    };
+    of(often, ENOUGH).chain(of(rarely, PLENTY))
 }
 
 /// What was not reached.
-pub fn missing(tally: &Tally) -> Vec<Expected> {
-    let expected = expected();
+pub fn missing(tally: &Tally, has_entities: bool) -> Vec<Expected> {
+    let expected = expected(has_entities);
     expected
         .filter(|situation| tally.count(situation.name) == 0)
         .collect()
 }
 
 /// What was not reached although that many seeds should have.
-pub fn overdue(tally: &Tally, seeds: u64) -> Vec<Expected> {
-    let mut missing = missing(tally);
+pub fn overdue(tally: &Tally, seeds: u64, has_entities: bool) -> Vec<Expected> {
+    let mut missing = missing(tally, has_entities);
     missing.retain(|situation| situation.within <= seeds);
     missing
 }
@@ -91,16 +125,19 @@ mod tests {
     #[test]
     fn few_seeds_owe_nothing_and_many_owe_everything() {
         let mut tally = Tally::default();
-        assert_eq!(overdue(&tally, ENOUGH - 1), []);
-        assert_eq!(overdue(&tally, ENOUGH).len(), OFTEN.len());
-        assert_eq!(overdue(&tally, PLENTY).len(), OFTEN.len() + RARELY.len());
+        assert_eq!(overdue(&tally, ENOUGH - 1, false), []);
+        assert_eq!(overdue(&tally, ENOUGH, false).len(), OFTEN.len());
+        assert_eq!(
+            overdue(&tally, PLENTY, false).len(),
+            OFTEN.len() + RARELY.len()
+        );
         tally.add(OFTEN[0]);
-        assert_eq!(overdue(&tally, ENOUGH).len(), OFTEN.len() - 1);
+        assert_eq!(overdue(&tally, ENOUGH, false).len(), OFTEN.len() - 1);
     }
 
     #[test]
     fn no_situation_is_named_twice() {
-        let mut names: Vec<_> = expected().map(|situation| situation.name).collect();
+        let mut names: Vec<_> = expected(false).map(|situation| situation.name).collect();
         names.sort_unstable();
         let count = names.len();
         names.dedup();

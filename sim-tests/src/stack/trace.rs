@@ -31,6 +31,8 @@ pub enum Mark {
     Sent(PeerAddr, Message),
     /// A message of the engine is handled.
     Received(NodeId, Message),
+    /// A handler gets an entity, or a caller its outcome.
+    Entity(String),
     /// A node starts.
     Started,
     /// A node's power is cut, or it has ended.
@@ -74,6 +76,7 @@ impl fmt::Display for Mark {
                 None => write!(f, "to {}: {}", to.addr, Short(message)),
             },
             Self::Received(from, message) => write!(f, "from {from}: {}", Short(message)),
+            Self::Entity(text) => f.write_str(text),
             Self::Started => write!(f, "starts"),
             Self::Stopped(why) => write!(f, "is down: {why}"),
             Self::Strike(fault) => write!(f, "FAULT {fault:?}"),

@@ -191,6 +191,7 @@ impl Chrome {
             let (cat, tid) = match mark {
                 Mark::Violation(_) => ("violation", VIOLATIONS),
                 Mark::Strike(_) | Mark::Fault(_) => ("fault", FAULTS),
+                Mark::Entity(_) => ("entity", 0),
                 Mark::Event(_) | Mark::Elected(_) | Mark::Started | Mark::Stopped(_) => {
                     ("event", 0)
                 }

@@ -16,7 +16,9 @@ use funk::{Balance, Builder, Cluster};
 use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
 
 use super::disk_faults::{self, Found};
+use super::entities::Workload;
 use super::faults::{Faults, start_what_is_down};
+use super::machine_faults::restart_if_hung;
 use super::operations::{self, Operation};
 use super::over_http;
 use super::plan::{NodePlan, Plan, Transport};
@@ -79,7 +81,7 @@ impl fmt::Display for Failure {
 pub(super) struct Installed {
     versions: VersionRange,
     timing: Timing,
-    app_version: &'static str,
+    pub(super) app_version: &'static str,
     /// It joins the existing cluster and never forms one.
     pub(super) only_joins: bool,
     /// A new cluster is recovered from this disk, the node's own, before its next start.
@@ -99,6 +101,7 @@ pub struct World {
     pub history: History,
     /// What the service that transfers state has done so far.
     pub journeys: Journeys,
+    pub(super) entities: Option<Arc<Workload>>,
     replicas: Arc<Mutex<Vec<Replica>>>,
     /// What each node is made of from its next start on.
     pub(super) installed: Arc<Mutex<Vec<Installed>>>,
@@ -153,7 +156,11 @@ impl World {
             ..SimulationConfig::new(plan.seed)
         };
         let journeys = Journeys::default();
+        let entities = plan
+            .entities
+            .map(|entities| Workload::new(entities, count, &shared));
         let describe = {
+            let entities = entities.clone();
             let (plan, names) = (plan.clone(), names.clone());
             let (shared, replicas) = (shared.clone(), replicas.clone());
             let (installed, journeys) = (installed.clone(), journeys.clone());
@@ -182,6 +189,10 @@ impl World {
                     }
                     None => builder,
                 };
+                let builder = match &entities {
+                    Some(entities) => entities.install(builder, at),
+                    None => builder,
+                };
                 match installed.only_joins {
                     true => builder.bootstrap_expect(0),
                     false => builder,
@@ -191,6 +202,7 @@ impl World {
         let mut sim = SimCluster::new(&config, describe);
         let mut absent = BTreeSet::new();
         for (at, node) in plan.nodes.iter().enumerate() {
+            sim.simulation().set_wall_offset(&names[at], node.wall);
             if node.starts_at == NodePlan::ON_REQUEST {
                 absent.insert(at);
                 continue;
@@ -204,9 +216,14 @@ impl World {
             let (history, load) = (history.clone(), plan.load);
             // What nodes do for clients shows only where those do not ask the owners themselves.
             let is_far = (plan.seed + client as u64).is_multiple_of(2);
-            sim.client(&name, move |client, _| {
+            let entities = entities.clone();
+            sim.client(&name, move |client, host| {
                 if is_far {
                     client.go_through_any_node();
+                }
+                if let Some(entities) = entities.clone() {
+                    host.environment
+                        .spawn(entities.call_from_client(client.clone(), history.clone()));
                 }
                 let caller = Caller::Client(client);
                 workload::call_on_and_on(caller.clone(), caller, load, history.clone())
@@ -217,7 +234,8 @@ impl World {
             sim.simulation().network().lose_datagrams(loss);
         }
         Self {
-            faults: Faults::new(&plan),
+            faults: Faults::new(&plan, entities.clone(), installed.clone()),
+            entities,
             sim,
             names,
             shared,
@@ -302,7 +320,9 @@ impl World {
             self.run_for(NAMES_TIMEOUT)?;
         }
         let left = self.plan.length.saturating_sub(self.sim.elapsed());
+        self.recover_entities()?;
         self.judge(left)?;
+        self.judge_entities()?;
         Ok(self.outcome(recovered_in))
     }
 
@@ -332,6 +352,9 @@ impl World {
             .collect();
         self.faults
             .end(&mut self.sim, &there, &self.shared, &self.plan);
+        for (at, name) in self.names.iter().enumerate() {
+            restart_if_hung(&mut self.sim, name, at, &self.shared);
+        }
         self.start_what_is_down();
     }
 
@@ -580,6 +603,12 @@ impl World {
                 self.sim
                     .spawn(name, |cluster| journeys.write_on_and_on(cluster, at));
             }
+            if let Some(entities) = self.entities.clone() {
+                let history = self.history.clone();
+                self.sim.spawn(name, |cluster| {
+                    entities.call_from_node(cluster, at, history)
+                });
+            }
             let (load, history) = (self.plan.load, self.history.clone());
             let registers = self.plan.carts_over_http.then(|| Registers {
                 node: at,
@@ -658,6 +687,10 @@ fn describe(
     let builder = match plan.measures_load {
         true => builder.balance(Balance::Measured),
         false => builder,
+    };
+    let builder = match at.checked_rem(plan.zones) {
+        Some(zone) => builder.tag("zone", &zone.to_string()),
+        None => builder,
     };
     if node.votes {
         builder

@@ -47,6 +47,8 @@ fn wrong_arguments_are_told_apart_from_failures() {
         &["speed", "--calls", "0"],
         &["run", "--pinned", "--seeds", "0..3"],
         &["run", "--seeds", "3..3"],
+        &["run", "--drill", "zone-lost"],
+        &["run", "--entities", "--brief"],
     ] {
         let (text, status) = sim(arguments);
         assert_eq!(status, Some(2), "{arguments:?}: {text}");

@@ -2,6 +2,7 @@
 //! `sim run` runs any number of them.
 
 use funk_sim_tests::stack::determinism::Fingerprint;
+use funk_sim_tests::stack::entities::Store;
 use funk_sim_tests::stack::plan::Transport;
 use funk_sim_tests::stack::{self, Plan};
 
@@ -35,6 +36,28 @@ fn seeds_hold_and_repeat() {
 fn seeds_hold_over_quic() {
     for seed in 0..2 {
         run(seed, Transport::Quic).unwrap();
+    }
+}
+
+#[test]
+fn a_seed_with_entities_repeats_on_each_store() {
+    for is_external in [false, true] {
+        let mut plans = (0..).map(|seed| Plan::with_entities(seed, None));
+        let plan = plans
+            .find(|plan| {
+                matches!(plan.entities.unwrap().store, Store::External { .. }) == is_external
+            })
+            .unwrap();
+        let [one, other] = [(); 2].map(|()| stack::run(&plan).unwrap());
+        assert!(
+            one.tally.count("entity changes checked") > 50,
+            "{}",
+            one.tally
+        );
+        assert_eq!(
+            (one.fingerprint, one.tally),
+            (other.fingerprint, other.tally)
+        );
     }
 }
 

@@ -16,6 +16,5 @@ mod rules;
 #[path = "../../../cli/tests/processes/skip.rs"]
 mod skip;
 mod stores;
-mod swarm;
 mod timers;
 mod world;

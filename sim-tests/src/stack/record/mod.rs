@@ -15,6 +15,7 @@ use funk::time::Time;
 use funk::{NodeStatus, OwnedShard, ShardGuard};
 
 use super::carts;
+use super::entities::EntityRecord;
 use super::plan::Phase;
 use super::trace::{Mark, Trace};
 use crate::invariants::i2_same_maps::SameMaps;
@@ -40,6 +41,8 @@ pub(super) enum DiskFault {
     PowerEnds,
     /// An fsync fails.
     SyncFails,
+    /// An fsync never returns.
+    SyncHangs,
     /// There is little room.
     Full,
     /// A byte is another one.
@@ -173,6 +176,9 @@ pub struct Record {
     acked: Acked,
     pub(super) fencing: Fencing,
     pub(super) carts: carts::Store,
+    pub(super) entities: EntityRecord,
+    /// When a wall clock last stepped.
+    pub(super) wall_stepped_at: Option<Duration>,
     /// By cluster: what a node wrote before it abandoned a provisional log is another log.
     pub(super) logs: BTreeMap<ClusterId, RaftLogs>,
     pub(super) tally: Tally,

@@ -139,7 +139,9 @@ impl Record {
         let orders = engine.orders();
         let is_ordered = orders.frozen || !orders.pins.is_empty();
         // Rules D2 and D4 put the balance off. The scenario counts the moves of a whole rollout.
-        let is_planned = engine.config().tags.get("funk.version").is_some();
+        let is_planned = ["funk.version", "funk.prepares"]
+            .iter()
+            .any(|tag| engine.config().tags.get(tag).is_some());
         let slack = match self.pins || is_ordered || is_planned {
             true => base.shards() as usize,
             false => 0,

@@ -1,0 +1,198 @@
+//! Drills: one lasting fault on a cluster that has recovered, with a check of what must hold during it.
+//!
+//! The faults of a plan end before anything is required to work. A drill does not end, so it comes last in a run.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use funk_state::store::SimulatedStore;
+use serde::{Deserialize, Serialize};
+
+use super::probes::{FAILS_THEN_HANGS, HANGS, HEALTHY, Probe, TIMER_DELAY};
+use crate::stack::world::{Failure, World};
+
+/// How long a cluster may take to notice a fault and to work around it.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How late a healthy timer may be while others hang.
+const MAX_LATENESS: Duration = Duration::from_secs(4);
+/// How many timers a node starts at once (E11).
+const TIMERS_AT_ONCE: usize = 256;
+
+/// A fault that lasts, and what must hold during it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ValueEnum)]
+pub enum Drill {
+    /// 300 timers hang on one node; a healthy one still fires
+    HangingTimers,
+    /// More timers hang than the limit allows; retries take half of it, and it is never exceeded
+    TimerLimit,
+    /// Three or five nodes lose one of three zones; every shard accepts changes
+    ZoneLost,
+    /// The same with four nodes
+    ZoneOfFourLost,
+    /// A follower's fsync never returns; every shard accepts changes
+    DiskHangs,
+    /// One node cannot reach the store; every shard accepts changes
+    StoreUnreachable,
+    /// The store is rolled back; nodes stop serving what it has lost
+    StoreRolledBack,
+    /// The store is replaced by an empty one; no entity is served as new
+    StoreReplaced,
+    /// One wall clock steps an hour ahead; no repeated request runs twice
+    ClockAhead,
+}
+
+impl World {
+    pub(super) fn drill(&mut self, drill: Drill) -> Result<(), Failure> {
+        self.await_settled(self.there()[0])?;
+        let replies = self.probe_shards(Probe::AddOnce)?;
+        self.expect("I8", replies == vec![1; self.plan.shards as usize], || {
+            format!("new counters respond with {replies:?}")
+        })?;
+        self.note(&format!("a drill: {drill:?}"));
+        match drill {
+            Drill::HangingTimers => self.hang_timers(),
+            Drill::TimerLimit => self.exceed_timer_limit(),
+            Drill::ZoneLost | Drill::ZoneOfFourLost => {
+                let zone = self.sim.zone("0");
+                self.require(!zone.is_empty(), || "the plan has no zones".to_owned())?;
+                for at in self.there() {
+                    if zone.contains(&self.names[at]) {
+                        self.lose(at);
+                    }
+                }
+                self.reach("drills without a zone");
+                self.await_changes()
+            }
+            Drill::DiskHangs => {
+                let at = self.owning_follower()?;
+                self.sim.hang_disk(&self.names[at]);
+                self.await_changes()
+            }
+            Drill::StoreUnreachable => {
+                self.store_of(self.owning_follower()?)?.set_reachable(false);
+                self.await_changes()
+            }
+            Drill::StoreRolledBack => {
+                let store = self.store_of(0)?;
+                let backup = store.backup();
+                self.await_changes()?;
+                store.restore(&backup);
+                self.run_for(REACTION_TIMEOUT)?;
+                let values = self.probe_shards(Probe::Read)?;
+                self.expect("E2", values.iter().all(|value| *value == 1), || {
+                    format!("counters that the store has rolled back to 1 are served as {values:?}")
+                })
+            }
+            Drill::StoreReplaced => {
+                self.store_of(0)?.restore(&SimulatedStore::default());
+                let values = self.probe_shards(Probe::Add)?;
+                self.expect("I9", !values.contains(&1), || {
+                    format!("counters start again in an empty store: {values:?}")
+                })
+            }
+            Drill::ClockAhead => {
+                let at = self.owning_follower()?;
+                let offset = self.plan.nodes[at].wall + Duration::from_secs(3_600);
+                self.sim
+                    .simulation()
+                    .set_wall_offset(&self.names[at], offset);
+                self.run_for(REACTION_TIMEOUT)?;
+                let values = self.probe_shards(Probe::AddOnce)?;
+                self.expect("E6", values == replies, || {
+                    format!("repeats of the first increments respond with {values:?}")
+                })
+            }
+        }
+    }
+
+    fn owning_follower(&self) -> Result<usize, Failure> {
+        let found = self
+            .there()
+            .into_iter()
+            .find(|&at| !self.leads(at) && self.owns(at) > 0);
+        found.ok_or_else(|| self.not_staged("no follower owns a shard".to_owned()))
+    }
+
+    fn store_of(&self, at: usize) -> Result<SimulatedStore, Failure> {
+        let store = self
+            .entities
+            .as_ref()
+            .and_then(|workload| workload.connections.get(at));
+        store
+            .cloned()
+            .ok_or_else(|| self.not_staged("the plan has no external store".to_owned()))
+    }
+
+    /// Waits until every shard accepts a change.
+    fn await_changes(&mut self) -> Result<(), Failure> {
+        let (end, shards) = (
+            self.sim.elapsed() + REACTION_TIMEOUT,
+            self.plan.shards as usize,
+        );
+        loop {
+            let changed = self.probe_shards(Probe::Add)?.len();
+            if changed == shards {
+                return Ok(());
+            }
+            self.expect("I11", self.sim.elapsed() < end, || {
+                format!("{changed} of {shards} shards accept changes {REACTION_TIMEOUT:?} after one fault")
+            })?;
+            self.run_for(Duration::from_millis(200))?;
+        }
+    }
+
+    fn hang_timers(&mut self) -> Result<(), Failure> {
+        self.set_timers(HANGS, 300)?;
+        self.await_rule("E7", "a timer fires", |world| world.hanging() > 0)?;
+        self.expect_hanging(TIMERS_AT_ONCE, Duration::from_millis(800))?;
+        self.reach("drills with hanging timers");
+        self.expect_healthy_timer()
+    }
+
+    fn exceed_timer_limit(&mut self) -> Result<(), Failure> {
+        let limit = self.plan.entities.map_or(0, |plan| plan.timer_concurrency);
+        self.set_timers(FAILS_THEN_HANGS, 2 * limit)?;
+        self.expect_hanging(limit / 2, Duration::from_secs(2))?;
+        self.expect_healthy_timer()?;
+        self.set_timers(HANGS, 2 * limit)?;
+        self.reach("drills at the limit of timers");
+        self.expect_hanging(limit, Duration::from_secs(2))
+    }
+
+    /// All are in one shard, and so on one node.
+    fn set_timers(&mut self, name: &'static str, count: usize) -> Result<(), Failure> {
+        let keys = self.keys_of(0, name).take(count).collect();
+        let set = self
+            .probe_keys(keys, Probe::SetTimer(name.to_owned()))?
+            .len();
+        self.expect("I8", set == count, || {
+            format!("{set} of {count} timers were set")
+        })
+    }
+
+    fn hanging(&self) -> usize {
+        self.shared.lock().entities.probe_timers.hanging
+    }
+
+    /// Some timers hang after `duration`, and never more than `limit`.
+    fn expect_hanging(&mut self, limit: usize, duration: Duration) -> Result<(), Failure> {
+        self.run_until(duration, |world| world.hanging() > limit)?;
+        let hanging = self.hanging();
+        self.expect("E11", (1..=limit).contains(&hanging), || {
+            format!("{hanging} timers run where 1 to {limit} should")
+        })
+    }
+
+    fn expect_healthy_timer(&mut self) -> Result<(), Failure> {
+        self.set_timers(HEALTHY, 1)?;
+        let has_fired = self.run_until(TIMER_DELAY + MAX_LATENESS, |world| {
+            world.shared.lock().entities.probe_timers.has_healthy_fired
+        })?;
+        self.expect("E11", has_fired, || {
+            format!(
+                "a timer is {MAX_LATENESS:?} late while {} others hang",
+                self.hanging()
+            )
+        })
+    }
+}
