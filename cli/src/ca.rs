@@ -17,7 +17,7 @@ Examples:
   funk ca init certs                   certs/ca.pem and certs/ca.key
   funk ca issue certs n1               certs/n1.pem and certs/n1.key: SAN n1.node.funk
   funk ca issue certs cli --client     certs/cli.pem and certs/cli.key: SAN cli.client.funk
-  funk ca issue certs ops --operator   the same for a client that may also run the admin commands of `funk ctl`
+  funk ca issue certs ops --operator   the same for a client that may also run `funk state` and the admin commands of `funk ctl`
   funk ca issue certs nodes --any-node for all nodes that have none of their own: SAN *.node.funk
   funk ca issue certs n1 --days 90     the same for n1, but it expires after 90 days
   funk node --name n1 --listen 192.0.2.1:7401 --tls certs
@@ -61,7 +61,7 @@ enum Command {
         /// Issue a certificate for a client; it cannot be used to run a node
         #[arg(long)]
         client: bool,
-        /// Issue a certificate for a client that may also run the admin commands of `funk ctl`, such as pin and remove
+        /// Issue a certificate for a client that may also run `funk state` and the admin commands of `funk ctl`, such as pin and remove
         #[arg(long, conflicts_with = "client")]
         operator: bool,
         /// Issue a wildcard certificate that any node may use. If NAME is `nodes`, nodes without a certificate of their own use

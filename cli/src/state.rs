@@ -28,6 +28,8 @@ Examples:
 The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy`. An export is no snapshot while
 requests change entities. An import that has failed can be repeated.
 
+With --tls, these commands need an operator's certificate: `funk ca issue DIR NAME --operator`, and --client NAME.
+
 Exit status: 0 done; 1 no such entity, some entity is unreadable, or a request failed; 2 invalid arguments.";
 
 /// Several times the largest entity, for a line that was formatted or escaped anew.

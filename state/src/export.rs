@@ -152,6 +152,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
 }
 
 /// These work on entities of any type, without their handlers. Each may be cancelled and repeated.
+///
+/// A [`Client`](funk::Client) needs an operator's certificate for them. Without one they fail with [`ErrorKind::Invalid`].
 impl EntityClient {
     /// Reads one entity. Returns `None` if it has neither state nor timers.
     ///

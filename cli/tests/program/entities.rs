@@ -25,7 +25,7 @@ fn certificates(scratch: &Scratch) -> String {
     scratch.funk(&["ca", "init", &tls]).succeeds();
     scratch.funk(&["ca", "issue", &tls, "n1"]).succeeds();
     scratch
-        .funk(&["ca", "issue", &tls, "--client", "admin"])
+        .funk(&["ca", "issue", &tls, "--operator", "admin"])
         .succeeds();
     tls
 }
@@ -80,6 +80,20 @@ async fn entities_are_imported_listed_and_exported() {
     let text: String = lines.map(|line| format!("{line}\r\n")).collect();
     std::fs::write(&file, format!("\u{feff}{text}\r\n")).unwrap();
     state(&["import", &file]).succeeds();
+    scratch
+        .funk(&["ca", "issue", &tls, "--client", "monitor"])
+        .succeeds();
+    let monitor = ["--connect", &addr, "--tls", &tls, "--client", "monitor"];
+    for command in [
+        &["get", "counter", "7"][..],
+        &["list"],
+        &["export"],
+        &["import", &file],
+    ] {
+        let ran = scratch.funk(&[&["state"], command, &monitor].concat());
+        ran.fails(1, &["only operators", "--operator"]);
+        assert_eq!(ran.out, "");
+    }
 
     assert_eq!(
         EntityClient::from(cluster.clone())

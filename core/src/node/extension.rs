@@ -11,7 +11,8 @@ use bytes::Bytes;
 use super::Node;
 use crate::api::handle::Cluster;
 use crate::api::service::{AcquireError, ErasedService, OwnedShard, ServiceError, ServiceRequest};
-use crate::transport::{BoxFuture, Stream};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::transport::{BoxFuture, PeerKind, Stream};
 use crate::types::moves::GainedShard;
 
 pub use crate::types::work::Worked;
@@ -73,6 +74,13 @@ impl ErasedService for AsService {
         self: Arc<Self>,
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
+        // Rule C9. A client would bypass what the forwarding node checks, such as middleware that authenticates an HTTP request.
+        let context = request.cluster.context();
+        if context.is_some_and(|context| context.caller.kind == PeerKind::Client)
+            && !mutated(Mutant::ClientsCallExtensions)
+        {
+            return Box::pin(async { Err("only nodes may call this service".into()) });
+        }
         self.0.clone().call(request)
     }
 

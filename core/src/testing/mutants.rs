@@ -229,6 +229,14 @@ mutants! {
     SuccessorIgnored = "successor-ignored",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).
     NeverRelays = "never-relays",
+    /// Any client may export and import entities (rule C9).
+    AnyClientOperates = "any-client-operates",
+    /// A client may send HTTP requests as if a node had forwarded them (rule C9).
+    ClientsCallExtensions = "clients-call-extensions",
+    /// A state is stored although it reads back as another value (rule J1).
+    StoresAlteredState = "stores-altered-state",
+    /// A write drops the stored fields that the program does not know (rule J4).
+    DropsUnknownFields = "drops-unknown-fields",
     /// A held stream continues without a lease (rule S6a).
     HeldStreamFlows = "held-stream-flows",
     /// A stream that is held keeps its guard when the shard is closed (rule S6a).

@@ -198,8 +198,8 @@ pub trait Transport: Send + Sync + 'static {
         0
     }
 
-    /// Whether a client is authenticated as an operator, and so may send [admin commands](crate::Cluster::order). `false` by
-    /// default.
+    /// Whether a client is authenticated as an operator, and so may send [admin commands](crate::Cluster::order), and export and
+    /// import entities. `false` by default.
     #[doc(alias = "is_operator")]
     fn may_operate(&self, _client: &Peer) -> bool {
         false

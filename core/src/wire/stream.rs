@@ -72,7 +72,8 @@ impl StreamKind {
         )
     }
 
-    fn from_byte(byte: u8) -> Option<Self> {
+    /// The kind with this first byte.
+    pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::Raft),
             2 => Some(Self::Call),

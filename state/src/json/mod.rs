@@ -13,6 +13,7 @@ mod unknown;
 
 use std::collections::VecDeque;
 
+use funk::mutants::{Mutant, mutated};
 use serde::de::DeserializeOwned;
 use serde::{Serialize, de, ser};
 use serde_json::Value;
@@ -132,7 +133,9 @@ fn check_reads_back<T: Serialize + DeserializeOwned>(
         });
         Problem::at(path, Reason::Altered).caused_by(error)
     })?;
-    if state.serialize(Mode::Digest)?.digest == reread.serialize(Mode::Digest)?.digest {
+    if state.serialize(Mode::Digest)?.digest == reread.serialize(Mode::Digest)?.digest
+        || mutated(Mutant::StoresAlteredState)
+    {
         return Ok(());
     }
     let path = state
@@ -151,7 +154,7 @@ where
 {
     let old = decode::<T>(json)?;
     let known = to_json(&old)?;
-    if known == json {
+    if known == json || mutated(Mutant::DropsUnknownFields) {
         return Ok(None);
     }
     // A default that cannot be written has no fields to offer, and `decode` has needed none.

@@ -400,6 +400,11 @@ impl State {
 }
 
 impl Transport for SimTransport {
+    /// There are no certificates here, and a simulation's clients inspect entities.
+    fn may_operate(&self, _: &Peer) -> bool {
+        true
+    }
+
     fn start(&self, local: LocalNode) -> Result<mpsc::Receiver<Incoming>, TransportError> {
         let environment = Environment::current();
         let (incoming, receiver) = mpsc::channel(INCOMING_QUEUE);

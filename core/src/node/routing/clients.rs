@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::access::rejection;
 use super::call_ids::CallId;
 use super::clocks::ClockReading;
 use super::messages::EXACT_CALLS_VERSION;
@@ -143,6 +144,9 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
     };
     if from.version < EXACT_CALLS_VERSION {
         let request: ClientRequest = decode(request)?;
+        if let Some(response) = rejection(node, from, &request.service, &request.body) {
+            return Some(encode(&response).into());
+        }
         let call = super::outgoing::call_for(node, request.into_request(), caller);
         let (result, stats) = call.await;
         node.record_call(&result, &stats);
@@ -153,7 +157,10 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
     let mut request = request.into_request();
     request.metadata = metadata;
     let response = match request.check_size() {
-        Ok(()) => deliver_for_client(node, &request, caller, &ticket).await,
+        Ok(()) => match rejection(node, from, &request.service, &request.body) {
+            Some(response) => response,
+            None => deliver_for_client(node, &request, caller, &ticket).await,
+        },
         Err(error) => Err(error).into(),
     };
     let response: TimedResponse = (node.clock_reading(), response);

@@ -3,15 +3,16 @@
 //! - `serving_table` and `lease_cell` hold the state that the driver publishes and every request reads, without locks. They are
 //!   generic over `atomic`, so that `loom_tests` can check their thread interleavings. Guards reach both through `handles`.
 //! - `outgoing` sends a call to the owner, `incoming` executes it there, and `messages` defines their wire format. `clients`
-//!   forwards the calls of clients, which are not cluster members.
+//!   forwards the calls of clients, which are not cluster members, if `access` allows them.
 //! - Calls are *exact*: a call that has returned can no longer execute. Each call has an id (`call_ids`), the owner
 //!   deduplicates its attempts (`dedup`), and its deadline is translated to the owner's clock (`clocks`).
 //! - When two nodes cannot reach each other, `links` detects that and picks a third node. `relay` carries calls and
 //!   `extension_streams` through it.
 //!
-//! The *origin* of a call is the node or client that made it. An *attempt* is one transmission of the call. Rules C1 to C8 are
+//! The *origin* of a call is the node or client that made it. An *attempt* is one transmission of the call. Rules C1 to C9 are
 //! in `docs/protocol.md`.
 
+mod access;
 mod atomic;
 mod call_ids;
 pub(crate) mod clients;
