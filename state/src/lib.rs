@@ -51,6 +51,8 @@
 //! Only the entity changes exactly once. A handler that is cut off runs again, so **its other effects may happen twice**.
 //! `docs/entities.md` in the repository has the rules, the stores and the limits.
 
+#[cfg(test)]
+mod access_tests;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod blob;
