@@ -140,6 +140,25 @@ impl Cluster {
         future.await
     }
 
+    /// Like [`finish_before_stop`](Self::finish_before_stop), and the node accepts new calls meanwhile.
+    #[doc(hidden)]
+    pub async fn keep_calls_open<F: Future>(&self, future: F) -> F::Output {
+        let _open = self.node().open_calls.enter_as_parent();
+        future.await
+    }
+
+    /// Completes when the node has left and waits only for its open calls, or has ended.
+    #[doc(hidden)]
+    pub async fn departed(&self) {
+        let node = self.node();
+        let mut changes = node.changes.subscribe();
+        tokio::select! {
+            biased;
+            _ = changes.wait_for(|_| node.open_calls.are_closed()) => {}
+            () = self.ended() => {}
+        }
+    }
+
     /// Runs a future under a guard, as the library does for a [`Service`](crate::Service). It starts once the shard's open
     /// writes are settled, and is cancelled when the lease expires, the shard's drain times out, or `timeout` has passed.
     #[doc(hidden)]

@@ -35,6 +35,8 @@ impl Drop for WaitingCall {
 /// The calls that this node is delivering or serving. A node that is leaving accepts no more, and waits for the last one.
 pub(crate) struct OpenCalls {
     count: AtomicUsize,
+    /// The open calls that may still make others.
+    parents: AtomicUsize,
     commands: mpsc::UnboundedSender<Command>,
 }
 
@@ -44,20 +46,41 @@ const CLOSED: usize = 1 << (usize::BITS - 1);
 /// Counts as one open call until it is dropped.
 pub(crate) struct OpenCall<'a>(&'a OpenCalls);
 
+/// An open call during which further calls are accepted, even after [`OpenCalls::close`].
+pub(crate) struct ParentCall<'a>(OpenCall<'a>);
+
+impl Drop for ParentCall<'_> {
+    fn drop(&mut self) {
+        self.0.0.parents.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
 impl OpenCalls {
     pub(crate) fn new(commands: mpsc::UnboundedSender<Command>) -> Self {
-        let count = AtomicUsize::new(0);
-        Self { count, commands }
+        let (count, parents) = Default::default();
+        Self {
+            count,
+            parents,
+            commands,
+        }
     }
 
     /// Returns `None` if no more calls are accepted.
     pub(crate) fn enter(&self) -> Option<OpenCall<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
         let call = OpenCall(self);
-        (before & CLOSED == 0).then_some(call)
+        // A parent leaves `parents` before `count`, so the driver cannot have seen a count of zero.
+        (before & CLOSED == 0 || self.parents.load(Ordering::Acquire) > 0).then_some(call)
     }
 
-    /// Whether no more calls are accepted.
+    /// Like [`enter`](Self::enter).
+    pub(crate) fn enter_as_parent(&self) -> Option<ParentCall<'_>> {
+        let call = self.enter()?;
+        self.parents.fetch_add(1, Ordering::AcqRel);
+        Some(ParentCall(call))
+    }
+
+    /// Whether the node has left, so that calls are accepted only during a [`ParentCall`].
     pub(crate) fn are_closed(&self) -> bool {
         self.count.load(Ordering::Relaxed) & CLOSED != 0
     }
