@@ -14,11 +14,12 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import grpc
-from cluster import TIMEOUT, Cluster, Node, Response, expect, request, running
+from cluster import TIMEOUT, Cluster, Node, Response, expect, request, running, until
 from mcp import Client, MCPError
 
 FUNK, NODE_FOLDER = sys.argv[1:3]
 MCP_CLIENTS, USERS, SOCKETS = 30, 60, 30
+INCREMENTS, EDITS = 300, 10
 MAX_ADDED_MILLISECONDS = 1.0
 
 
@@ -237,6 +238,53 @@ def socket_io() -> None:
             exchange("after a rolling restart")
 
 
+def hot_key(workers: int, *flags: str) -> None:
+    """Eight clients increment one key. Every second request has an Idempotency-Key and is sent twice, and every fifth sets a timer."""
+    program = python("gunicorn_server.py", str(workers))
+    with running(FUNK, program, "--key", "path:1", "--state", "log", "--timer", "/timer", *flags) as cluster:
+        port = cluster.balancer()
+
+        def increment(number: int) -> str:
+            target = "/counters/hot" + (f"?t{number}" if number % 5 == 0 else "")
+            response = request(port, target, [f"Idempotency-Key: {number}"] if number % 2 else [], "POST")
+            expect(response.status == 200, f"request {number}: {response.status} {response.text}")
+            return response.text
+
+        def count(name: str) -> int:
+            return int(json.loads(request(port, "/counters/hot").text).get(name, 0))
+
+        with ThreadPoolExecutor(8) as pool:
+            responses = set(pool.map(increment, sorted([*range(INCREMENTS), *range(1, INCREMENTS, 2)])))
+        expect(len(responses) == INCREMENTS, "a repeat got another response than its first attempt")
+        until("the timers", lambda: count("timers") >= INCREMENTS // 5)
+        what = " ".join([f"gunicorn --workers {workers}", *flags])
+        report(f"{what}, requests counted", count("requests"), INCREMENTS)
+        report(f"{what}, timers counted", count("timers"), INCREMENTS // 5)
+        logs = "".join(log.read_text() for log in cluster.folder.glob("*.log"))
+        for failure in ["WORKER TIMEOUT", "--lock-timeout", "a timer failed"]:
+            expect(failure not in logs, f"a log has: {failure}")
+
+
+def gunicorn() -> None:
+    hot_key(1)
+    hot_key(4)
+    hot_key(4, "--key-concurrency", "2", "--timer-concurrency", "1")
+
+
+def hocuspocus() -> None:
+    with running(FUNK, node("hocuspocus-server.mjs"), "--key", "path:1", "--state", "log") as cluster:
+        port, names = cluster.balancer(), [f"document{number}" for number in range(EDITS)]
+        subprocess.run(node("hocuspocus-clients.mjs", str(port), *names), check=True, timeout=TIMEOUT)
+
+        def stored() -> int:
+            return sum(request(port, f"/documents/{name}").text == name for name in names)
+
+        try:
+            until("the last save", lambda: stored() == EDITS)
+        finally:
+            report("Hocuspocus, stored edits that were followed at once by a close", stored(), EDITS)
+
+
 # `@` stands for the key. All of these must be accepted.
 ORDINARY = [
     "/path/@", "/path/@/files/a%2Fb", "/path/@/a/../b;v=1", "/query?id=@", "/query?q=a;b&%69d=@&q=%FF", "/header|X-User: @",
@@ -275,7 +323,7 @@ def spellings() -> None:
 
 
 def main() -> int:
-    every = [spellings, express_memory, express_shared, socket_io, mcp, grpc_moves, grpc_latency]
+    every = [spellings, express_memory, express_shared, socket_io, gunicorn, hocuspocus, mcp, grpc_moves, grpc_latency]
     checks = {check.__name__: check for check in every}
     names = sys.argv[3:] or list(checks)
     if unknown := set(names) - set(checks):

@@ -2,6 +2,7 @@
 
 import http.client
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -57,6 +58,12 @@ def until(what: str, holds: Callable[[], bool]) -> None:
     raise Failed(f"timed out waiting for {what}")
 
 
+def kill(process: Process) -> None:
+    """Kills its workers too."""
+    if process.returncode is None:
+        os.killpg(process.pid, signal.SIGKILL)
+
+
 def accepts(port: int) -> bool:
     with socket.create_connection(("127.0.0.1", port), TIMEOUT):
         return True
@@ -99,9 +106,9 @@ class Cluster:
 
     def spawn(self, log: str, command: Sequence[str], **variables: str) -> Process:
         with open(self.folder / f"{log}.log", "w") as output:
-            process = subprocess.Popen(command, stdout=output, stderr=output, env={**os.environ, **variables})
+            process = subprocess.Popen(command, stdout=output, stderr=output, env={**os.environ, **variables}, process_group=0)
         self.cleanup.callback(process.wait)
-        self.cleanup.callback(process.kill)
+        self.cleanup.callback(kill, process)
         return process
 
     def start(self, nodes: Sequence[Node]) -> None:
@@ -132,7 +139,7 @@ class Cluster:
         node.proxy.terminate()
         status = node.proxy.wait(TIMEOUT)
         expect(status == 0, f"{node.name} exited with {status}")
-        node.program.kill()
+        kill(node.program)
         node.program.wait()
         self.start([node])
 
