@@ -54,6 +54,13 @@ const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// All nodes that own shards run the application behind such a layer. Put the layer around the *whole* application, with
 /// [`layer`](Layer::layer): the owner must find the right handler by itself. With axum, [serve](Sharded::into_make_service) the
 /// result, or give it to a router as its fallback. `Router::layer` puts a layer around each route instead, which does not work.
+///
+/// # Order of layers
+///
+/// **Request extensions do not travel between nodes.** Those that middleware outside this layer adds, and axum's `ConnectInfo`, reach
+/// the handler only if the request happened to arrive on the owner. That always holds in a test with one node. So put authentication,
+/// sessions and `Extension` inside, where they run on the owner: `shards.layer(routes.layer(authentication))`. Pass what only the
+/// first node knows, such as the client's address, in a header that the outer middleware always overwrites.
 #[derive(Clone)]
 pub struct ShardLayer {
     cluster: Cluster,
@@ -102,7 +109,7 @@ impl ShardLayer {
 
     /// Leaves the end of streams and WebSockets to the layer, as `funk proxy` does. They are held through a short expiry of the
     /// lease instead of being cut. When their shard moves, the layer closes WebSockets, event streams and gRPC streams at once and
-    /// cleanly, instead of waiting for the application.
+    /// cleanly, instead of waiting for the application. An event stream whose client is no `EventSource` is aborted.
     ///
     /// Use it only if no handler keeps its [`Shard`] once its response has begun: a guard that has expired stays expired, even
     /// though its stream resumes.

@@ -20,7 +20,7 @@ use crate::proxy::{Interim, TryNextOwner};
 use crate::running::{Handler, Running};
 use crate::shard::Shard;
 use crate::signal::{self, Signal, StreamHead};
-use crate::streams::{Gate, Guarded, Streams, credit};
+use crate::streams::{Gate, Guarded, Streams, credit, is_event_source};
 use crate::trace::continue_trace;
 use crate::tunnel::{Bodies, Origin};
 
@@ -74,13 +74,23 @@ pub(crate) async fn handle(
     shard: Shard,
 ) -> Response<Result<Buffered, Body>> {
     continue_trace(&mut request.head.headers);
+    let reconnects = streams.is_managed && is_event_source(request.head);
     let upload = Gate::before(&mut request.body, &shard, streams);
     let request = Lent {
         shard: Some(&shard),
         ..request
     };
     let (head, body) = application.answer(request).await.into_parts();
-    let guarded = |rest| boxed(Guarded::new(&head.headers, rest, upload, shard, streams));
+    let guarded = |rest| {
+        boxed(Guarded::new(
+            &head.headers,
+            reconnects,
+            rest,
+            upload,
+            shard,
+            streams,
+        ))
+    };
     let body = at_once(body).map_err(guarded);
     Response::from_parts(head, body)
 }

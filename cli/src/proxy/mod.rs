@@ -6,6 +6,7 @@ mod files;
 mod front;
 mod health;
 mod hooks;
+mod leaving;
 mod moves;
 mod own_headers;
 mod reserved;
@@ -22,7 +23,6 @@ use std::time::Duration;
 
 use clap::Args;
 use funk::runtime::Environment;
-use funk::{Event, Events, NodeState, Notice};
 use funk_http::ShardLayer;
 
 use crate::arguments::{HostPort, host_port_or_port, seconds};
@@ -156,7 +156,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
             state.start(cluster, state_listener);
             let sharded = routing.around(cluster.clone(), layer.around(state.clone()));
             let address = front.address;
-            let serve = front.serve(sharded, leaving(cluster.events()));
+            let serve = leaving::serve(front, sharded, cluster.clone());
             server = Some(cluster.spawn_supervised("the HTTP server", serve));
             lines.serves_http(address);
             if let Some(web) = web {
@@ -170,14 +170,4 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
         environment.timeout(FINAL_RESPONSES_TIMEOUT, server).await;
     }
     status
-}
-
-async fn leaving(mut events: Events) {
-    while let Some(notice) = events.next().await {
-        if let Notice::Event(Event::StateChanged { to, .. }) = notice
-            && to == NodeState::Stopping
-        {
-            return;
-        }
-    }
 }

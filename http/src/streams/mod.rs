@@ -23,7 +23,7 @@ use http::header::ACCEPT;
 
 use alarm::Alarm;
 pub(crate) use gate::Gate;
-pub(crate) use response::Guarded;
+pub(crate) use response::{Guarded, is_event_source};
 pub(crate) use socket::{GuardedSocket, Protocol};
 
 /// Bytes of one stream that may be in flight between two nodes, in each direction. This much is buffered for a reader that stalls.

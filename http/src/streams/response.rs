@@ -1,4 +1,5 @@
-//! A response body that holds its shard. If it is a managed event stream or gRPC stream, it ends cleanly when the shard moves.
+//! A response body that holds its shard. When the shard moves, a managed stream ends cleanly if its client cannot take that for its
+//! regular end: an `EventSource` reconnects, and a gRPC client gets a status.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,8 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue};
+use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method};
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::Sleep;
 
@@ -27,28 +29,37 @@ const DELIVERY_TIME: Duration = Duration::from_millis(250);
 
 type Polled = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
+/// Whether a request looks like that of an `EventSource`, which reconnects whenever its response ends.
+pub(crate) fn is_event_source(request: &Parts) -> bool {
+    let wants_events = |accept: &HeaderValue| {
+        let mut kinds = accept.as_bytes().split(|byte| b",;".contains(byte));
+        kinds.any(|kind| kind.trim_ascii().eq_ignore_ascii_case(EVENT_STREAM))
+    };
+    request.method == Method::GET && request.headers.get(ACCEPT).is_some_and(wants_events)
+}
+
 /// What a body carries.
 #[derive(Clone, Copy)]
 enum Content {
     /// It has all of the drain to finish.
     Finite,
     Events(Scanner),
-    /// Compressed events, which cannot be told apart.
-    EncodedEvents,
+    /// Events that have no clean end: they are compressed, or their client does not reconnect.
+    AbortedEvents,
     /// gRPC messages, and when the last piece of the first one passed.
     Messages(Scanner, Time),
 }
 
 impl Content {
-    fn of(headers: &HeaderMap, streams: &Streams) -> Self {
+    fn of(headers: &HeaderMap, reconnects: bool, streams: &Streams) -> Self {
         if !streams.is_managed || headers.contains_key(CONTENT_LENGTH) {
             return Self::Finite;
         }
         let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
         let kind = kind.and_then(|kind| kind.split(|&byte| byte == b';').next());
         if kind.is_some_and(|kind| kind.trim_ascii().eq_ignore_ascii_case(EVENT_STREAM)) {
-            match headers.contains_key(CONTENT_ENCODING) {
-                true => Self::EncodedEvents,
+            match headers.contains_key(CONTENT_ENCODING) || !reconnects {
+                true => Self::AbortedEvents,
                 false => Self::Events(Scanner::events()),
             }
         } else if is_grpc(headers) {
@@ -62,7 +73,7 @@ impl Content {
     /// to follow. So that counts as a stream only once it has been quiet for a while.
     fn can_end(&self, environment: &Environment) -> bool {
         match self {
-            Self::Finite | Self::EncodedEvents => false,
+            Self::Finite | Self::AbortedEvents => false,
             Self::Messages(scanner, last_piece) if scanner.frames() < 2 => {
                 scanner.is_at_boundary() && environment.now().since(*last_piece) >= CLOSE_TIMEOUT
             }
@@ -73,7 +84,7 @@ impl Content {
     /// Follows the data. While closing, drops what comes after the next place at which a stream can end.
     fn pass(&mut self, data: &mut Bytes, is_closing: bool, environment: &Environment) {
         match self {
-            Self::Finite | Self::EncodedEvents => {}
+            Self::Finite | Self::AbortedEvents => {}
             Self::Messages(scanner, last_piece) if scanner.frames() < 2 => {
                 scanner.advance(data);
                 *last_piece = environment.now();
@@ -96,7 +107,7 @@ impl Work for Download {
     fn is_due(&self, waited: Duration) -> bool {
         let is_stream = match &self.content {
             Content::Finite => false,
-            Content::Events(_) | Content::EncodedEvents => true,
+            Content::Events(_) | Content::AbortedEvents => true,
             Content::Messages(scanner, _) => scanner.frames() >= 2,
         };
         self.content.can_end(&self.environment) || (is_stream && waited >= CLOSE_TIMEOUT)
@@ -121,12 +132,13 @@ enum Stage {
 impl Guarded {
     pub(crate) fn new(
         headers: &HeaderMap,
+        reconnects: bool,
         body: Body,
         upload: Option<Gate>,
         shard: Shard,
         streams: &Arc<Streams>,
     ) -> Self {
-        let content = Content::of(headers, streams);
+        let content = Content::of(headers, reconnects, streams);
         let download = Download {
             body,
             content,

@@ -87,7 +87,7 @@ async fn start(describe: fn(ShardLayer) -> ShardLayer) -> (World, String, Receiv
     let received = Received::default();
     let app = Router::new()
         .route("/socket/{key}", any(socket))
-        .route("/echo/{key}", post(echo))
+        .route("/echo/{key}", any(echo))
         .route("/accept/{key}", post(accept))
         .with_state(received.clone());
     let world = World::start_with(|| app.clone(), describe).await;
@@ -120,8 +120,22 @@ struct Echoed {
 
 impl Echoed {
     async fn open(node: &Node, key: &str, kind: &str, first: &'static [u8]) -> Self {
+        let method = if kind == EVENTS { "GET" } else { "POST" };
+        Self::open_as((method, kind), node, key, kind, first).await
+    }
+
+    async fn open_as(
+        (method, accept): (&str, &str),
+        node: &Node,
+        key: &str,
+        kind: &str,
+        first: &'static [u8],
+    ) -> Self {
         let (upload, body) = open_body();
-        let request = Request::post(format!("/echo/{key}")).header(CONTENT_TYPE, kind);
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("/echo/{key}"));
+        let request = request.header("accept", accept).header(CONTENT_TYPE, kind);
         let response = node.ask(request.body(body).unwrap()).await.into_body();
         let mut echoed = Self { upload, response };
         echoed.send(first);
@@ -358,6 +372,12 @@ fn event_streams_and_grpc_streams_end_between_messages() {
             let mut idle = open(EVENTS, b"data: 1\n\n").await;
             let mut events = open(EVENTS, b"data: 1\n\ndata: 2\n").await;
             let mut stuck = open(EVENTS, b"data: 1").await;
+            // These clients do not reconnect, and would take a clean end for the whole response.
+            let open_as = |client| {
+                Echoed::open_as(client, &world.nodes[origin], &key, EVENTS, b"data: 1\n\n")
+            };
+            let mut posted = open_as(("POST", EVENTS)).await;
+            let mut fetched = open_as(("GET", "*/*")).await;
             let mut watch = open(GRPC, b"\0\0\0\0\x01a").await;
             let mut messages = open(GRPC, b"\0\0\0\0\x01a\0\0\0\0\x02b").await;
             sleep(SECOND).await;
@@ -371,6 +391,8 @@ fn event_streams_and_grpc_streams_end_between_messages() {
                 assert_eq!(watch.rest().await, Some(("".into(), unavailable())));
                 assert_eq!(messages.rest().await, Some(("c".into(), unavailable())));
                 assert_eq!(stuck.rest().await, None);
+                assert_eq!(posted.rest().await, None);
+                assert_eq!(fetched.rest().await, None);
             });
             assert!(took < SECOND, "{took:?}");
         });

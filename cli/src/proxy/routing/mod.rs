@@ -82,6 +82,7 @@ impl Routing {
             routing: self,
             cluster,
             sharded,
+            keyless: Arc::default(),
         })
     }
 }
@@ -96,6 +97,8 @@ pub(super) struct Routed {
     routing: Routing,
     cluster: Cluster,
     sharded: Sharded,
+    /// Each request without a key holds a clone until its response begins.
+    keyless: Arc<()>,
 }
 
 impl Handler for Arc<Routed> {
@@ -112,6 +115,11 @@ impl Handler for Arc<Routed> {
 }
 
 impl Routed {
+    /// Whether the program is working on a request that no hand-over waits for.
+    pub(super) fn has_keyless_requests(&self) -> bool {
+        Arc::strong_count(&self.keyless) > 1
+    }
+
     async fn serve(
         &self,
         head: &mut Parts,
@@ -136,7 +144,9 @@ impl Routed {
             deadline = deadline.saturating_sub(environment.now().since(start));
         }
         let ids = Ids::unwrap(&routing.ids, head, place, key, &self.cluster);
-        let chosen = Chosen::new(ids.key(), deadline, interim);
+        let key = ids.key();
+        let _keyless = key.is_none().then(|| self.keyless.clone());
+        let chosen = Chosen::new(key, deadline, interim);
         let response = self.sharded.serve(head, body, chosen).await;
         match routing.ids.is_empty() {
             true => Ok(response),

@@ -1,6 +1,7 @@
 //! `--state` and `--one-at-a-time`.
 
 mod examples;
+mod leaving;
 // A symbolic link, so that the package has a copy.
 #[allow(dead_code, reason = "the tests of funk-state use more of it")]
 mod postgres_server;

@@ -10,10 +10,10 @@ use super::puppet::{Handler, Peer, Puppet};
 use crate::common::{HANG, Scratch, until};
 use crate::proxy::world::{GRPC, open_body, post};
 
-const EVENTS: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream\r\n\
+pub(super) const EVENTS: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream\r\n\
                       Transfer-Encoding: chunked\r\n\r\n";
-const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
-const LAST_CHUNK: &str = "0\r\n\r\n";
+pub(super) const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
+pub(super) const LAST_CHUNK: &str = "0\r\n\r\n";
 
 fn stream(proxy: &Puppet) -> (Peer, Handler) {
     let (mut client, mut handler) = proxy.call("POST /c/ann", "");

@@ -1,0 +1,88 @@
+//! What the program and its clients see while their proxy leaves.
+
+use std::time::Duration;
+
+use super::puppet::{Handler, Peer, Puppet, send};
+use super::streams::{EVENTS, LAST_CHUNK, UPGRADE};
+use crate::common::{Scratch, free, until};
+
+/// Two proxies, each with a key that it owns. The second one joins the first, and is to leave.
+fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
+    let addrs: [String; 2] = free();
+    let [first, mut second] =
+        [(0, "--bootstrap-expect 1"), (1, "--non-voting")].map(|(n, role)| {
+            let node = format!(
+                "--name n{n} --listen {} --join {} {role}",
+                addrs[n], addrs[0]
+            );
+            Puppet::start(
+                scratch,
+                &format!("{node} --shards 2 --timing wan --state log --timer /fired"),
+            )
+        });
+    second.node.event("shards_gained");
+    let (mut keys, mut numbers) = ([None, None], 0..);
+    while keys.contains(&None) {
+        let key = format!("k{}", numbers.next().unwrap());
+        let mut client = send(&first.http, &format!("GET /c/{key}"), "", b"");
+        let respond = |proxy: &&Puppet| {
+            let handler = proxy.requests.recv_timeout(Duration::from_millis(5));
+            handler.map(|mut handler| handler.respond(200, "")).is_ok()
+        };
+        let owner = until(
+            || [&first, &second].iter().position(respond),
+            Option::is_some,
+        );
+        client.read().is(200, "");
+        keys[owner.unwrap()] = Some(key);
+    }
+    let [of_first, of_second] = keys.map(Option::unwrap);
+    [(first, of_first), (second, of_second)]
+}
+
+#[test]
+fn a_leaving_proxy_serves_its_program_and_cuts_streams_visibly() {
+    let scratch = Scratch::new("state-leaving");
+    let [(staying, other), (mut leaving, key)] = pair(&scratch);
+    let post = format!("POST /c/{key}");
+    let mut stream = send(&staying.http, &post, "Accept: text/event-stream\r\n", b"");
+    let mut streaming = leaving.next(&post);
+    streaming
+        .peer
+        .write(&format!("{EVENTS}9\r\ndata: 1\n\n\r\n"));
+    stream.read_to("data: 1\n\n").unwrap();
+    streaming.put("half").is(204, "");
+    let [keyed, keyless] = [&post, "POST /"].map(|request| leaving.call(request, ""));
+
+    leaving.node.signal("TERM");
+    assert_eq!(stream.read_to(LAST_CHUNK), None);
+    let finish = |(mut client, mut handler): (Peer, Handler)| {
+        let mut nested = send(&leaving.http, &format!("POST /c/{other}"), "", b"");
+        staying.next("POST /c/").respond(200, "nested");
+        handler.respond(200, &nested.read().text());
+        client.read().is(200, "nested");
+    };
+    finish(keyed);
+    staying.value(&key).is(404, "");
+    finish(keyless);
+    assert!(leaving.node.ended().success());
+}
+
+#[test]
+fn a_websocket_saves_after_a_hand_over_has_closed_it() {
+    let scratch = Scratch::new("state-leaving-socket");
+    let [(staying, _), (leaving, key)] = pair(&scratch);
+    let (mut client, mut socket) = leaving.call(&format!("GET /c/{key}"), UPGRADE);
+    socket
+        .peer
+        .write(&format!("HTTP/1.1 101 X\r\n{UPGRADE}\r\n"));
+    client.read().is(101, "");
+    socket.state("GET", "").is(404, "");
+    leaving.node.signal("TERM");
+    socket.peer.closed();
+    socket.peer.close();
+    client.closed();
+    socket.put("disconnected").is(204, "");
+    socket.state("POST", "/commit").is(204, "");
+    staying.value(&key).is(200, "disconnected");
+}
