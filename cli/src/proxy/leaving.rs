@@ -11,7 +11,7 @@ use super::front::Front;
 use super::routing::Routed;
 
 /// How long requests without a key may take once the shards have moved.
-const KEYLESS_TIMEOUT: Duration = Duration::from_secs(1);
+const KEYLESS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a request that was accepted just before the port closed may take to be forwarded.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(250);

@@ -6,10 +6,10 @@ use std::{fmt, io};
 use funk_http::proxy::{
     Failure, Interim, TryNextOwner, error_response, is_grpc, remove_hops, with_duplicate,
 };
-use funk_http::{Body, Shard};
+use funk_http::{Body, EXECUTED, Shard};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 
 use super::acquired::Acquired;
 use super::client::{Client, Extras, HookConnection, SendError};
@@ -136,7 +136,15 @@ impl Upstream {
             };
         }
         let error = match sent {
-            Ok(response) => return response,
+            Ok(mut response) => {
+                // The program passes on the response to a call of its own, which says nothing about what it did before.
+                if response.headers().contains_key(EXECUTED) {
+                    response
+                        .headers_mut()
+                        .insert(EXECUTED, HeaderValue::from_static("maybe"));
+                }
+                return response;
+            }
             Err(error) => error,
         };
         let tries_next_owner = match (&error, guard.shard()) {

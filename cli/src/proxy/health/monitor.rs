@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use funk::Cluster;
+use funk::{Cluster, Event, Events, NodeState, Notice};
 
 use super::backoff::Backoff;
 use super::probe::Prober;
 use super::{Fault, HealthArgs};
-use crate::proxy::leaving;
 use crate::proxy::upstream::Upstream;
 
 /// Interval between two probes.
@@ -90,6 +89,16 @@ async fn run(cluster: Cluster, prober: Prober) {
         tokio::select! {
             () = health.refusal.notified() => {}
             () = tokio::time::sleep(PROBE_INTERVAL) => {}
+        }
+    }
+}
+
+async fn leaving(mut events: Events) {
+    while let Some(notice) = events.next().await {
+        if let Notice::Event(Event::StateChanged { to, .. }) = notice
+            && to == NodeState::Stopping
+        {
+            return;
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Forwards a request or a timer to the program with a state URL, and commits before the response leaves.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -123,7 +122,7 @@ impl Program {
         let work = async move {
             let _slot = slot;
             self.attempt(session, request)
-                .await?
+                .await
                 .finish(Some(&key))
                 .await
         };
@@ -143,12 +142,12 @@ impl Program {
         let (body, duplicate) = with_duplicate(&head, body);
         let duplicate = duplicate.map(|body| Request::from_parts(head.clone(), body));
         let request = Request::from_parts(head, body);
-        let mut attempt = self.attempt(session(admission), request).await?;
+        let mut attempt = self.attempt(session(admission), request).await;
         if let Some(request) = duplicate
             && attempt.is_lost()
         {
             let admission = attempt.session.into_admission();
-            attempt = self.attempt(session(admission), request).await?;
+            attempt = self.attempt(session(admission), request).await;
             // Even if the second attempt was not executed, the first may have been.
             if let Some(executed) = attempt.response.headers_mut().get_mut(EXECUTED) {
                 *executed = HeaderValue::from_static("maybe");
@@ -181,7 +180,9 @@ impl Program {
         // Requests for the key wait until this function returns, even if the timer has not locked it.
         let environment = Environment::current();
         let attempt = environment.timeout(self.lock_timeout, self.attempt_timer(session, request));
-        let attempt = attempt.await.unwrap_or_else(|| Err(Fault::lock_timeout()));
+        let attempt = attempt
+            .await
+            .ok_or("the program did not respond within --lock-timeout")?;
         let (mut session, status) = attempt.map_err(|fault| fault.text)?;
         session.check().map_err(|fault| fault.text)?;
         if !status.is_success() {
@@ -196,7 +197,7 @@ impl Program {
         session: Session,
         request: Request<Body>,
     ) -> Result<(Session, StatusCode), Fault> {
-        let attempt = self.attempt(session, request).await?;
+        let attempt = self.attempt(session, request).await;
         let (mut session, status) = (attempt.session, attempt.response.status());
         let mut body = attempt.response.into_body();
         while status.is_success()
@@ -211,11 +212,7 @@ impl Program {
         Session::new(self.urls.create(), admission, shard, self.lock_timeout)
     }
 
-    async fn attempt(
-        &self,
-        mut session: Session,
-        mut request: Request<Body>,
-    ) -> Result<Attempt, Fault> {
+    async fn attempt(&self, mut session: Session, mut request: Request<Body>) -> Attempt {
         let (sender, ended) = oneshot::channel();
         let lifetime = StateLifetime {
             _sender: Arc::new(sender),
@@ -227,13 +224,13 @@ impl Program {
         let response = self.upstream.forward(request);
         let response = session.serve_until(response).await;
         session.upload = None;
-        Ok(Attempt {
+        Attempt {
             session,
             response,
             is_grpc,
             lifetime,
             ended,
-        })
+        }
     }
 }
 
@@ -304,12 +301,14 @@ async fn await_short_body(
     body: &mut Buffering,
     is_announced: bool,
 ) -> Option<Call> {
-    let mut timeout = pin!(Environment::current().sleep(BODY_END_TIMEOUT));
+    let environment = Environment::current();
+    let mut until = environment.now() + BODY_END_TIMEOUT;
+    let mut has_locked = session.is_locked();
     loop {
         let call = tokio::select! {
             biased;
             () = body.fill() => return None,
-            () = &mut timeout, if !is_announced => return None,
+            () = environment.sleep_until(until), if !is_announced => return None,
             call = session.next() => call,
         };
         // A program may send its head first. A receipt without the changes that follow would block the retry after a failure.
@@ -317,6 +316,10 @@ async fn await_short_body(
             return Some(call);
         }
         session.serve(call).await;
+        // The wait for a busy key must not turn a short response into a stream.
+        if !std::mem::replace(&mut has_locked, true) {
+            until = environment.now() + BODY_END_TIMEOUT;
+        }
     }
 }
 

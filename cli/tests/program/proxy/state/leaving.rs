@@ -86,3 +86,22 @@ fn a_websocket_saves_after_a_hand_over_has_closed_it() {
     socket.state("POST", "/commit").is(204, "");
     staying.value(&key).is(200, "disconnected");
 }
+
+#[test]
+fn a_slow_timer_is_cancelled_by_a_hand_over_and_fires_on_the_next_owner() {
+    let scratch = Scratch::new("state-leaving-timer");
+    let [(staying, _), (mut leaving, key)] = pair(&scratch);
+    leaving.set_timer(&key, "job?at=1");
+    let slow = leaving.next("POST /fired");
+    slow.put("half").is(204, "");
+    let mut client = send(&staying.http, &format!("POST /c/{key}"), "", b"");
+    leaving.node.signal("TERM");
+    let mut again = staying.next("POST /fired");
+    again.state("GET", "").is(404, "");
+    again.respond(200, "");
+    staying.next("POST /c/").respond(200, "after the timer");
+    client.read().is(200, "after the timer");
+    assert!(leaving.node.ended().success());
+    let log = leaving.node.log();
+    assert!(!log.contains("delay the hand-over"), "{log}");
+}

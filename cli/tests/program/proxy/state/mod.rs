@@ -8,6 +8,7 @@ mod postgres_server;
 mod puppet;
 mod receipts;
 mod streams;
+mod timers;
 mod waiting;
 
 use std::net::{TcpListener, TcpStream};
@@ -219,17 +220,6 @@ fn a_repeat_with_an_idempotency_key_does_not_reach_the_program() {
         .read()
         .is(200, "done");
     proxy.value("sue").is(200, "after the head");
-
-    // An early commit takes the receipt along.
-    let (mut client, mut handler) = proxy.call("POST /c/eve", KEY);
-    handler.put("early");
-    handler.state("POST", "/commit").is(204, "");
-    handler.respond(500, "");
-    client.read().is(500, "");
-    send(&proxy.http, "POST /c/eve", KEY, b"")
-        .read()
-        .is(409, "earlier attempt");
-    proxy.value("eve").is(200, "early");
 }
 
 #[test]
@@ -294,51 +284,6 @@ fn a_post_is_not_repeated_on_the_next_owner() {
 }
 
 #[test]
-fn timers_are_posted_until_they_succeed() {
-    let scratch = Scratch::new("state-timers");
-    let proxy = Puppet::alone(&scratch, "--state log --timer /fired");
-    send(&proxy.http, "POST /fired", "", b"")
-        .read()
-        .is(403, "reserved");
-    let (mut client, mut handler) = proxy.call("POST /c/a%20b", "");
-    for timer in ["cancelled?at=1", "far?at=9000000000.5", "soon?after=0.01"] {
-        handler
-            .state("PUT", &format!("/timers/{timer}"))
-            .is(204, "");
-    }
-    handler.state("DELETE", "/timers/cancelled").is(204, "");
-    handler.respond(200, "");
-    client.read().is(200, "");
-
-    let mut failing = proxy.next("POST /fired");
-    failing.put("discarded").is(204, "");
-    failing.respond(301, "");
-    let mut crashing = proxy.next("POST /fired");
-    crashing.peer.write(EARLY_HEAD);
-    proxy.value("bob");
-    crashing.put("discarded too").is(204, "");
-    drop(crashing);
-    let mut timer = proxy.next("POST /fired");
-    let names = ["funk-timer", "funk-key"].map(|name| timer.request.header(name));
-    assert_eq!(names, [Some("soon"), Some("a%20b")]);
-    assert!(timer.request.header("funk-epoch").is_some());
-    failing.state("GET", "").is(410, "");
-    timer.state("GET", "").is(404, "");
-    timer.put("fired");
-    timer.respond(200, "");
-
-    let (_client, handler) = proxy.call("GET /c/a%20b", "");
-    handler.state("GET", "").is(200, "fired");
-    handler.state("GET", "/timers/soon").is(404, "");
-    handler
-        .state("GET", "/timers/far")
-        .is(200, "9000000000.500");
-    handler
-        .state("PUT", "/timers/far?in=3")
-        .is(400, "?after=SECONDS");
-}
-
-#[test]
 fn bytes_are_exported_and_imported() {
     let scratch = Scratch::new("state-export");
     let proxy = Puppet::alone(&scratch, "--state log");
@@ -390,7 +335,8 @@ fn a_database_that_is_down_fails_only_uses_of_the_state_and_passwords_stay_secre
     proxy.node.logs(&["password in --state", "PGPASSWORD"]);
     for (method, status) in [("GET", 503), ("POST", 502)] {
         let (mut client, mut handler) = proxy.call(&format!("{method} /c/ann"), "");
-        handler.state("GET", "").is(503, "PostgreSQL");
+        handler.state("GET", "").is(503, "see the log");
+        proxy.node.logs(&["PostgreSQL"]);
         handler.respond(200, "");
         client.read().is(status, "the store is unavailable");
     }

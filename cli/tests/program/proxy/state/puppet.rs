@@ -203,6 +203,17 @@ impl Puppet {
         (send(&self.http, request, headers, b""), self.next(request))
     }
 
+    /// `timer` is a name and a query.
+    #[track_caller]
+    pub(super) fn set_timer(&self, key: &str, timer: &str) {
+        let (mut client, mut handler) = self.call(&format!("POST /c/{key}"), "");
+        handler
+            .state("PUT", &format!("/timers/{timer}"))
+            .is(204, "");
+        handler.respond(200, "");
+        client.read().is(200, "");
+    }
+
     /// The committed value of a key.
     #[track_caller]
     pub(super) fn value(&self, key: &str) -> Message {

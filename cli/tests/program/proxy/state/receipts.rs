@@ -1,8 +1,11 @@
 //! What the repeat of a request with an `Idempotency-Key` gets.
 
+use std::net::TcpListener;
+use std::time::Duration;
+
 use super::KEY;
 use super::puppet::{Puppet, send};
-use crate::common::Scratch;
+use crate::common::{Scratch, until};
 
 #[test]
 fn a_response_is_replayed_only_to_its_caller_and_only_if_it_fits() {
@@ -33,4 +36,96 @@ fn a_response_is_replayed_only_to_its_caller_and_only_if_it_fits() {
         }
         repeat(&format!("{ann}{ignored}: new\r\n")).is(200, "ticket");
     }
+}
+
+#[test]
+fn after_an_early_commit_a_retry_learns_what_happened() {
+    let scratch = Scratch::new("state-early");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    let commit_early = |request, method| {
+        let (client, handler) = proxy.call(request, KEY);
+        handler.begin(method, "", b"counted").read();
+        handler.state("POST", "/commit").is(204, "");
+        (client, handler)
+    };
+    let repeat = |request| send(&proxy.http, request, KEY, b"").read();
+    // A failure without a change runs again.
+    for status in [503, 200] {
+        let (mut client, mut handler) = commit_early("POST /c/flaky", "GET");
+        handler.respond(status, "work");
+        client.read().is(status, "work");
+    }
+    repeat("POST /c/flaky").is(200, "work");
+
+    let (mut client, mut handler) = commit_early("POST /c/login", "PUT");
+    let mut duplicate = send(&proxy.http, "POST /c/login", KEY, b"");
+    proxy.value("login").is(200, "counted");
+    handler.put("discarded").is(204, "");
+    handler.respond(401, "wrong password");
+    client.read().is(401, "wrong password");
+    duplicate.read().is(401, "wrong password");
+    proxy.value("login").is(200, "counted");
+
+    let (mut client, crashing) = commit_early("POST /c/crash", "PUT");
+    drop(crashing);
+    client.read().is(502, "");
+    repeat("POST /c/crash").is(409, "has taken effect");
+}
+
+#[test]
+fn a_program_cannot_pass_on_that_nothing_was_executed() {
+    let scratch = Scratch::new("state-nested");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    let (mut client, mut handler) = proxy.call("POST /c/ann", "");
+    proxy.store("bob", "paid");
+    handler
+        .peer
+        .write("HTTP/1.1 503 X\r\nfunk-executed: no\r\nContent-Length: 0\r\n\r\n");
+    assert_eq!(client.read().header("funk-executed"), Some("maybe"));
+}
+
+#[test]
+fn recorded_responses_do_not_count_against_the_limit_of_the_store() {
+    const BYTES: usize = 60_000;
+    let scratch = Scratch::new("state-replies");
+    let web = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string();
+    let proxy = Puppet::alone(
+        &scratch,
+        &format!("--state log --node-http {web} --node-http-host test"),
+    );
+    for n in 0..5 {
+        let (mut client, mut handler) =
+            proxy.call("POST /c/ann", &format!("Idempotency-Key: {n}\r\n"));
+        handler.respond(200, &"x".repeat(BYTES));
+        client.read().is(200, "");
+    }
+    let metric = |name: &str| {
+        let metrics = send(&web, "GET /metrics", "", b"").read().text();
+        let line = metrics.lines().find(|line| line.starts_with(name))?;
+        line.rsplit(' ').next()?.parse::<usize>().ok()
+    };
+    until(
+        || metric("funk_entities_log_reply_bytes"),
+        |bytes| *bytes >= Some(5 * BYTES),
+    );
+    assert!(metric("funk_entities_log_bytes").unwrap() < BYTES);
+}
+
+#[test]
+#[ignore = "waits 30 s for a receipt to expire"]
+fn long_an_idempotency_key_is_forgotten_after_its_retention_time() {
+    let scratch = Scratch::new("state-retention");
+    let proxy = Puppet::alone(&scratch, "--state log --keep-idempotency-keys 30");
+    let (mut client, mut handler) = proxy.call("POST /c/ann", KEY);
+    handler.respond(200, "first");
+    client.read().is(200, "first");
+    send(&proxy.http, "POST /c/ann", KEY, b"")
+        .read()
+        .is(200, "first");
+    std::thread::sleep(Duration::from_secs(31));
+    proxy.call("POST /c/ann", KEY);
 }

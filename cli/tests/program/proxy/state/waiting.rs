@@ -19,7 +19,7 @@ fn begin_upload(proxy: &Puppet, headers: &str) -> Peer {
 
 /// Shows that requests for this key pass, and that no other request reaches the program meanwhile.
 #[track_caller]
-fn only_this_key_passes(proxy: &Puppet, key: &str) {
+pub(super) fn only_this_key_passes(proxy: &Puppet, key: &str) {
     for _ in 0..5 {
         let (mut client, mut handler) = proxy.call(&format!("GET /c/{key}"), "");
         handler.respond(200, "");
@@ -103,4 +103,26 @@ fn a_busy_key_occupies_a_limited_number_of_workers() {
         .peer
         .write(&format!("HTTP/1.1 200 OK\r\n{CHUNKED}\r\n"));
     proxy.next("POST /c/ann/3");
+}
+
+#[test]
+fn what_waits_for_a_worker_holds_no_lock() {
+    let scratch = Scratch::new("state-workers");
+    let proxy = Puppet::alone(&scratch, "--state log --timer /fired");
+    let working = proxy.call("POST /c/ann", "");
+    let queued = proxy.call("POST /c/ann", KEY);
+    let mut duplicate = send(&proxy.http, "POST /c/ann", KEY, b"");
+    proxy.set_timer("ann", "t?at=1");
+    let mut timer = proxy.next("POST /fired");
+    // One worker handles them in turn.
+    for ((mut client, mut handler), value) in [(working, "first"), (queued, "second")] {
+        handler.put(value).is(204, "");
+        handler.respond(200, value);
+        client.read().is(200, value);
+    }
+    duplicate.read().is(200, "second");
+    timer.state("GET", "").is(200, "second");
+    timer.put("third").is(204, "");
+    timer.respond(200, "");
+    proxy.value("ann").is(200, "third");
 }
