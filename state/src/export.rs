@@ -159,7 +159,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the owner has no such kind, the record is corrupt, or the store is unavailable.
+    /// If the owner has neither the kind nor the entity, the record is corrupt, or the store is unavailable.
     pub async fn get(&self, kind: &str, key: impl Into<Bytes>) -> Result<Option<Exported>, Error> {
         let key = key.into();
         let request = || Request::key(key.clone(), Call::Get(kind.to_owned()).encode());
@@ -167,7 +167,7 @@ impl EntityClient {
         Ok((!content.is_empty()).then(|| Exported::new(kind, &key, Ok(content))))
     }
 
-    /// Replaces the state and timers of an entity. One that has neither is deleted.
+    /// Replaces the state and timers of an entity. One that has neither is deleted, even if the program no longer has its kind.
     ///
     /// # Errors
     ///

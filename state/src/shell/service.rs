@@ -12,6 +12,7 @@ use super::locking::Outcome;
 use super::transaction::Request;
 use crate::engine::{Access, Write};
 use crate::error::{Context, Error, ErrorKind};
+use crate::limits::MAX_KIND_BYTES;
 use crate::record::{Content, Record, RecordKey};
 use crate::wire::{Call, HotRecords, Page, encode};
 
@@ -168,21 +169,25 @@ impl Shell {
         key: &[u8],
         new: Option<Content>,
     ) -> Result<Bytes, Error> {
-        let kind = self.kinds.by_name(kind)?;
-        let key = RecordKey::entity(&kind.name, key)?;
-        if let Some(content) = &new {
+        Error::check_size(
+            "the length of the kind's name in bytes",
+            kind.len(),
+            MAX_KIND_BYTES,
+        )?;
+        let (key, kind) = (RecordKey::entity(kind, key)?, self.kinds.by_name(kind));
+        if let Some(content) = new.as_ref().filter(|content| !content.is_empty()) {
             content.check_limits()?;
-            (kind.check)(&key, content)?;
+            (kind.clone()?.check)(&key, content)?;
         }
         // Operators see an entity as it is, so they do not wait for its timers.
         let held = self.hold(owned, &key, Access::Lock).await?;
+        let old = held.read().map_err(|reset| self.after_reset(reset))?;
+        // What a removed kind has left behind can be read and deleted. Otherwise its name is likely a typo.
+        if new.is_none() && old.as_ref().is_ok_and(|old| old.content.is_empty()) {
+            kind?;
+        }
         let response = match new {
-            None => encode(
-                &held
-                    .read()
-                    .map_err(|reset| self.after_reset(reset))??
-                    .content,
-            ),
+            None => encode(&old?.content),
             Some(_) => Bytes::new(),
         };
         let content = new.map(|content| (&held.hold, content, false));

@@ -251,3 +251,20 @@ fn an_export_moves_everything_from_the_log_to_another_store() {
         assert_eq!(new.get("7").await.value, 2);
     });
 }
+
+#[test]
+fn entities_of_a_removed_kind_can_be_read_and_deleted() {
+    simulate(async {
+        let mut world = World::with(counters).await;
+        world.run("k", &[Add]).await;
+        world.stop_all().await;
+        world.entities = Box::new(|_| Some(funk_state::Entities::builder()));
+        world.start_all().await;
+        let mut entity = world.client.get("counter", "k").await.unwrap().unwrap();
+        assert!(world.client.import(&entity).await.is_err());
+        (entity.version, entity.state) = (None, None);
+        world.client.import(&entity).await.unwrap();
+        assert!(export(&world).await.is_empty());
+        assert!(world.client.get("counter", "k").await.is_err());
+    });
+}
