@@ -90,7 +90,8 @@ impl Identities {
             Entry::Vacant(vacant) => {
                 let fresh = match kind {
                     PeerKind::Node => authority.node_credentials(name)?,
-                    PeerKind::Client => authority.client_credentials(name)?,
+                    // As on the other transports, any client may inspect entities.
+                    PeerKind::Client => authority.operator_credentials(name)?,
                 };
                 Ok(vacant.insert(fresh).clone())
             }
