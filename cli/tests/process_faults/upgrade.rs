@@ -15,7 +15,7 @@ const SHARDS: u32 = 20;
 /// Answers that each load must get after each step.
 const ANSWERS: usize = 50;
 /// The newest protocol version of the last release.
-const RELEASED_VERSION: u8 = 3;
+const RELEASED_VERSION: u8 = 4;
 
 /// A build of `funk`.
 #[derive(Clone, Copy)]
@@ -150,6 +150,11 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
     }
     rollout.wait_cluster_version(new.version);
 
+    // Without a new protocol version, the way back stays open.
+    if old.version == new.version {
+        rollout.replace(0, old);
+        return rollout.judge();
+    }
     // Now it is too late to go back. The old program says so, and leaves the directory usable.
     rollout.fleet.leave(0);
     rollout.fleet.use_program(old.program);

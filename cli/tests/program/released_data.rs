@@ -18,7 +18,7 @@ const STORE_OF_98A61C3: &str = "store-1-98a61c3.tar.xz";
 /// The folder `counters` of a `FencedDir` of the second release.
 const FENCED_DIR_OF_98A61C3: &str = "fenced-dir-98a61c3.tar.xz";
 
-fn unpack(name: &str, into: &Path) {
+pub(crate) fn unpack(name: &str, into: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let mut packed = BufReader::new(File::open(archive.join(name)).unwrap());
     let mut unpacked = Vec::new();

@@ -152,6 +152,17 @@ fn the_python_example_keeps_its_memory_through_a_rollout() {
 
 /// Retries through one node after another until the status is 200.
 fn retry(addresses: &Mutex<[String; 3]>, first: u64, request: &str, headers: &str) -> Message {
+    retry_until(&[200], addresses, first, request, headers)
+}
+
+/// The same, until the status is one of `statuses`.
+pub(super) fn retry_until(
+    statuses: &[u16],
+    addresses: &Mutex<[String; 3]>,
+    first: u64,
+    request: &str,
+    headers: &str,
+) -> Message {
     let (mut attempt, mut response) = (first as usize, None);
     wait_until("a request succeeds", || {
         attempt += 1;
@@ -163,13 +174,14 @@ fn retry(addresses: &Mutex<[String; 3]>, first: u64, request: &str, headers: &st
             peer.try_read()
         });
         response.as_ref().is_some_and(|response| {
+            let is_final = statuses.contains(&response.status());
             assert!(
-                matches!(response.status(), 200 | 502..=504),
+                is_final || matches!(response.status(), 502..=504),
                 "{}{}",
                 response.head,
                 response.text()
             );
-            response.status() == 200
+            is_final
         })
     });
     response.unwrap()

@@ -9,6 +9,7 @@ mod puppet;
 mod receipts;
 mod streams;
 mod timers;
+mod upgrade;
 mod waiting;
 
 use std::net::{TcpListener, TcpStream};

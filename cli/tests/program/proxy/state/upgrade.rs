@@ -1,0 +1,295 @@
+//! State that the last release has stored, and a rolling upgrade from that release.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use funk::NodeStatus;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::examples::retry_until;
+use super::postgres_server::Postgres;
+use super::puppet::{Handler, Puppet};
+use crate::common::{Node, Scratch, free, heavy, until};
+use crate::released_data::unpack;
+
+const NEW: &str = env!("CARGO_BIN_EXE_funk");
+/// Three proxies with each store, and their export. The archive has a README.
+const ENTITIES_OF_F53D3F0: &str = "entities-1-f53d3f0.tar.xz";
+const KEYS: u64 = 24;
+const CLIENTS: usize = 4;
+/// Keeps the pending timers of a key far below their limit.
+const CLIENT_INTERVAL: Duration = Duration::from_millis(40);
+/// When a timer is due that outlasts the test, in seconds since 1970.
+const DISTANT: u64 = 9_000_000_000;
+
+/// A key's value: the numbers of its increments, and of those whose timer has fired.
+#[derive(Default, Serialize, Deserialize)]
+struct Counter {
+    added: Vec<u64>,
+    fired: Vec<u64>,
+}
+
+/// The program. An increment sets a timer and returns the count. If a use of the state fails, the proxy replaces the response.
+fn handle(mut handler: Handler) {
+    let mut counter: Counter =
+        serde_json::from_slice(&handler.state("GET", "").body).unwrap_or_default();
+    if let Some(timer) = handler.request.header("funk-timer") {
+        counter.fired.push(timer.parse().unwrap());
+    } else {
+        let n = handler.request.header("x-number").unwrap();
+        if counter.added.is_empty() {
+            handler.state("PUT", &format!("/timers/distant?at={DISTANT}"));
+        }
+        counter.added.push(n.parse().unwrap());
+        handler.state(
+            "PUT",
+            &format!("/timers/{n}?after={}", counter.added.len() % 8),
+        );
+    }
+    handler.put(serde_json::to_vec(&counter).unwrap());
+    // In one write: a second would panic if a leaving proxy has cancelled the timer.
+    let count = counter.added.len().to_string();
+    let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length";
+    handler
+        .peer
+        .write(&format!("{head}: {}\r\n\r\n{count}", count.len()));
+}
+
+struct Proxies<'a> {
+    scratch: &'a Scratch,
+    /// The folder of their data directories.
+    folder: &'a str,
+    store: &'a str,
+    addrs: [String; 3],
+    http: Mutex<[String; 3]>,
+}
+
+impl Proxies<'_> {
+    fn start(&self, at: usize, program: &str) -> Node {
+        let (name, join) = (format!("n{}", at + 1), self.addrs.join(","));
+        let (dir, listen, store) = (self.scratch.join(self.folder), &self.addrs[at], self.store);
+        let arguments = format!(
+            "--name {name} --listen {listen} --join {join} --bootstrap-expect 3 --shards 64 --data-dir {dir}/{name} \
+             --state {store} --timer /timer"
+        );
+        let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, program];
+        let puppet = Puppet::start_by(self.scratch, &in_place_of_funk, &arguments);
+        self.http.lock().unwrap()[at] = puppet.http;
+        thread::spawn(move || {
+            for handler in puppet.requests {
+                thread::spawn(|| handle(handler));
+            }
+        });
+        puppet.node
+    }
+
+    fn wait_settled(&self) {
+        for addr in &self.addrs {
+            let settled = || {
+                let ran = self.scratch.funk(&["status", "--json", "--connect", addr]);
+                let status: NodeStatus =
+                    serde_json::from_str(&ran.out).map_err(|error| format!("{error}: {ran:?}"))?;
+                let owners = status.members.iter().filter(|member| member.shards > 0);
+                status.settled().map(|_| owners.count())
+            };
+            until(settled, |owners| *owners == Ok(3)).unwrap();
+        }
+    }
+
+    /// Returns the count, or `None` if the increment has run and the old release has recorded its response (rule E13).
+    fn increment(&self, key: &str, n: u64) -> Option<usize> {
+        let headers = format!("Idempotency-Key: {n}\r\nX-Number: {n}\r\n");
+        // Not `n` itself, by which each key would always arrive at the same node.
+        let response = retry_until(
+            &[200, 409],
+            &self.http,
+            n + n / KEYS,
+            &format!("POST /c/{key}"),
+            &headers,
+        );
+        (response.status() == 200).then(|| response.text().parse().unwrap())
+    }
+}
+
+/// Retries, because a lease may expire on a busy machine.
+fn export(scratch: &Scratch, addr: &str) -> String {
+    until(
+        || scratch.funk(&["state", "export", "--connect", addr]),
+        |ran| ran.status == Some(0),
+    )
+    .out
+}
+
+fn with_postgres(test: impl FnOnce(&Postgres)) {
+    if let Some(mut postgres) = Postgres::create() {
+        postgres.start(&[]);
+        test(&postgres);
+    }
+}
+
+#[test]
+fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
+    let (_heavy, scratch) = (heavy(), &Scratch::new("entities-f53d3f0"));
+    unpack(ENTITIES_OF_F53D3F0, scratch.path());
+    let file = scratch.join("export.jsonl");
+    let expected = std::fs::read_to_string(&file).unwrap();
+    assert!(expected.lines().count() > 200 && expected.contains(r#""renew":4102444800000"#));
+    let check = |addr: &str, source: &str| {
+        let found = export(scratch, addr);
+        let [found, expected] = [&found, &expected].map(|text| BTreeSet::from_iter(text.lines()));
+        assert_eq!(
+            found.symmetric_difference(&expected).next(),
+            None,
+            "{source}"
+        );
+    };
+    let open = |folder: &str, store: &str| {
+        // The addresses that their logs name.
+        let addrs = [8201, 8202, 8203].map(|port| format!("127.0.0.1:{port}"));
+        let proxies = Proxies {
+            scratch,
+            folder,
+            store,
+            addrs,
+            http: Mutex::default(),
+        };
+        let _nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
+        check(&proxies.addrs[0], folder);
+        assert_eq!(proxies.increment("deleted", 1_000), Some(1));
+    };
+    open("log", "log");
+    with_postgres(|postgres| {
+        postgres.restore(&scratch.path().join("postgres.sql"));
+        open("postgres", &postgres.url());
+    });
+    let mut empty = Puppet::alone(scratch, "--state log");
+    empty.node.event("shards_gained");
+    let addr = empty.node.addr.to_string();
+    scratch
+        .funk(&["state", "import", &file, "--connect", &addr])
+        .succeeds();
+    check(&addr, "the import");
+}
+
+/// Two nodes go forward and back while the third is old, then all go forward.
+fn count_through_an_upgrade(name: &str, store: &str) {
+    let old = &*std::env::var("FUNK_RELEASED_PROGRAM")
+        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release");
+    let (_heavy, scratch) = (heavy(), &Scratch::new(name));
+    let proxies = Proxies {
+        scratch,
+        folder: "nodes",
+        store,
+        addrs: free(),
+        http: Mutex::default(),
+    };
+    let mut nodes = [0, 1, 2].map(|at| proxies.start(at, old));
+    proxies.wait_settled();
+
+    let increment = |n: u64| proxies.increment(&(n % KEYS).to_string(), n);
+    let (next, counts) = (AtomicU64::new(0), Mutex::new(BTreeMap::new()));
+    let client = |stop: mpsc::Receiver<()>| {
+        while stop.recv_timeout(CLIENT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let n = next.fetch_add(1, SeqCst);
+            let count = increment(n);
+            counts.lock().unwrap().insert(n, count);
+        }
+    };
+    // Waits for a further increment of each key, and returns their numbers.
+    let progress = || {
+        let first = next.load(SeqCst);
+        until(
+            || counts.lock().unwrap().range(first..first + KEYS).count(),
+            |done| *done == KEYS as usize,
+        );
+        first..first + KEYS
+    };
+    let mut repeats = Vec::new();
+    thread::scope(|scope| {
+        // The clients stop when these are dropped, also by a panic.
+        let _running = [(); CLIENTS].map(|()| {
+            let (running, stop) = mpsc::channel();
+            scope.spawn(move || client(stop));
+            running
+        });
+        for (at, program) in [
+            (0, NEW),
+            (1, NEW),
+            (0, old),
+            (1, old),
+            (0, NEW),
+            (1, NEW),
+            (2, NEW),
+        ] {
+            let before = progress();
+            nodes[at].signal("TERM");
+            assert!(nodes[at].ended().success(), "{}", nodes[at].log());
+            progress();
+            nodes[at] = proxies.start(at, program);
+            proxies.wait_settled();
+            // Each release finds the receipts of the other.
+            repeats.extend(before.map(|n| (n, increment(n))));
+        }
+        for n in progress() {
+            repeats.push((
+                n,
+                Some(increment(n).expect("new nodes replay their own responses")),
+            ));
+        }
+    });
+
+    let entities = || -> Vec<Value> {
+        export(scratch, &proxies.addrs[0])
+            .lines()
+            .map(|line| line.parse().unwrap())
+            .collect()
+    };
+    let distant = json!({"distant": DISTANT * 1_000});
+    let entities = until(entities, |entities| {
+        entities.iter().all(|entity| entity["timers"] == distant)
+    });
+    assert_eq!(entities.len(), KEYS as usize);
+    let (total, mut stored_counts) = (next.into_inner(), BTreeMap::new());
+    for entity in entities {
+        let key: u64 = entity["key"].as_str().unwrap().parse().unwrap();
+        let counter: Counter = serde_json::from_str(entity["text"].as_str().unwrap()).unwrap();
+        stored_counts.extend(counter.added.iter().copied().zip(1..));
+        for (what, mut numbers) in [("increments", counter.added), ("timers", counter.fired)] {
+            numbers.sort_unstable();
+            assert_eq!(
+                numbers,
+                Vec::from_iter((key..total).step_by(KEYS as usize)),
+                "{what} of key {key}"
+            );
+        }
+    }
+    let withheld = repeats.iter().filter(|(_, count)| count.is_none()).count();
+    let summary = format!(
+        "{total} increments and timers counted once; {withheld} of {} repeats got 409",
+        repeats.len()
+    );
+    for (n, count) in counts.into_inner().unwrap().into_iter().chain(repeats) {
+        assert!(
+            count.is_none_or(|count| count == stored_counts[&n]),
+            "increment {n} returned {count:?}"
+        );
+    }
+    println!("{name}: {summary}");
+}
+
+#[test]
+#[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
+fn counts_in_the_log_stay_exact() {
+    count_through_an_upgrade("upgrade-log", "log");
+}
+
+#[test]
+#[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
+fn counts_in_postgres_stay_exact() {
+    with_postgres(|postgres| count_through_an_upgrade("upgrade-postgres", &postgres.url()));
+}
