@@ -31,6 +31,10 @@ fn certificates(scratch: &Scratch) -> String {
 }
 
 async fn start(scratch: &Scratch, tls: &str) -> Cluster {
+    start_with_kind(scratch, tls, "note").await
+}
+
+async fn start_with_kind(scratch: &Scratch, tls: &str, kind: &'static str) -> Cluster {
     let config = Config {
         name: Some("n1".to_owned()),
         listen: Some("127.0.0.1:0".to_owned()),
@@ -41,7 +45,7 @@ async fn start(scratch: &Scratch, tls: &str) -> Cluster {
     };
     let entities = Entities::builder()
         .kind(Kind::new("counter").on(add))
-        .kind(Kind::<String>::new("note"))
+        .kind(Kind::<String>::new(kind))
         .build();
     let node = config.load().unwrap().prepare().unwrap();
     let cluster = node
@@ -126,6 +130,50 @@ async fn entities_are_imported_listed_and_exported() {
             .count(),
         1
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_needs_a_flag_and_a_kind_must_be_registered_or_stored() {
+    let scratch = Scratch::new("state-mistakes");
+    let (tls, file) = (certificates(&scratch), scratch.join("lines"));
+    let state = |cluster: &Cluster, arguments: &[&str]| {
+        let addr = cluster.local_addr().to_string();
+        scratch.funk(
+            &[
+                &["state"],
+                arguments,
+                &["--connect", &addr, "--tls", &tls, "--client", "admin"],
+            ]
+            .concat(),
+        )
+    };
+    let cluster = start(&scratch, &tls).await;
+    let counter = json!({"kind": "counter", "key": "a", "version": 1, "state": 1});
+    let note = json!({"kind": "note", "key": "a", "timers": {"t": 9_000_000_000_000_u64}});
+    std::fs::write(&file, format!("{counter}\n{note}")).unwrap();
+    state(&cluster, &["import", &file]).succeeds();
+
+    std::fs::write(
+        &file,
+        state(&cluster, &["list", "--json", "counter"]).succeeds(),
+    )
+    .unwrap();
+    state(&cluster, &["import", &file]).fails(1, &["line 1", "--allow-delete"]);
+    assert_eq!(state(&cluster, &["export", "counter"]).json(), [counter]);
+    let deleted = state(&cluster, &["import", "--allow-delete", &file]);
+    assert!(
+        deleted.err.contains("0 entities imported, 1 deleted"),
+        "{}",
+        deleted.err
+    );
+    for command in ["list", "export"] {
+        assert_eq!(state(&cluster, &[command, "counter"]).succeeds(), "");
+        state(&cluster, &[command, "backup.jsonl"]).fails(1, &["no kind", "counter", "redirect"]);
+    }
+
+    cluster.stop().await;
+    let cluster = start_with_kind(&scratch, &tls, "memo").await;
+    assert_eq!(state(&cluster, &["export", "note"]).json(), [note]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,22 +1,19 @@
 //! `funk state`: reads, lists, exports and imports entities.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
-use std::path::{Path, PathBuf};
+mod import;
+
+use std::path::PathBuf;
 use std::pin::pin;
 
 use clap::{Args, Subcommand};
 use funk::ShardId;
 use funk_state::{EntityClient, Exported};
-use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::arguments::{HostPort, host_port};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
-use crate::output::errln;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -30,12 +27,7 @@ requests change entities. An import that has failed can be repeated.
 
 With --tls, these commands need an operator's certificate: `funk ca issue DIR NAME --operator`, and --client NAME.
 
-Exit status: 0 done; 1 no such entity, some entity is unreadable, or a request failed; 2 invalid arguments.";
-
-/// Several times the largest entity, for a line that was formatted or escaped anew.
-const MAX_LINE_BYTES: u64 = 4 << 20;
-/// Entities that are imported at once, and so share commits.
-const IMPORT_BATCH: usize = 256;
+Exit status: 0 done; 1 no such entity or kind, some entity is unreadable, or a request failed; 2 invalid arguments.";
 
 #[derive(Args, Debug)]
 pub(crate) struct StateArgs {
@@ -84,6 +76,9 @@ enum Command {
     Import {
         /// The export, or - for standard input
         file: PathBuf,
+        /// Let a line with neither state nor timers, as `list --json` prints it, delete its entity
+        #[arg(long)]
+        allow_delete: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -139,7 +134,9 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             };
             print_all(entities, shards, kind.as_deref(), &name).await
         }
-        Command::Import { file, .. } => import(entities, file).await,
+        Command::Import {
+            file, allow_delete, ..
+        } => import::run(entities, file, *allow_delete).await,
     }
 }
 
@@ -163,11 +160,12 @@ async fn print_all(
             .inspect(|_| bar.inc(1))
             .flat_map(|shard| entities.export(ShardId(shard)))
     );
-    let mut unreadable = 0;
+    let (mut unreadable, mut is_empty) = (0, true);
     while let Some(entity) = all.next().await {
         let entity =
             entity.map_err(|error| Failure::error(format!("the output is incomplete: {error}")))?;
         if kind.is_none_or(|kind| kind == entity.kind) {
+            is_empty = false;
             unreadable += u64::from(entity.error.is_some());
             if !crate::write_on(&(line(&entity) + "\n"))? {
                 break;
@@ -175,81 +173,16 @@ async fn print_all(
         }
     }
     bar.finish_and_clear();
+    // A kind that the program no longer has may still have entities. Reading any key shows whether it is registered.
+    if is_empty && let Some(kind) = kind {
+        entities.get(kind, "any").await.map_err(|error| {
+            Failure::error(format!("no entity has the kind {kind:?}: {error}. To write a file, redirect the output with >"))
+        })?;
+    }
     match unreadable {
         0 => Ok(0),
         _ => Err(Failure::error(format!(
             "{unreadable} entities cannot be read; in an export, their lines have an `error`"
         ))),
     }
-}
-
-async fn import(entities: &EntityClient, path: &Path) -> Result<u8, Failure> {
-    let unreadable = |error: std::io::Error| {
-        Failure::error(format!("{} cannot be read: {error}", path.display()))
-    };
-    let mut input: Box<dyn BufRead> = match path.to_str() {
-        Some("-") => Box::new(std::io::stdin().lock()),
-        _ => Box::new(BufReader::new(File::open(path).map_err(unreadable)?)),
-    };
-    let failed = |number: u64, reason: &dyn std::fmt::Display| {
-        Failure::error(format!(
-            "line {number}: {reason}. Other lines may have been imported; correct it and import the file again"
-        ))
-    };
-    let bar = progress(None, "{spinner} {human_pos} entities imported");
-    let flush = async |batch: Vec<(u64, Exported)>| {
-        let imports = batch.iter().map(async |(number, entity)| {
-            entities
-                .import(entity)
-                .await
-                .map_err(|error| failed(*number, &error))
-        });
-        try_join_all(imports)
-            .await
-            .map(|done| bar.inc(done.len() as u64))
-    };
-    let (mut batch, mut keys) = (Vec::new(), BTreeSet::new());
-    for number in 1.. {
-        let mut line = Vec::new();
-        match input
-            .by_ref()
-            .take(MAX_LINE_BYTES)
-            .read_until(b'\n', &mut line)
-            .map_err(unreadable)? as u64
-        {
-            0 => break,
-            MAX_LINE_BYTES => {
-                return Err(failed(
-                    number,
-                    &format!("it is longer than {MAX_LINE_BYTES} bytes"),
-                ));
-            }
-            _ => {}
-        }
-        let text = line
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&line)
-            .trim_ascii();
-        if text.is_empty() {
-            continue;
-        }
-        let entity: Exported = serde_json::from_slice(text)
-            .map_err(|error| failed(number, &format!("it is no exported entity ({error})")))?;
-        // Of two lines for one entity, the later one wins.
-        let key = (
-            entity.kind.clone(),
-            entity.key.clone(),
-            entity.key_hex.clone(),
-        );
-        if batch.len() == IMPORT_BATCH || keys.contains(&key) {
-            flush(std::mem::take(&mut batch)).await?;
-            keys.clear();
-        }
-        keys.insert(key);
-        batch.push((number, entity));
-    }
-    flush(batch).await?;
-    bar.finish_and_clear();
-    errln!("{} entities imported", bar.position());
-    Ok(0)
 }
