@@ -8,7 +8,7 @@ use crate::allocation::Bound;
 const DECODER: Bound = Bound::linear(16 << 10, 256);
 
 /// The first byte selects the decoder: `r` for a record, `c` for a call, `h` for a recorded HTTP response, `e` for a line of an
-/// export, and `u` for what follows the password in the URL of a store.
+/// export, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -21,6 +21,7 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'e', rest @ ..] => round_trip(fuzzing::reexport, rest)
             .inspect(|line| assert!(!line.contains(&b'\n'), "an entity takes one line"))
             .is_some(),
+        [b'p', rest @ ..] => DECODER.hold(rest.len(), || fuzzing::parse_libpq_file(rest)),
         [b'u', rest @ ..] => url(&String::from_utf8_lossy(rest)),
         _ => false,
     }
@@ -36,8 +37,15 @@ fn url(rest: &str) -> bool {
     const PASSWORD: &str = "s3cret";
     let url = format!("postgres://user:{PASSWORD}{rest}");
     let parsed = DECODER.hold(url.len(), || fuzzing::parse_url(&url));
+    // An unknown parameter is named, whatever it is called.
+    let is_secret = !rest.contains(PASSWORD);
     parsed
-        .inspect_err(|error| assert!(!error.to_string().contains(PASSWORD), "{error}"))
+        .inspect_err(|error| {
+            assert!(
+                !(is_secret && error.to_string().contains(PASSWORD)),
+                "{error}"
+            )
+        })
         .is_ok()
 }
 

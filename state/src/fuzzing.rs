@@ -48,5 +48,16 @@ pub fn reexport(line: &[u8]) -> Option<Vec<u8>> {
 /// Reads the URL of a PostgreSQL store, without opening the files that it names.
 #[cfg(feature = "postgres")]
 pub fn parse_url(url: &str) -> Result<(), crate::Error> {
-    crate::store::postgres::url::parse(url).map(drop)
+    crate::store::postgres::settings::Settings::new(url, &|_| None).map(drop)
+}
+
+/// Reads a file as libpq's password file and as its service file. Returns whether either has an entry for `shop`.
+#[cfg(feature = "postgres")]
+pub fn parse_libpq_file(bytes: &[u8]) -> bool {
+    use crate::store::postgres::files::{password, service};
+    password(bytes, ["db", "5432", "shop", "ann"]).is_some()
+        || matches!(
+            service(&String::from_utf8_lossy(bytes), "shop"),
+            Ok(Some(_))
+        )
 }

@@ -32,7 +32,7 @@ pub(crate) fn free_port() -> u16 {
 }
 
 /// Debian keeps the server's programs outside the search path.
-fn find(program: &str) -> Option<PathBuf> {
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = std::fs::read_dir("/usr/lib/postgresql")
         .into_iter()

@@ -1,49 +1,46 @@
-//! The PostgreSQL store. Every request is one unnamed statement in autocommit, so it works through PgBouncer.
+//! The PostgreSQL store. Every request is one unnamed statement and leaves no session state, so it works through PgBouncer.
 
+mod cancel;
+mod connect;
+pub(crate) mod files;
+mod pool;
+pub(crate) mod settings;
+mod tables;
 mod tls;
-pub(crate) mod url;
+mod url;
+mod verifier;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use deadpool_postgres::{Manager, Object, Pool, PoolError};
 use funk::ShardId;
 use funk::runtime::Environment;
 use tokio_postgres::Row;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::Type;
 
-use super::table::other_cluster;
 use super::{Batch, Fence, Pending, Store, StoreError};
 use crate::error::Error;
+use connect::Connector;
+use pool::{Parameter, Pool};
+use settings::Settings;
 
-/// For a claim, a commit, three loads and a scan, and for `UNBLOCK` or an export beside them.
-const CONNECTIONS: usize = 8;
 /// How long a claim or commit waits before it looks for a suspended session in its way.
 const UNBLOCK_INTERVAL: Duration = Duration::from_millis(250);
-const FORMAT: i32 = 1;
 
-/// One implicit transaction. Without the lock, concurrent `IF NOT EXISTS` statements fail on the catalog's unique index. Free space in
-/// pages lets updates skip the indexes.
-const CREATE: &str = "
-    SELECT pg_advisory_xact_lock(1718972011);
-    CREATE TABLE IF NOT EXISTS funk_fence (shard int PRIMARY KEY, epoch bigint NOT NULL, sequence bigint NOT NULL)
-        WITH (fillfactor = 30);
-    CREATE TABLE IF NOT EXISTS funk_state (shard int, key bytea, value bytea NOT NULL, due_ms bigint, PRIMARY KEY (shard, key))
-        WITH (fillfactor = 70);
-    CREATE INDEX IF NOT EXISTS funk_state_due ON funk_state (due_ms) WHERE due_ms IS NOT NULL;
-    CREATE TABLE IF NOT EXISTS funk_cluster (
-        one bool PRIMARY KEY DEFAULT true CHECK (one), format int NOT NULL, name text NOT NULL, shards int NOT NULL)";
-
-const OPEN: &str = "
-    INSERT INTO funk_cluster (format, name, shards) VALUES ($1, $2, $3)
-    ON CONFLICT (one) DO UPDATE SET one = true RETURNING format, name, shards";
+/// A condition that is always true. It overrides defaults for the current transaction only, because behind PgBouncer the session is
+/// shared. The advisory lock conflicts with nothing, and marks the backend as ours for `UNBLOCK`.
+const WRITE_SETTINGS: &str = "(SELECT concat(
+    set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true),
+    set_config('lock_timeout', '0', true), set_config('client_min_messages', 'warning', true),
+    pg_advisory_xact_lock_shared(1718972011, 1)) <> '')";
 
 /// Rows are locked in the order of their shards, here and in `COMMIT`, so the two cannot deadlock.
 const CLAIM: &str = "
-    INSERT INTO funk_fence AS f SELECT * FROM unnest($1, $2, $3) c(shard, epoch, sequence) ORDER BY shard
+    INSERT INTO {schema}.funk_fence AS f SELECT * FROM unnest($1, $2, $3) c(shard, epoch, sequence) WHERE {settings} ORDER BY shard
     ON CONFLICT (shard) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence
         WHERE (f.epoch, f.sequence) <= (excluded.epoch, excluded.sequence)
     RETURNING shard";
@@ -52,37 +49,44 @@ const CLAIM: &str = "
 /// after the new owner's load.
 const COMMIT: &str = "
     WITH locked AS (
-        SELECT shard FROM funk_fence JOIN unnest($1, $2, $3) b(shard, epoch, sequence) USING (shard, epoch, sequence)
-        ORDER BY shard FOR NO KEY UPDATE OF funk_fence),
-    applied AS (UPDATE funk_fence f SET sequence = sequence + 1 FROM locked WHERE f.shard = locked.shard RETURNING f.shard),
+        SELECT shard FROM {schema}.funk_fence JOIN unnest($1, $2, $3) b(shard, epoch, sequence) USING (shard, epoch, sequence)
+        WHERE {settings} ORDER BY shard FOR NO KEY UPDATE OF funk_fence),
+    applied AS (UPDATE {schema}.funk_fence f SET sequence = sequence + 1 FROM locked WHERE f.shard = locked.shard RETURNING f.shard),
     changes AS (SELECT * FROM unnest($4, $5, $6, $7) c(shard, key, value, due_ms) JOIN applied USING (shard)),
     written AS (
-        INSERT INTO funk_state SELECT * FROM changes WHERE value IS NOT NULL
+        INSERT INTO {schema}.funk_state SELECT * FROM changes WHERE value IS NOT NULL
         ON CONFLICT (shard, key) DO UPDATE SET value = excluded.value, due_ms = excluded.due_ms),
-    deleted AS (DELETE FROM funk_state s USING changes c WHERE c.value IS NULL AND (s.shard, s.key) = (c.shard, c.key))
+    deleted AS (DELETE FROM {schema}.funk_state s USING changes c WHERE c.value IS NULL AND (s.shard, s.key) = (c.shard, c.key))
     SELECT shard FROM applied";
 
 const LOAD: &str = "
-    SELECT (SELECT value FROM funk_state s WHERE (s.shard, s.key) = (k.shard, k.key))
+    SELECT (SELECT value FROM {schema}.funk_state s WHERE (s.shard, s.key) = (k.shard, k.key))
     FROM unnest($1, $2) WITH ORDINALITY k(shard, key, position) ORDER BY position";
 
-const DUE: &str = "SELECT due_ms, shard, key FROM funk_state WHERE due_ms <= $2 AND shard = ANY($1) ORDER BY due_ms LIMIT $3";
+const DUE: &str = "SELECT due_ms, shard, key FROM {schema}.funk_state WHERE due_ms <= $2 AND shard = ANY($1) ORDER BY due_ms LIMIT $3";
 
-const LIST: &str = "SELECT key FROM funk_state WHERE shard = $1 AND key > $2 ORDER BY key LIMIT $3";
+const LIST: &str =
+    "SELECT key FROM {schema}.funk_state WHERE shard = $1 AND key > $2 ORDER BY key LIMIT $3";
 
 /// A client that is suspended between the end of a statement and its `Sync` keeps its row locks, and no timeout before PostgreSQL 17
 /// ends that. Ending the session is safe: its commit had not been acknowledged.
+///
+/// Nodes of release f53d3f0 take no advisory lock, and are recognised by their statements.
 const UNBLOCK: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-    WHERE usename = current_user AND wait_event_type = 'Client'
-        AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'funk_fence'::regclass AND mode = 'RowExclusiveLock')
+    WHERE usename = current_user AND datname = current_database() AND wait_event_type = 'Client'
+        AND (pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (1718972011, 1, 2))
+            OR query ~ '(SELECT shard FROM funk_fence JOIN|INSERT INTO funk_fence AS f SELECT [*] FROM) unnest[(][$]1')
+        AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock')
         AND pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock')";
-
-type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// Keeps entities in PostgreSQL. See [`EntitiesBuilder::store_url`](crate::EntitiesBuilder::store_url).
 pub struct PostgresStore {
-    pool: Pool,
+    pool: Arc<Pool>,
+    /// The parameter `schema`.
+    configured_schema: Option<String>,
+    /// Where the tables were when the store was first opened. From then on they are neither looked up nor created.
+    opened_schema: OnceLock<String>,
 }
 
 impl fmt::Debug for PostgresStore {
@@ -91,49 +95,47 @@ impl fmt::Debug for PostgresStore {
     }
 }
 
-/// Closes its connection if it is dropped in the middle of a request: the pool would hand it out behind that request.
-struct Connection(Option<Object>);
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        drop(self.0.take().map(Object::take));
-    }
-}
-
 impl PostgresStore {
     /// Creates a store for a URL such as `postgres://user:password@host/database?sslmode=verify-full`. Connects on first use.
     ///
+    /// As in psql, the `PG*` environment variables and libpq's files supply what the URL omits. The parameter `schema` selects the
+    /// schema of the tables. `docs/postgresql.md` has the details.
+    ///
     /// # Errors
     ///
-    /// If the URL or the file in its `sslrootcert` cannot be read. The error never contains the URL.
+    /// If a setting is invalid or unsupported, or a certificate or key cannot be read. The error never contains the URL.
     pub fn new(url: &str) -> Result<Self, Error> {
-        let (config, trust) = url::parse(url)?;
-        let pool =
-            Pool::builder(Manager::new(config, tls::connector(&trust)?)).max_size(CONNECTIONS);
-        let pool = pool
-            .build()
-            .map_err(|error| Error::invalid(error.to_string()))?;
-        Ok(Self { pool })
+        let variables = |name: &str| {
+            let value: std::ffi::OsString = match name {
+                "HOME" => std::env::home_dir()?.into(),
+                _ => std::env::var_os(name)?,
+            };
+            Some(value.to_string_lossy().into_owned())
+        };
+        let settings = Settings::new(url, &variables)?;
+        settings.tls.connector()?;
+        Ok(Self {
+            configured_schema: settings.schema.clone(),
+            opened_schema: OnceLock::new(),
+            pool: Pool::new(Connector::new(settings)),
+        })
     }
 
-    /// A statement without parameters may be several, and returns no rows.
-    async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, StoreError> {
-        let client = self.pool.get().await.map_err(|error| {
-            StoreError::NotApplied(match &error {
-                PoolError::Backend(error) => describe(error),
-                error => describe(error),
-            })
-        })?;
-        let mut connection = Connection(None);
-        let client = connection.0.insert(client);
-        let result = match parameters {
-            [] => client.batch_execute(sql).await.map(|()| Vec::new()),
-            _ => client.query_typed(sql, parameters).await,
-        };
-        // After an error the server may have become a read-only replica, so the next request connects again.
-        let rows = result.map_err(|error| StoreError::Unknown(describe(&error)))?;
-        drop(connection.0.take());
-        Ok(rows)
+    fn schema(&self) -> Option<&str> {
+        self.opened_schema
+            .get()
+            .or(self.configured_schema.as_ref())
+            .map(String::as_str)
+    }
+
+    async fn query(
+        &self,
+        template: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, StoreError> {
+        self.pool
+            .query(&expand(template, self.schema()), parameters)
+            .await
     }
 
     /// Runs a statement that locks fences and returns the shards for which it succeeded.
@@ -176,11 +178,23 @@ impl PostgresStore {
     async fn unblock(&self) -> Infallible {
         loop {
             Environment::current().sleep(UNBLOCK_INTERVAL).await;
-            if let Err(error) = self.query(UNBLOCK, &[]).await {
+            let table = expand("{schema}.funk_fence", self.schema());
+            if let Err(error) = self.query(UNBLOCK, &[(&table, Type::TEXT)]).await {
                 tracing::debug!(%error, "sessions that block a fence could not be ended");
             }
         }
     }
+}
+
+fn quoted(identifier: &str) -> String {
+    format!("\"{}\"", identifier.replace('"', "\"\""))
+}
+
+fn expand(template: &str, schema: Option<&str>) -> String {
+    let prefix = schema.map_or_else(String::new, |schema| quoted(schema) + ".");
+    template
+        .replace("{settings}", WRITE_SETTINGS)
+        .replace("{schema}.", &prefix)
 }
 
 fn signed(number: u64) -> i64 {
@@ -196,43 +210,19 @@ fn column<'a, T: tokio_postgres::types::FromSql<'a>>(
 }
 
 /// The error with its causes: tokio-postgres says only "db error".
-fn describe(error: &dyn std::error::Error) -> String {
+fn causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let causes: Vec<_> = causes.map(ToString::to_string).collect();
-    format!("PostgreSQL: {}", causes.join(": "))
+    causes.join(": ")
+}
+
+fn describe(error: &dyn std::error::Error) -> String {
+    format!("PostgreSQL: {}", causes(error))
 }
 
 impl Store for PostgresStore {
     fn open<'a>(&'a self, cluster: &'a str, shards: u32) -> Pending<'a, ()> {
-        Box::pin(async move {
-            // Creating takes a table lock and a privilege even if everything exists.
-            let exists = self.query(
-                "SELECT 1 WHERE to_regclass($1) IS NOT NULL",
-                &[(&"funk_cluster", Type::TEXT)],
-            );
-            if exists.await?.is_empty() {
-                self.query(CREATE, &[]).await?;
-            }
-            let ours = (cluster, shards as i32);
-            let parameters: [Parameter<'_>; 3] = [
-                (&FORMAT, Type::INT4),
-                (&ours.0, Type::TEXT),
-                (&ours.1, Type::INT4),
-            ];
-            for row in self.query(OPEN, &parameters).await? {
-                let (format, found): (i32, _) =
-                    (column(&row, 0)?, (column(&row, 1)?, column(&row, 2)?));
-                if format != FORMAT {
-                    return Err(StoreError::NotApplied(format!(
-                        "the tables have format {format}; upgrade this node"
-                    )));
-                }
-                if found != ours {
-                    return Err(other_cluster(found.0, found.1 as u32));
-                }
-            }
-            Ok(())
-        })
+        Box::pin(self.open_tables(cluster, shards))
     }
 
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {

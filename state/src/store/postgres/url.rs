@@ -1,178 +1,291 @@
-//! Reads a connection URL, including the TLS parameters of libpq that tokio-postgres does not know.
+//! Collects connection parameters as libpq does: from the URL, then from a service file, then from the environment.
 
-use std::error::Error as _;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::str::FromStr;
 
 use percent_encoding::percent_decode_str;
-use tokio_postgres::Config;
-use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 
+use super::files;
 use crate::error::Error;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Looks up an environment variable.
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// How the server's certificate is verified.
-#[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Trust {
-    pub(super) verifies_chain: bool,
-    pub(super) verifies_name: bool,
-    /// `None`: the system's CAs.
-    pub(super) ca_file: Option<PathBuf>,
+/// Each parameter with its environment variable, if it has one.
+const SUPPORTED: &[(&str, &str)] = &[
+    ("application_name", "PGAPPNAME"),
+    ("channel_binding", "PGCHANNELBINDING"),
+    ("connect_timeout", "PGCONNECT_TIMEOUT"),
+    ("dbname", "PGDATABASE"),
+    ("fallback_application_name", ""),
+    ("gssencmode", "PGGSSENCMODE"),
+    ("host", "PGHOST"),
+    ("hostaddr", "PGHOSTADDR"),
+    ("keepalives", ""),
+    ("keepalives_count", ""),
+    ("keepalives_idle", ""),
+    ("keepalives_interval", ""),
+    ("load_balance_hosts", "PGLOADBALANCEHOSTS"),
+    ("min_protocol_version", "PGMINPROTOCOLVERSION"),
+    ("options", "PGOPTIONS"),
+    ("passfile", "PGPASSFILE"),
+    ("password", "PGPASSWORD"),
+    ("port", "PGPORT"),
+    ("schema", ""),
+    ("service", "PGSERVICE"),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION"),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION"),
+    ("sslcert", "PGSSLCERT"),
+    ("sslcertmode", "PGSSLCERTMODE"),
+    ("sslkey", "PGSSLKEY"),
+    ("sslmode", "PGSSLMODE"),
+    ("sslnegotiation", "PGSSLNEGOTIATION"),
+    ("sslrootcert", "PGSSLROOTCERT"),
+    ("sslsni", "PGSSLSNI"),
+    ("tcp_user_timeout", ""),
+    ("user", "PGUSER"),
+];
+
+/// Ignoring one of these would skip a check or a credential that the administrator has asked for.
+const UNSUPPORTED: &[(&str, &str)] = &[
+    ("require_auth", "PGREQUIREAUTH"),
+    ("requirepeer", "PGREQUIREPEER"),
+    ("sslcrl", "PGSSLCRL"),
+    ("sslcrldir", "PGSSLCRLDIR"),
+    ("sslpassword", ""),
+];
+
+const WITHOUT_EFFECT: &[&str] = &[
+    "client_encoding",
+    "gssdelegation",
+    "gsslib",
+    "krbsrvname",
+    "max_protocol_version",
+    "sslcompression",
+    "target_session_attrs",
+];
+
+struct Value {
+    bytes: Vec<u8>,
+    /// Where it was set, for errors. They never contain a value, which may be part of a password.
+    origin: &'static str,
 }
 
-pub(crate) fn parse(url: &str) -> Result<(Config, Trust), Error> {
-    // A password may contain a question mark. tokio-postgres reads up to the first `@` as credentials.
-    let hosts = url.find('@').unwrap_or(0);
-    let (base, query) = url.split_at(url[hosts..].find('?').map_or(url.len(), |at| hosts + at));
-    let (mut mode, mut ca, mut others) = (None, None, Vec::new());
-    for parameter in query
-        .trim_start_matches('?')
-        .split('&')
-        .filter(|text| !text.is_empty())
-    {
-        match parameter.split_once('=') {
-            Some(("sslmode", value)) => mode = Some(value),
-            Some(("sslrootcert", value)) => {
-                ca = Some(percent_decode_str(value).decode_utf8_lossy())
+#[derive(Default)]
+pub(super) struct Parameters(BTreeMap<&'static str, Value>);
+
+const URL: &str = "the URL";
+
+pub(super) fn malformed(reason: &str) -> Error {
+    Error::invalid(format!(
+        "the PostgreSQL settings cannot be read ({reason}); write postgres://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode the password"
+    ))
+}
+
+fn known(name: &str) -> Option<&'static str> {
+    let names = SUPPORTED.iter().chain(UNSUPPORTED).map(|(name, _)| name);
+    names
+        .chain(WITHOUT_EFFECT)
+        .copied()
+        .find(|known| *known == name)
+}
+
+fn unsupported(name: &str, origin: &str) -> Error {
+    Error::invalid(format!(
+        "the PostgreSQL parameter {} (from {origin}) is not supported; docs/postgresql.md lists those that are",
+        name.escape_debug()
+    ))
+}
+
+impl Parameters {
+    pub(super) fn collect(url: &str, variables: Variables<'_>) -> Result<Self, Error> {
+        let mut parameters = Self::default();
+        parameters.read_url(url)?;
+        parameters.read_service(variables)?;
+        for (name, variable) in SUPPORTED.iter().chain(UNSUPPORTED) {
+            if !variable.is_empty()
+                && let Some(value) = variables(variable)
+            {
+                parameters.set_default(name, &value, variable);
             }
-            _ => others.push(parameter),
+        }
+        if variables("PGREQUIRESSL").is_some_and(|value| value.starts_with('1')) {
+            parameters.set_default("sslmode", "require", "PGREQUIRESSL");
+        }
+        // An empty value overrides later sources, and selects the default.
+        parameters
+            .0
+            .retain(|name, value| !value.bytes.is_empty() || ["schema", "sslmode"].contains(name));
+        match UNSUPPORTED
+            .iter()
+            .find_map(|(name, _)| parameters.0.get_key_value(name))
+        {
+            Some((name, value)) => Err(unsupported(name, value.origin)),
+            None => Ok(parameters),
         }
     }
-    let parsed = format!("{base}?{}", others.join("&")).parse::<Config>();
-    let mut config = parsed.map_err(|error| {
-        // An unknown option may be the rest of a password.
-        let cause = error.source().map(ToString::to_string).filter(|cause| cause.starts_with("invalid value"));
-        Error::invalid(format!(
-            "the PostgreSQL URL cannot be read ({}); write postgres://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode the password",
-            cause.as_deref().unwrap_or("it is malformed or has an unknown parameter")
-        ))
-    })?;
-    if base.matches('@').count() > 1 || query.contains('@') {
-        return Err(Error::invalid(
-            "the PostgreSQL URL has more than one @; write %40 for those in the password",
-        ));
+
+    fn set_default(&mut self, name: &'static str, value: &str, origin: &'static str) {
+        self.0.entry(name).or_insert(Value {
+            bytes: value.into(),
+            origin,
+        });
     }
-    // The rest of a parameter would be taken for the host, and get the start of the URL as its credentials.
-    if url[..hosts]
-        .split_once('?')
-        .is_some_and(|(_, rest)| rest.contains('='))
-    {
-        return Err(Error::invalid(
-            "the PostgreSQL URL is ambiguous; write %40 for an @ in a parameter, and %3F for a ? in the password",
-        ));
+
+    fn set_encoded(&mut self, name: &'static str, value: &str) {
+        let bytes = percent_decode_str(value).collect();
+        self.0.insert(name, Value { bytes, origin: URL });
     }
-    if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        return Err(Error::invalid(
-            "the PostgreSQL URL has no host; write postgres://USER:PASSWORD@HOST/DATABASE, or ?host=/FOLDER for a socket",
-        ));
-    }
-    let is_system = ca.as_deref() == Some("system");
-    let mode = mode.unwrap_or(if is_system { "verify-full" } else { "prefer" });
-    config.ssl_mode(match mode {
-        "disable" => SslMode::Disable,
-        "allow" | "prefer" => SslMode::Prefer,
-        "require" | "verify-ca" | "verify-full" => SslMode::Require,
-        _ => {
+
+    fn read_url(&mut self, url: &str) -> Result<(), Error> {
+        let Some(("postgres" | "postgresql", rest)) = url.split_once("://") else {
+            return Err(malformed("they are not a URL"));
+        };
+        // A password may contain a question mark or a slash.
+        let (credentials, rest) = rest.split_once('@').unwrap_or(("", rest));
+        if rest.contains('@') {
             return Err(Error::invalid(
-                "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
+                "the PostgreSQL URL has more than one @; write %40 for those in the password or in a parameter",
             ));
         }
-    });
-    // A load from a standby could be stale, and the next commit would overwrite acknowledged changes with it.
-    config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-    if config.get_password().is_none()
-        && let Ok(password) = std::env::var("PGPASSWORD")
-    {
-        config.password(password);
+        // The rest of a parameter would be taken for the host, and get the start of the URL as its credentials.
+        if credentials
+            .split_once('?')
+            .is_some_and(|(_, rest)| rest.contains('='))
+        {
+            return Err(Error::invalid(
+                "the PostgreSQL URL is ambiguous; write %40 for an @ in a parameter, and %3F for a ? in the password",
+            ));
+        }
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let servers: Option<(Vec<_>, Vec<_>)> = servers.split(',').map(host_and_port).collect();
+        let (hosts, ports) = servers.ok_or_else(|| malformed("invalid IPv6 address"))?;
+        let (hosts, ports) = (hosts.join(","), ports.join(","));
+        for (name, value) in [
+            ("user", user),
+            ("password", password),
+            ("host", &hosts),
+            ("port", &ports),
+            ("dbname", database),
+        ] {
+            if !value.is_empty() {
+                self.set_encoded(name, value);
+            }
+        }
+        self.read_query(query)
     }
-    if config.get_connect_timeout().is_none() {
-        config.connect_timeout(CONNECT_TIMEOUT);
+
+    fn read_query(&mut self, query: &str) -> Result<(), Error> {
+        let mut values = BTreeMap::<_, Vec<_>>::new();
+        for parameter in query.split('&').filter(|text| !text.is_empty()) {
+            let (name, value) = match parameter.split_once('=') {
+                Some(("ssl", "true") | ("requiressl", "1")) => ("sslmode", "require"),
+                Some(("requiressl", "0")) => continue,
+                Some(("keepalives_retries", value)) => ("keepalives_count", value),
+                Some(pair) => pair,
+                None => return Err(malformed("a parameter has no value")),
+            };
+            match known(&percent_decode_str(name).decode_utf8_lossy()) {
+                Some(name) => values.entry(name).or_default().push(value),
+                // It may be the rest of that password.
+                None if values.keys().any(|name| name.ends_with("password")) => {
+                    return Err(malformed("a parameter after the password is not supported"));
+                }
+                None => return Err(unsupported(name, URL)),
+            }
+        }
+        for (name, values) in values {
+            match name {
+                "host" | "hostaddr" | "port" => self.set_encoded(name, &values.join(",")),
+                _ => self.set_encoded(name, values[values.len() - 1]),
+            }
+        }
+        Ok(())
     }
-    if config.get_application_name().is_none() {
-        config.application_name("funk");
+
+    fn read_service(&mut self, variables: Variables<'_>) -> Result<(), Error> {
+        const ORIGIN: &str = "the service file";
+        let service = self.text("service").or_else(|| variables("PGSERVICE"));
+        let Some(service) = service.filter(|name| !name.is_empty()) else {
+            return Ok(());
+        };
+        let path = |variable| variables(variable).map(PathBuf::from);
+        let existing = |folder, name| Some(path(folder)?.join(name)).filter(|file| file.exists());
+        let own = path("PGSERVICEFILE").or_else(|| existing("HOME", ".pg_service.conf"));
+        for file in own
+            .into_iter()
+            .chain(existing("PGSYSCONFDIR", "pg_service.conf"))
+        {
+            let bytes = files::read(ORIGIN, &file)?;
+            if let Some(settings) = files::service(&String::from_utf8_lossy(&bytes), &service)? {
+                for (name, value) in settings {
+                    let known = known(name).filter(|name| *name != "service");
+                    self.set_default(
+                        known.ok_or_else(|| unsupported(name, ORIGIN))?,
+                        value,
+                        ORIGIN,
+                    );
+                }
+                return Ok(());
+            }
+        }
+        Err(Error::invalid(
+            "the PostgreSQL service was not found; set PGSERVICEFILE to the file that defines it",
+        ))
     }
-    let trust = Trust {
-        verifies_chain: mode.starts_with("verify") || (ca.is_some() && mode != "disable"),
-        verifies_name: mode == "verify-full" || is_system,
-        ca_file: ca
-            .filter(|_| !is_system)
-            .map(|path| path.into_owned().into()),
-    };
-    Ok((config, trust))
+
+    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
+        debug_assert!(known(name).is_some(), "{name}");
+        self.0.get(name).map(|value| &value.bytes[..])
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        self.bytes(name)
+            .map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+    }
+
+    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Error> {
+        let number = self.text(name).map(|text| text.trim().parse());
+        number
+            .transpose()
+            .map_err(|_| self.invalid(name, "a whole number"))
+    }
+
+    pub(super) fn choice(
+        &self,
+        name: &str,
+        choices: &[&'static str],
+    ) -> Result<Option<&'static str>, Error> {
+        let choose = |text: String| {
+            let choice = choices
+                .iter()
+                .find(|choice| choice.eq_ignore_ascii_case(&text));
+            choice.copied().ok_or_else(|| {
+                self.invalid(
+                    name,
+                    &format!("one of the supported values: {}", choices.join(", ")),
+                )
+            })
+        };
+        self.text(name).map(choose).transpose()
+    }
+
+    pub(super) fn invalid(&self, name: &str, expected: &str) -> Error {
+        let origin = self.0.get(name).map_or("the default", |value| value.origin);
+        Error::invalid(format!(
+            "the PostgreSQL parameter {name} (from {origin}) must be {expected}"
+        ))
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tls_parameters_mean_what_they_do_in_libpq() {
-        for (query, mode, chain, name) in [
-            ("", SslMode::Prefer, false, false),
-            ("?sslmode=require", SslMode::Require, false, false),
-            (
-                "?sslmode=require&sslrootcert=ca.pem",
-                SslMode::Require,
-                true,
-                false,
-            ),
-            (
-                "?connect_timeout=9&sslmode=verify-ca",
-                SslMode::Require,
-                true,
-                false,
-            ),
-            ("?sslmode=verify-full", SslMode::Require, true, true),
-            ("?sslrootcert=system", SslMode::Require, true, true),
-        ] {
-            let (config, trust) = parse(&format!("postgres://u:p?w@db/shop{query}")).unwrap();
-            assert_eq!(
-                (config.get_password(), config.get_dbname()),
-                (Some(&b"p?w"[..]), Some("shop"))
-            );
-            assert_eq!(
-                (
-                    config.get_ssl_mode(),
-                    trust.verifies_chain,
-                    trust.verifies_name
-                ),
-                (mode, chain, name),
-                "{query}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_url_without_a_clear_host_is_rejected() {
-        for url in [
-            "db:5432/x?password=se@cret",
-            "db/x?user=a@b",
-            "u:pw@/x",
-            "/x",
-        ] {
-            assert!(parse(&format!("postgres://{url}")).is_err(), "{url}");
-        }
-        for url in [
-            "u:a/b=@db/x",
-            "/x?host=/run/postgresql",
-            "/x?hostaddr=127.0.0.1",
-        ] {
-            assert!(parse(&format!("postgres://{url}")).is_ok(), "{url}");
-        }
-    }
-
-    #[test]
-    fn errors_do_not_contain_the_password() {
-        for url in [
-            "u:secret@db:port/x",
-            "u:a@secret@db/x",
-            "u:a@b?secret=1@db/x",
-            "u:secret@db?sslmode=secret",
-            "u:secret/x",
-        ] {
-            let error = parse(&format!("postgres://{url}")).unwrap_err().to_string();
-            assert!(!error.contains("secret"), "{error}");
-        }
-    }
+fn host_and_port(server: &str) -> Option<(&str, &str)> {
+    let Some(bracketed) = server.strip_prefix('[') else {
+        return Some(server.split_once(':').unwrap_or((server, "")));
+    };
+    bracketed
+        .split_once("]:")
+        .or_else(|| Some((bracketed.strip_suffix(']')?, "")))
 }
