@@ -41,7 +41,7 @@ impl Connector {
         }
     }
 
-    /// Tries one address at a time. Errors reach callers of the service, so they number the hosts instead of naming them.
+    /// Tries one address at a time. Errors number the hosts: in a malformed URL, a name may be part of the password.
     pub(super) async fn connect(&self) -> Result<Connected, String> {
         let (environment, count) = (Environment::current(), self.settings.hosts.len());
         let lock = || {
