@@ -255,8 +255,9 @@ mod tests {
         let file = (0..600).map(line).collect::<Vec<_>>().join("\n");
         for rate in [40e3, 400e3] {
             let durations = durations(&file, rate);
+            // Half of a request's timeout.
             assert!(
-                durations.iter().all(|seconds| *seconds < 5.0),
+                durations.iter().all(|seconds| *seconds < 7.5),
                 "{durations:?}"
             );
         }

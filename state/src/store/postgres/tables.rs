@@ -89,7 +89,7 @@ impl PostgresStore {
         if !relations.contains(&VIEW)
             && let Err(error) = self.create(schema, CREATE_VIEW).await
         {
-            tracing::info!(%error, "the view {VIEW} was not created; the store works without it");
+            tracing::warn!(%error, "the view {VIEW} was not created; the store works without it");
         }
         Ok(())
     }
