@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 pub use drills::Drill;
 pub use plan::{EntityPlan, Store};
 
+use super::plan::Transport;
 use super::record::{Record, Shared};
 use super::trace::Mark;
 use super::world::{Failure, World, lock};
@@ -25,8 +26,8 @@ use crate::invariants::entities::{Action, Ledger, Outcome, Request, RequestId, R
 
 /// How late a timer may fire on a healthy cluster, beside the differences between clocks. It may be in backoff.
 const TIMER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the last requests may take once the load has ended.
-const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the last requests may take once the load has ended: a connection to a dead node may have to time out.
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Holds all states and receipts of a run, but not its large replies.
 const SMALL_LOG_LIMIT_BYTES: usize = 256 << 10;
 
@@ -144,7 +145,7 @@ impl World {
         let Some(plan) = self.plan.entities else {
             return Ok(());
         };
-        self.check_nothing_hangs()?;
+        self.check_nothing_hangs(plan)?;
         let end = self.sim.elapsed() + plan.longest_timer + self.plan.wall_spread() + TIMER_TIMEOUT;
         loop {
             // Without requests, which would fire the timers themselves (E10).
@@ -175,13 +176,18 @@ impl World {
     }
 
     /// A request with a long deadline that hangs would otherwise outlast the run unnoticed.
-    fn check_nothing_hangs(&mut self) -> Result<(), Failure> {
+    fn check_nothing_hangs(&mut self, plan: EntityPlan) -> Result<(), Failure> {
         let (mut requests, there) = (
             std::mem::take(&mut self.shared.lock().entities.in_flight),
             self.there(),
         );
         requests.retain(|(_, node, _)| node.is_none_or(|node| there.contains(&node)));
-        let have_ended = self.run_until(LAST_REQUEST_TIMEOUT, |_| {
+        // The simulated TCP never retransmits, so a brief cut can cost a request several idle timeouts.
+        let timeout = match self.plan.transport {
+            Transport::Tcp => LAST_REQUEST_TIMEOUT.max(plan.deadline),
+            Transport::Quic => LAST_REQUEST_TIMEOUT,
+        };
+        let have_ended = self.run_until(timeout, |_| {
             requests.retain(|(.., token)| token.strong_count() > 0);
             requests.is_empty()
         })?;
