@@ -337,7 +337,11 @@ impl RaftHandle {
     /// The cluster of an existing log, which the engine must know before it sends anything.
     pub(crate) fn found(&self) -> Option<Input> {
         let seen = self.0.raft.metrics().borrow_watched().clone();
-        let (cluster, only_own) = events::initialised(&self.0, &seen)?;
+        // The metrics show an empty log until openraft's core has first run. A node that believed them would found another
+        // cluster, and could discard its log for that.
+        let stores = &self.0.stores;
+        let stored = || Some((stores.origin()?.cluster, stores.is_provisional()));
+        let (cluster, only_own) = events::initialised(&self.0, &seen).or_else(stored)?;
         Some(Input::Initialised { cluster, only_own })
     }
 

@@ -453,3 +453,27 @@ fn a_stop_that_the_node_did_not_request_is_a_failure() {
         assert!(handle.failure().borrow().is_some());
     });
 }
+
+#[test]
+fn b3_a_restarted_member_knows_its_log_before_openraft_has_run() {
+    simulate(async {
+        let mut cluster = Cluster::formed(1, 3).await;
+        cluster.run_for(Duration::from_secs(1)).await;
+        let stores = cluster.stop(1).await;
+        cluster
+            .start_on(1, crate::types::ids::StoreId(1), stores, 2)
+            .await;
+        let handle = &cluster.nodes[&1].handle;
+        let metrics = handle.0.raft.metrics();
+        let reported =
+            openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics).last_log_index;
+        assert_eq!(reported, None, "openraft has not run yet");
+        assert!(matches!(
+            handle.found(),
+            Some(crate::engine::Input::Initialised {
+                only_own: false,
+                ..
+            })
+        ));
+    });
+}
