@@ -39,7 +39,11 @@ async fn owner(world: &World) -> &Cluster {
 }
 
 /// Has the service registered while the call is on its way.
-async fn waits(owner: &Cluster, name: &str, call: impl Future<Output = Result<Answer, CallError>>) {
+async fn waits(
+    owner: &Cluster,
+    name: &str,
+    call: impl Future<Output = Result<Answer, CallError>>,
+) -> Result<Answer, CallError> {
     let register = async {
         Environment::current()
             .sleep(Duration::from_millis(300))
@@ -47,7 +51,7 @@ async fn waits(owner: &Cluster, name: &str, call: impl Future<Output = Result<An
         assert!(owner.extend(name, Arc::new(Echo)));
     };
     let (answer, ()) = tokio::join!(call, register);
-    assert_eq!(answer.unwrap().body, "x");
+    answer
 }
 
 /// Whoever misspells a name hears of it long before the deadline.
@@ -73,7 +77,8 @@ fn c6_calls_of_every_node_wait_a_moment_for_a_service() {
         let owner = owner(&world).await;
         for n in 1..=3 {
             let (asked, name) = (&world.node(n).cluster, format!("late {n}"));
-            waits(owner, &name, asked.call(ask(&name))).await;
+            let answer = waits(owner, &name, asked.call(ask(&name))).await;
+            assert_eq!(answer.unwrap().body, "x");
             for deadline in [100, 10_000].map(Duration::from_millis) {
                 soon_fails(asked.call(ask("misspelt").deadline(deadline))).await;
             }
@@ -87,7 +92,12 @@ fn c6_so_do_those_of_clients() {
         let world = three(6).await;
         let owner = owner(&world).await;
         let client = client(&world, &[1, 2, 3]);
-        waits(owner, "late", client.call(ask("late"))).await;
+        // The call reaches the extension, which rejects clients (rule C9).
+        let answer = waits(owner, "late", client.call(ask("late"))).await;
+        assert!(
+            matches!(&answer, Err(CallError::Service(text)) if text.starts_with(b"only nodes")),
+            "{answer:?}"
+        );
         soon_fails(client.call(ask("misspelt"))).await;
     });
 }
