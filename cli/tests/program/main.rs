@@ -20,7 +20,6 @@ mod disk_full;
 mod entities;
 mod examples;
 mod health;
-mod many_shards;
 mod older_copy;
 mod own_state;
 mod proxy;

@@ -1,14 +1,20 @@
 //! As many shards as a cluster can have: the nodes stay together and serve all of them.
+//!
+//! A test program of its own, so that it runs alone: its nodes need both cores of a small machine.
+#![allow(clippy::disallowed_methods, reason = "the test is outside the nodes")]
+
+#[path = "program/common.rs"]
+#[allow(dead_code, reason = "the other tests use more of it")]
+mod common;
 
 use serde_json::Value;
 
-use crate::common::{Scratch, heavy, until};
+use crate::common::{Scratch, until};
 
 const SHARDS: u64 = 1 << 20;
 
 #[test]
 fn three_nodes_serve_a_million_shards() {
-    let _alone = heavy();
     let scratch = Scratch::new("many-shards");
     let nodes = scratch.three(SHARDS as u32);
     let addr = nodes[0].addr.to_string();
