@@ -280,10 +280,13 @@ fn count_through_faults(mut postgres: Option<Postgres>) {
         if let Some(postgres) = &mut postgres {
             postgres.crash();
             let is_clear = |(head, body): (String, String)| {
-                head.contains(" 503 ") && body.contains("PostgreSQL")
+                head.contains(" 503 ")
+                    && body.contains("the store is unavailable")
+                    && !body.contains("PostgreSQL")
             };
             wait_until("the outage is reported", || {
                 send(1, "GET /counters/unloaded", "", "").is_some_and(is_clear)
+                    && nodes.log().contains("PostgreSQL: ")
             });
             postgres.start(&[]);
         }
