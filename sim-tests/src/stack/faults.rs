@@ -500,8 +500,14 @@ impl Hand<'_> {
             self.note_leaving(at);
             let told = tells * at as u32 / count;
             let node = name.clone();
+            // A run with entities is judged so soon that a later incarnation would leave after the recovery, and never return.
+            let only = self.entities.map(|_| run.clone());
             self.sim.at(self.sim.elapsed() + told, move |sim| {
-                sim.spawn(&node, |cluster| async move { cluster.leave().await });
+                sim.spawn(&node, |cluster| async move {
+                    if only.is_none_or(|run| run == *cluster.instance()) {
+                        cluster.leave().await;
+                    }
+                });
             });
             come_back_from_leave(self.sim, run, at, tells + back, self.shared);
         }

@@ -226,7 +226,15 @@ impl World {
                         .spawn(entities.call_from_client(client.clone(), history.clone()));
                 }
                 let caller = Caller::Client(client);
-                workload::call_on_and_on(caller.clone(), caller, load, history.clone())
+                let calls = workload::call_on_and_on(caller.clone(), caller, load, history.clone());
+                let has_entities = entities.is_some();
+                async move {
+                    calls.await;
+                    // A host that has returned is polled no more, and a request to an entity may still be in flight.
+                    if has_entities {
+                        std::future::pending::<()>().await;
+                    }
+                }
             });
         }
         if plan.loss_permille > 0 {
