@@ -277,6 +277,28 @@ mutants! {
     FailureGetsReceipt = "failure-gets-receipt",
     /// A recorded response is replayed to a caller with other credentials (rule E13).
     ReplaysToAnyCaller = "replays-to-any-caller",
+    /// A read of rows misses changes that are not durable yet (rule E14).
+    RowsMissUnsaved = "rows-miss-unsaved",
+    /// A former owner reads its successor's rows (rule E14).
+    RowsUnfenced = "rows-unfenced",
+    /// A collection that was cleared gets the same id again (rule E14).
+    CollectionIdReused = "collection-id-reused",
+    /// An entity is served after it has expired (rule E15).
+    ServesExpired = "serves-expired",
+    /// Snapshots and subscribers see changes that are not durable (rule E16).
+    SnapshotSeesUnsaved = "snapshot-sees-unsaved",
+    /// The store delivers the messages of a batch that it rejects (rule E17).
+    SendsUnfenced = "sends-unfenced",
+    /// A new owner's messages may overtake those of the former owner (rule E17).
+    MessagesIgnoreEpoch = "messages-ignore-epoch",
+    /// A message whose handler fails is dropped (rule E17).
+    DropsFailedMessage = "drops-failed-message",
+    /// The limit on a backlog also holds for the handlers of the fullest inbox (rule E17).
+    FullInboxesDeadlock = "full-inboxes-deadlock",
+    /// A new owner does not tell subscribers to read again (rule E18).
+    SubscribersMissTakeover = "subscribers-miss-takeover",
+    /// A job can commit after it was cancelled or restarted (rule E19).
+    StaleJobCommits = "stale-job-commits",
     /// The leader proposes planned moves without waiting for their preparation (rule D1).
     MovesUnprepared = "moves-unprepared",
     /// The leader waits for a preparation for ever (rule D1).
