@@ -39,6 +39,18 @@ pub(crate) fn budgeted_bytes(key: &[u8], value: &[u8]) -> usize {
     }
 }
 
+/// The shard of a stored key in a cluster with so many shards, for a restore. `None` if the key is malformed.
+pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
+    let suffix = match key {
+        [ENTITY, ..] => 0,
+        [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
+        [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
+        _ => return None,
+    };
+    let key = key.get(2 + usize::from(*key.get(1)?)..key.len().checked_sub(suffix)?)?;
+    Some(funk::key::shard_of(key, shards))
+}
+
 /// The key of a record in the store.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct RecordKey(pub(crate) Bytes);

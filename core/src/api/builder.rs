@@ -339,8 +339,20 @@ impl Builder {
     /// # Cancel safety
     ///
     /// Not cancel safe: if the future is dropped, the transport may have been started and the data directory locked.
-    pub async fn start(self) -> Result<Cluster, StartError> {
-        driver::start(self.check().map_err(StartError::Config)?).await
+    pub async fn start(mut self) -> Result<Cluster, StartError> {
+        let hooks = std::mem::take(&mut self.parts.on_start);
+        let cluster = driver::start(self.check().map_err(StartError::Config)?).await?;
+        for hook in hooks {
+            hook(&Cluster::for_service(cluster.node()));
+        }
+        Ok(cluster)
+    }
+
+    /// Calls `hook` once the node runs, with a handle that does not keep it running. For `funk-state`.
+    #[doc(hidden)]
+    pub fn on_start(mut self, hook: impl FnOnce(&Cluster) + Send + Sync + 'static) -> Self {
+        self.parts.on_start.push(Box::new(hook));
+        self
     }
 
     fn check(self) -> Result<Checked, Vec<ConfigError>> {

@@ -17,8 +17,9 @@ use crate::telemetry::status::EntityCounts;
 use crate::transport::Stream;
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::combined_state::extension_entry;
-use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::ids::{Epoch, NodeId, PeerAddr};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
+use crate::types::register::{self, Register};
 use crate::wire::encode;
 
 /// Buffer size in each direction of a stream from a node to itself.
@@ -51,6 +52,35 @@ impl Cluster {
     pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
         let propose = proposals::propose(self.node(), None, extension_entry(bytes));
         self.environment().scope(propose).await
+    }
+
+    /// The cluster's protocol version, as far as this node has applied the log.
+    #[doc(hidden)]
+    pub fn cluster_version(&self) -> u8 {
+        self.node().status.load().cluster_version
+    }
+
+    /// This node's copy of the cluster's register (rule P8). `None` until all nodes speak protocol version 5.
+    #[doc(hidden)]
+    pub fn register(&self) -> Option<Register> {
+        let status = self.node().status.load();
+        (status.cluster_version >= register::SINCE_VERSION).then(|| status.register.clone())
+    }
+
+    /// Sets the register if it has this revision. Either way, this node's copy is current afterwards. It needs a node with a log.
+    #[doc(hidden)]
+    pub async fn swap_register(&self, revision: u64, value: Bytes) -> Result<(), ProposeError> {
+        let propose =
+            proposals::propose(self.node(), Some((register::SHARD, Epoch(revision))), value);
+        let current = match self.environment().scope(propose).await {
+            Ok(_) => revision + 1,
+            Err(ProposeError::Stale(stale)) => stale.current.0,
+            Err(error) => return Err(error),
+        };
+        let mut changes = self.node().changes.subscribe();
+        let applied =
+            changes.wait_for(|_| self.register().map_or(0, |own| own.revision) >= current);
+        applied.await.map(drop).map_err(|_| ProposeError::Stopped)
     }
 
     /// Whether the node has a data directory.

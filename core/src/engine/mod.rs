@@ -140,6 +140,8 @@ pub struct Engine {
     version: u8,
     /// The base that is added to a log index to get an epoch (rule P7).
     epochs_after: Epoch,
+    /// Rule P8.
+    pub(crate) register: crate::types::register::Register,
     committed: Arc<ShardMap>,
     pending: Option<Pending>,
     cordons: Arc<Cordons>,
@@ -207,6 +209,7 @@ impl Engine {
             raft: RaftMembers::default(),
             version: versions::FIRST,
             epochs_after: Epoch(0),
+            register: Default::default(),
             committed: Arc::default(),
             pending: None,
             cordons: Arc::default(),

@@ -56,6 +56,8 @@ fn list(errors: &[ConfigError]) -> String {
     lines.join("; ")
 }
 
+type StartHook = Box<dyn FnOnce(&crate::api::handle::Cluster) + Send + Sync>;
+
 /// The parts of a node's configuration that are not plain values.
 pub(crate) struct Parts {
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
@@ -64,6 +66,7 @@ pub(crate) struct Parts {
     pub(crate) state: Option<Box<dyn ReplicatedState>>,
     pub(crate) extension_state: Option<Box<dyn ReplicatedState>>,
     pub(crate) storage: Storage,
+    pub(crate) on_start: Vec<StartHook>,
     pub(crate) boot: Option<BootId>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
 }
@@ -76,6 +79,7 @@ impl Default for Parts {
             state: None,
             extension_state: None,
             storage: Storage::memory(),
+            on_start: Vec::new(),
             boot: None,
             observer: None,
         }

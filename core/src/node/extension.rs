@@ -15,6 +15,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::{BoxFuture, PeerKind, Stream};
 use crate::types::moves::GainedShard;
 
+pub use crate::types::register::Register;
 pub use crate::types::work::Worked;
 
 /// A service that is registered while its node runs. It serves calls and accepts byte streams, but has no hand-over hooks.

@@ -189,6 +189,7 @@ pub(crate) struct Status {
     pub(crate) state: NodeState,
     pub(crate) role: Role,
     pub(crate) leader: Option<NodeId>,
+    pub(crate) register: extension::Register,
     pub(crate) term: Term,
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) members: Arc<BTreeMap<NodeId, Member>>,

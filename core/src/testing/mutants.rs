@@ -317,6 +317,24 @@ mutants! {
     ChangesAcrossRelease = "changes-across-release",
     /// D3: the owner sends the bulk without pauses.
     BulkUnpaced = "bulk-unpaced",
+    /// A node serves entities from another store than the cluster's (rule O1).
+    StoreNotRemembered = "store-not-remembered",
+    /// A node joins with a copy of the cluster's database (rule O1).
+    CopyOfStoreAccepted = "copy-of-store-accepted",
+    /// A cluster takes a store over while another holds a lease in it (rule O2).
+    StoreLeaseIgnored = "store-lease-ignored",
+    /// A cluster takes a store over without rising above its fences (rule O2).
+    TakeoverKeepsEpochs = "takeover-keeps-epochs",
+    /// Nodes keep their caches when the store has gone back (rule O3).
+    StoreRollbackUnnoticed = "store-rollback-unnoticed",
+    /// An operation on the store does not wait for the owners of all shards (rule O4).
+    OwnersNotAwaited = "owners-not-awaited",
+    /// Each page of a backup is read from the store as it is then (rule O5).
+    BackupWithoutSnapshot = "backup-without-snapshot",
+    /// Entities are served during a restore (rule O6).
+    ServesPartialRestore = "serves-partial-restore",
+    /// Timers fire during an import (rule O7).
+    TimersIgnorePause = "timers-ignore-pause",
     /// Shards are placed without regard to the application's versions (rule D4).
     RolloutIgnored = "rollout-ignored",
     /// The nodes of the incoming version get any number of shards (rule D4).

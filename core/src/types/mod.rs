@@ -13,6 +13,7 @@ pub mod moves;
 pub(crate) mod names;
 pub mod orders;
 pub(crate) mod peer;
+pub(crate) mod register;
 pub mod settings;
 pub mod shard_map;
 pub(crate) mod stall;

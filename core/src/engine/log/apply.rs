@@ -137,6 +137,7 @@ impl Engine {
             Change::App(_) => {}
             Change::Cordoned(cordons) => self.set_cordons(cordons),
             Change::Ordered(orders) => self.set_orders(orders),
+            Change::Registered(register) => self.register = register,
         }
     }
 
@@ -156,6 +157,7 @@ impl Engine {
         self.set_orders(replicated.orders);
         self.version = self.version.max(replicated.version);
         self.epochs_after = replicated.epochs_after;
+        self.register = replicated.register;
         let changed = replicated.committed.index() != self.committed.index();
         self.set_maps(replicated.committed, replicated.pending);
         if changed {

@@ -15,6 +15,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::cordons::{self, Cordons, MAX_CORDONS};
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId, Term};
 use crate::types::orders::Orders;
+use crate::types::register::{self, Register};
 pub use crate::types::shard_map::StaleEpoch;
 use crate::types::shard_map::{Assignment, ShardMap, ack_set};
 use crate::types::timing::LeaseSpans;
@@ -57,6 +58,8 @@ pub struct Replicated {
     pub epochs_after: Epoch,
     /// The operator's standing orders (rules M14, M15).
     pub orders: Arc<Orders>,
+    /// Rule P8.
+    pub register: Register,
 }
 
 impl Default for Replicated {
@@ -70,6 +73,7 @@ impl Default for Replicated {
             cordons: Arc::default(),
             epochs_after: Epoch(0),
             orders: Arc::default(),
+            register: Register::default(),
         }
     }
 }
@@ -120,6 +124,8 @@ pub enum Change {
     Cordoned(Arc<Cordons>),
     /// The standing orders after the entry.
     Ordered(Arc<Orders>),
+    /// The register after the entry.
+    Registered(Register),
 }
 
 /// Why an entry of the protocol is void.
@@ -192,6 +198,14 @@ impl Replicated {
                 Change::EpochsBegin {
                     after: self.epochs_after,
                 }
+            }
+            LogMessage::App {
+                shard: Some(register::SHARD),
+                epoch,
+                bytes,
+            } if self.version >= register::SINCE_VERSION => {
+                let swapped = self.register.swap(*epoch, bytes);
+                swapped.map_or_else(|stale| Change::App(Err(stale)), Change::Registered)
             }
             LogMessage::App { shard, epoch, .. } => Change::App(self.check_guard(*shard, *epoch)),
             LogMessage::NodeCordoned { node, cordon } => {
@@ -357,6 +371,9 @@ impl Replicated {
             let since_second = (self.epochs_after, &*self.orders);
             bytes = postcard::to_extend(&since_second, bytes).expect("plain data always encodes");
         }
+        if self.version >= register::SINCE_VERSION {
+            bytes = postcard::to_extend(&self.register, bytes).expect("plain data always encodes");
+        }
         bytes.into()
     }
 
@@ -365,10 +382,14 @@ impl Replicated {
         let unreadable = |e: &dyn std::fmt::Display| ReplicatedDecodeError(e.to_string());
         let (encoded, rest): (Encoded, _) =
             postcard::take_from_bytes(bytes).map_err(|e| unreadable(&e))?;
-        let (epochs_after, orders): (Epoch, Orders) = if encoded.version > FIRST {
-            postcard::from_bytes(rest).map_err(|e| unreadable(&e))?
+        let ((epochs_after, orders), rest): ((Epoch, Orders), _) = if encoded.version > FIRST {
+            postcard::take_from_bytes(rest).map_err(|e| unreadable(&e))?
         } else {
             Default::default()
+        };
+        let register = match encoded.version >= register::SINCE_VERSION {
+            true => postcard::from_bytes(rest).map_err(|e| unreadable(&e))?,
+            false => Register::default(),
         };
         let committed = Arc::new(decode_map(&encoded.committed).map_err(|e| unreadable(&e))?);
         let pending = match encoded.pending {
@@ -405,6 +426,7 @@ impl Replicated {
             cordons: Arc::new(encoded.cordons),
             epochs_after,
             orders: Arc::new(orders),
+            register,
         })
     }
 }
@@ -458,6 +480,35 @@ mod tests {
         replicated.apply(LogIndex(5), Term(1), &cordoned);
         propose(&mut replicated, 6, &assignment(9, 1));
         replicated
+    }
+
+    #[test]
+    fn p8_the_register_is_swapped_from_version_5_and_kept_in_snapshots() {
+        let mut state = Replicated {
+            version: 4,
+            ..Replicated::default()
+        };
+        let swap = |state: &mut Replicated, revision, value: &'static str| {
+            let (shard, epoch, bytes) = (Some(register::SHARD), Epoch(revision), value.into());
+            match state.apply(
+                LogIndex(1),
+                Term(1),
+                &LogMessage::App {
+                    shard,
+                    epoch,
+                    bytes,
+                },
+            ) {
+                Change::App(Err(stale)) => Err(stale.current.0),
+                _ => Ok(()),
+            }
+        };
+        assert_eq!(swap(&mut state, 1, "early"), Err(0));
+        state.version = 5;
+        assert_eq!(swap(&mut state, 1, "first"), Ok(()));
+        assert_eq!(swap(&mut state, 1, "second"), Err(2));
+        assert!(state.encode().ends_with(b"\x02\x05first"));
+        assert_eq!(Replicated::decode(&state.encode()), Ok(state));
     }
 
     #[test]

@@ -430,6 +430,7 @@ impl Driver {
         let same = published.state == self.engine.state()
             && published.role == self.engine.role()
             && published.leader.as_ref() == self.engine.leader()
+            && published.register.revision == self.engine.register.revision
             && published.term == self.engine.term()
             && published.cluster == self.engine.cluster()
             && published.cluster_version == self.engine.cluster_version()
@@ -449,6 +450,7 @@ impl Driver {
             state: self.engine.state(),
             role: self.engine.role(),
             leader: self.engine.leader().cloned(),
+            register: self.engine.register.clone(),
             term: self.engine.term(),
             cluster: self.engine.cluster(),
             members,

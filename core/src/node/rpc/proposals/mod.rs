@@ -23,6 +23,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
 use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
+use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
 use crate::wire::{self, RpcError, StreamKind, decode, encode};
 pub(crate) use fences::settle;
@@ -78,7 +79,7 @@ pub(crate) async fn propose(
     let Ok(_permit) = node.proposals.try_acquire() else {
         return Err(ProposeError::Overloaded);
     };
-    let mut write = node.open_writes.begin(guard.map(|(shard, _)| shard));
+    let mut write = node.open_writes.begin(served_shard(guard));
     let attempts = retry(node, guard, &bytes, &mut write);
     let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
     result.unwrap_or_else(|| {
@@ -90,6 +91,13 @@ pub(crate) async fn propose(
             ProposeError::NoLeader(PROPOSE_DEADLINE)
         })
     })
+}
+
+/// The shard whose requests must wait for this write to be settled. The register has no requests.
+fn served_shard(guard: Option<(ShardId, Epoch)>) -> Option<ShardId> {
+    guard
+        .map(|(shard, _)| shard)
+        .filter(|shard| *shard != register::SHARD)
 }
 
 async fn retry(
@@ -108,7 +116,7 @@ async fn retry(
         write.is_open = true;
         let attempt = match &routes.leader {
             Some(leader) => {
-                let id = guard.map(|_| write.next_id(routes.leader_term));
+                let id = served_shard(guard).map(|_| write.next_id(routes.leader_term));
                 let request = ProposeRequest {
                     guard,
                     bytes: bytes.clone(),
