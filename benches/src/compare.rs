@@ -1,8 +1,9 @@
 //! Two ways to do the same, measured in turns, so that changes in the machine's speed affect both.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::Failure;
+use crate::{Arguments, Failure, overview};
 
 const QUICK_TURNS: usize = 3;
 
@@ -13,8 +14,41 @@ pub(crate) struct Row {
     pub(crate) ours: Duration,
     pub(crate) rival: &'static str,
     pub(crate) theirs: Duration,
-    /// How many times as fast as the rival: the median of the turns' ratios.
-    pub(crate) ratio: f64,
+}
+
+impl Row {
+    /// Both figures, and how many times as fast funk is. The ratio is that of the rounded figures, so that a reader can check it.
+    pub(crate) fn figures(&self, is_rate: bool) -> [String; 3] {
+        let seconds = [self.ours, self.theirs].map(|time| time.as_secs_f64());
+        if is_rate {
+            let [ours, theirs] = seconds.map(|time| three_digits(1.0 / time));
+            [rate(ours), rate(theirs), format!("{:.2}", ours / theirs)]
+        } else {
+            let [ours, theirs] = seconds.map(|time| three_digits(time * 1e9));
+            [time(ours), time(theirs), format!("{:.2}", theirs / ours)]
+        }
+    }
+}
+
+/// Rounds to an integer with at most three significant digits.
+fn three_digits(value: f64) -> f64 {
+    let unit = 10_f64.powi((value.log10().floor() as i32 - 2).max(0));
+    (value / unit).round() * unit
+}
+
+fn rate(per_second: f64) -> String {
+    match per_second as u64 {
+        rate @ 0..1_000 => format!("{rate}/s"),
+        rate => format!("{},{:03}/s", rate / 1_000, rate % 1_000),
+    }
+}
+
+fn time(nanos: f64) -> String {
+    match nanos {
+        0.0..1e3 => format!("{nanos} ns"),
+        1e3..1e6 => format!("{} µs", nanos / 1e3),
+        _ => format!("{} ms", nanos / 1e6),
+    }
 }
 
 /// Comparisons of one kind.
@@ -22,6 +56,8 @@ pub(crate) struct Group {
     pub(crate) title: &'static str,
     /// Whether people ask how many there are in a second, not how long one takes.
     pub(crate) is_rate: bool,
+    /// Whether a comparison was skipped.
+    pub(crate) is_partial: bool,
     pub(crate) rows: Vec<Row>,
 }
 
@@ -44,16 +80,47 @@ pub(crate) enum Section {
 pub(crate) struct Bench {
     words: Vec<String>,
     is_quick: bool,
+    is_overview: bool,
+    program: Option<PathBuf>,
     sections: Vec<Section>,
+    answers: Vec<(&'static str, String)>,
 }
 
 impl Bench {
-    pub(crate) fn new(words: Vec<String>, is_quick: bool) -> Self {
+    pub(crate) fn new(arguments: &Arguments) -> Self {
         Self {
-            words,
-            is_quick,
+            words: arguments.words.clone(),
+            is_quick: arguments.quick,
+            is_overview: arguments.overview,
+            program: arguments.program.clone(),
             sections: Vec::new(),
+            answers: Vec::new(),
         }
+    }
+
+    /// Whether this run measures only what the overview shows.
+    pub(crate) fn is_overview(&self) -> bool {
+        self.is_overview
+    }
+
+    /// The program `funk` that the user has named.
+    pub(crate) fn program(&self) -> Option<&Path> {
+        self.program.as_deref()
+    }
+
+    /// Adds a row without a rival to the overview.
+    pub(crate) fn answer(&mut self, question: &'static str, answer: String) {
+        println!("{question} {answer}");
+        self.answers.push((question, answer));
+    }
+
+    pub(crate) fn answers(&self) -> &[(&'static str, String)] {
+        &self.answers
+    }
+
+    /// Keeps only the first `count` sections.
+    pub(crate) fn truncate(&mut self, count: usize) {
+        self.sections.truncate(count);
     }
 
     pub(crate) fn sections(&self) -> &[Section] {
@@ -70,6 +137,7 @@ impl Bench {
         self.sections.push(Section::Group(Group {
             title,
             is_rate,
+            is_partial: false,
             rows,
         }));
     }
@@ -110,11 +178,14 @@ impl Bench {
         theirs: impl AsyncFn() -> Result<Duration, Failure>,
     ) -> Result<(), Failure> {
         let line = format!("{what}, beside {rival}");
-        if self.wants(&line) {
-            let row = self.measure(what, turns, ours, rival, theirs).await?;
-            if let Some(Section::Group(group)) = self.sections.last_mut() {
-                group.rows.push(row);
-            }
+        let is_wanted = self.wants(&line) && (!self.is_overview || overview::shows(&what, rival));
+        let row = match is_wanted {
+            true => Some(self.measure(what, turns, ours, rival, theirs).await?),
+            false => None,
+        };
+        if let Some(Section::Group(group)) = self.sections.last_mut() {
+            group.is_partial |= !is_wanted;
+            group.rows.extend(row);
         }
         Ok(())
     }
@@ -128,7 +199,7 @@ impl Bench {
         theirs: impl AsyncFn() -> Result<Duration, Failure>,
     ) -> Result<Row, Failure> {
         let turns = if self.is_quick { QUICK_TURNS } else { turns };
-        let (mut our_times, mut their_times, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut our_times, mut their_times) = (Vec::new(), Vec::new());
         for turn in 0..=turns {
             // Alternate the order: the side that runs first may find colder caches.
             let (our, their) = if turn % 2 == 0 {
@@ -141,7 +212,6 @@ impl Bench {
             if turn > 0 {
                 our_times.push(our.as_secs_f64());
                 their_times.push(their.as_secs_f64());
-                ratios.push(their.as_secs_f64() / our.as_secs_f64());
             }
         }
         let row = Row {
@@ -149,11 +219,11 @@ impl Bench {
             ours: Duration::from_secs_f64(median(our_times)),
             rival,
             theirs: Duration::from_secs_f64(median(their_times)),
-            ratio: median(ratios),
         };
+        let [ours, theirs, ratio] = row.figures(false);
         println!(
-            "{}: {:?}, {} {:?}, {:.2} times as fast",
-            row.what, row.ours, row.rival, row.theirs, row.ratio
+            "{}: {ours}, {rival} {theirs}, {ratio} times as fast",
+            row.what
         );
         Ok(row)
     }

@@ -20,12 +20,13 @@ use crate::watcher::{Watcher, owner};
 /// later, so that no cluster lives too long.
 const SIZES: [Size; 5] = [
     (5, "lan", 3, 20),
-    (5, "auto", 1, 20),
+    OVERVIEW,
     (20, "lan", 1, 10),
     (50, "lan", 1, 10),
     (50, "auto", 1, 10),
 ];
-const QUICK: [Size; 1] = [(5, "lan", 1, 4)];
+const OVERVIEW: Size = (5, "auto", 1, 20);
+const QUICK: Size = (5, "auto", 1, 4);
 type Size = (usize, &'static str, usize, usize);
 const SHARDS: u32 = 1_024;
 /// Has no divisor in common with the number of shards, so that steps of this length come to all of them.
@@ -208,7 +209,11 @@ async fn measure(
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let (mut rows, mut failed) = (Vec::new(), 0);
-    let sizes: &[_] = if bench.is_quick() { &QUICK } else { &SIZES };
+    let sizes: &[_] = match (bench.is_quick(), bench.is_overview()) {
+        (true, _) => &[QUICK],
+        (false, true) => &[OVERVIEW],
+        (false, false) => &SIZES,
+    };
     for &size @ (nodes, timing, ..) in sizes {
         let cluster = format!("{nodes} nodes, {timing}");
         if !bench.wants(&format!(
@@ -223,6 +228,13 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             eprintln!("{cluster}: {error}");
             rows.push(head(&format!("given up: {error}")));
             failed += 1;
+        } else if [OVERVIEW, QUICK].contains(&size) {
+            let kills = felt.iter().filter(|felt| felt.fault != Fault::Joins);
+            let (median, worst) = spread(kills.map(|felt| felt.concerned));
+            bench.answer(
+                "How long do its keys wait when one of five busy nodes dies?",
+                format!("{median:.0} ms, at worst {worst:.0} ms"),
+            );
         }
         for fault in [Fault::KillsOwner, Fault::KillsLeader, Fault::Joins] {
             let felt = || felt.iter().filter(|felt| felt.fault == fault);
@@ -241,11 +253,15 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             rows.push(row);
         }
     }
+    if bench.is_overview() {
+        // One size must not replace the section that has all of them.
+        rows.clear();
+    }
     bench.table(Table {
         title: "When a node dies or joins",
         about: "\
-Processes of the program, killed with SIGKILL and started again without their memory. Their timing is the library's default, `lan`, or \
-the program's, `auto`, which gives a busy machine more time. The first kill comes 0.6 s for each node after the cluster has formed. Each cell has the median and the worst. *Its \
+Processes of the program, killed with SIGKILL and started again without their memory. \
+The first kill comes 0.6 s for each node after the cluster has formed. Each cell has the median and the worst. *Its \
 shards*: how long after the kill the last of the dead node's shards was answered, or how long a request waited at most for a shard that \
 moved to the node that joined. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
 *The machine*: for how long a bare thread was not run meanwhile; 0 means less than 4 ms.",

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
-use crate::processes::{Processes, Usage, own_program, program};
+use crate::processes::{Processes, Usage, program};
 
 /// Nodes and shards.
 const CLUSTERS: [(usize, u32); 4] = [(5, 10_000), (5, 1_000_000), (20, 10_000), (50, 10_000)];
@@ -62,15 +62,24 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     }
     let mut rows = Vec::new();
     let funk = program(bench).await?;
+    let (nodes, shards) = CLUSTERS[0];
+    println!("{nodes} idle nodes with the default timing");
+    let processes = Processes::start(&funk, nodes, shards, None)?;
+    processes.settled().await?;
     if !bench.is_quick() {
-        let (nodes, shards) = CLUSTERS[0];
-        println!("{nodes} idle nodes with the default timing");
-        let processes = Processes::start(&funk, nodes, shards, None)?;
-        processes.settled().await?;
         sleep(IDLE_AFTER).await;
-        let usage = measure(processes, false).await?;
-        rows.push(row("funk node", nodes, &shards.to_string(), usage));
     }
+    let usage @ [leader, _] = measure(processes, bench.is_quick()).await?;
+    let cost = format!(
+        "{:.2} % of a core, {:.0} MB",
+        leader.seconds * 100.0,
+        leader.megabytes
+    );
+    bench.answer("What does the leader of five idle nodes use?", cost);
+    if bench.is_overview() {
+        return Ok(());
+    }
+    rows.push(row("funk node", nodes, &shards.to_string(), usage));
     let count = if bench.is_quick() { 1 } else { CLUSTERS.len() };
     for (nodes, shards) in CLUSTERS.into_iter().take(count) {
         println!("{nodes} idle nodes, {shards} shards");
@@ -88,21 +97,11 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             usage,
         ));
     }
-    let (nodes, shards) = CLUSTERS[0];
-    for (what, timing) in [
-        ("messages alone, every 200 ms", None),
-        ("messages alone, every 20 ms", Some("lan")),
-    ] {
-        let pingers = Processes::start(&own_program()?, nodes, shards, timing)?;
-        let floor = measure(pingers, bench.is_quick()).await?;
-        rows.push(row(what, nodes, "-", floor));
-    }
     bench.table(Table {
         title: "An idle cluster",
         about: "\
 Share of one processor over 15 s, and memory: the leader's, and the median of the followers. With the default timing the cluster \
-has been idle for a minute, and has lengthened its leases. *Messages alone* are the floors for that and for `lan`: processes with nothing but \
-the transport, one of which sends the others a ping and a heartbeat and gets them back. A cluster that this machine cannot run has no row.",
+has been idle for a minute, and has lengthened its leases. A cluster that this machine cannot run has no row.",
         head: &[
             "program",
             "nodes",

@@ -10,11 +10,11 @@ use axum::extract::{Request as AxumRequest, State};
 use axum::routing::post;
 use axum::serve::{Listener, ListenerExt};
 use bytes::Bytes;
-use funk_http::{EPOCH, OWNER, SHARD, ShardLayer, key};
-use http::{HeaderValue, Request, Uri};
+use funk_http::{ShardLayer, key};
+use http::{Request, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
-use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::{TcpListener, TcpStream};
@@ -22,7 +22,6 @@ use tower::Layer;
 
 use crate::Failure;
 use crate::compare::Bench;
-use crate::encrypted;
 use crate::world::{World, time_each};
 
 /// Bytes there and back, and requests on their way at the same time.
@@ -35,14 +34,6 @@ fn app() -> Router {
     Router::new()
         .route("/echo/{key}", post(async |body: Bytes| body))
         .with_state(())
-}
-
-/// The same, with headers like those that the layer adds: server and client spend time on them wherever they come from.
-fn app_with_headers() -> Router {
-    let headers = [(OWNER, "n1"), (SHARD, "123"), (EPOCH, "1798000000000000")];
-    let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
-    let echo = async move |body: Bytes| (headers, body);
-    Router::new().route("/echo/{key}", post(echo))
 }
 
 /// Listens as the README's program does.
@@ -59,12 +50,12 @@ async fn serve(app: Router) -> Result<SocketAddr, Failure> {
 }
 
 /// A reverse proxy that knows one server, and keeps connections to it.
-async fn proxy<C>(connector: C, to: String) -> Result<SocketAddr, Failure>
-where
-    C: Connect + Clone + Send + Sync + 'static,
-{
+async fn proxy(to: String) -> Result<SocketAddr, Failure> {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
     let client = legacy::Client::builder(TokioExecutor::new()).build(connector);
-    let pass_on = async move |State(client): State<Client<C, Body>>, mut request: AxumRequest| {
+    let pass_on = async move |State(client): State<Client<HttpConnector, Body>>,
+                              mut request: AxumRequest| {
         let path = request.uri().path();
         let uri: Uri = format!("{to}{path}").parse().expect("it came as one");
         *request.uri_mut() = uri;
@@ -118,23 +109,16 @@ async fn request((mut sender, path, body): Asker) -> Result<Asker, Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("An HTTP request");
-    let words = "a request here, forwarded, with metrics, the bare handler, a plain proxy, a proxy that encrypts, \
-                 without metrics, a handler with the same headers";
+    let words =
+        "a request here, forwarded, with metrics, the bare handler, a plain proxy, without metrics";
     let lines =
         LOADS.map(|(bytes, in_flight)| format!("{words}, {bytes} B, {in_flight} in flight"));
     if !lines.iter().any(|line| bench.wants(line)) {
         return Ok(());
     }
     let bare = serve(app()).await?;
-    let with_headers = serve(app_with_headers()).await?;
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    let plain = proxy(connector, format!("http://{bare}")).await?;
-    let ([elsewhere, here], path, world) = cluster().await?;
-    let (listener, connector) = encrypted::both(&world.authority).await?;
-    let encrypting = format!("https://{}", listener.local_addr()?);
-    tokio::spawn(async move { axum::serve(listener, app()).await });
-    let encrypting = proxy(connector, encrypting).await?;
+    let plain = proxy(format!("http://{bare}")).await?;
+    let ([elsewhere, here], path, _world) = cluster().await?;
     // What nodes record goes to the recorder that there is when they start.
     metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
     let ([measured_elsewhere, measured_here], measured_path, _measured) = cluster().await?;
@@ -147,22 +131,10 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             (bare, path),
         ),
         (
-            "a request here",
-            (here, path),
-            "a handler with the same headers",
-            (with_headers, path),
-        ),
-        (
             "a request forwarded",
             (elsewhere, path),
             "a plain proxy",
             (plain, path),
-        ),
-        (
-            "a request forwarded",
-            (elsewhere, path),
-            "a proxy that encrypts",
-            (encrypting, path),
         ),
         (
             "a request here with metrics",

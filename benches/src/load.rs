@@ -11,7 +11,7 @@ use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::processes::{Processes, program};
 
-pub(crate) const TITLE: &str = "Sustained load";
+const TITLE: &str = "Sustained load";
 const NODES: usize = 3;
 const SHARDS: u32 = 10_000;
 const CALLS_PER_SECOND: u32 = 500;

@@ -40,19 +40,18 @@ fn shards_of(node: &Cluster) -> Vec<ShardId> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("Lookups and guards");
-    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards, different nodes, reading an array") {
+    if bench.wants("1,000 guards of shards, 1 thread, 2 threads, the same shards, different shards, reading an array") {
         let world = World::start().await?;
-        let owned: Vec<Vec<ShardId>> = world.nodes.iter().map(shards_of).collect();
-        let pairs = owned[0].len().min(owned[1].len()) / 2;
+        let node = &world.nodes[1];
+        let owned = shards_of(node);
+        let pairs = owned.len() / 2;
         let table: Vec<u32> = (0..SHARDS).collect();
         // In no order, as requests come. In order, the processor would prefetch the other thread's shards.
         let pair = |n: u32| (n.wrapping_mul(0x9e37_79b9) >> 16) as usize % pairs * 2;
-        let take = |node: usize, at: usize| world.nodes[node].guard(owned[node][at]).is_some();
-        let same = |_, n| take(1, pair(n));
+        let take = |at: usize| node.guard(owned[at]).is_some();
+        let same = |_, n| take(pair(n));
         // Each thread has the other's shards as neighbours.
-        let different = |thread, n| take(1, pair(n) + thread);
-        // The floor: the same work without any shared memory.
-        let apart = |thread, n| take(thread, pair(n) + thread);
+        let different = |thread, n| take(pair(n) + thread);
         let one = async || look(1, same);
         let read = async || look(1, |_, n| table[n as usize % table.len()]);
         let what = |how: &str| format!("1,000 guards of shards, {how}");
@@ -61,8 +60,6 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         bench.compare(what("2 threads, different shards"), TURNS, two, "1 thread", one).await?;
         let two = async || look(2, same);
         bench.compare(what("2 threads, the same shards"), TURNS, two, "1 thread", one).await?;
-        let two = async || look(2, apart);
-        bench.compare(what("2 threads, different nodes"), TURNS, two, "1 thread", one).await?;
     }
     let key = |n: u32| {
         let mut key = [7; 16];

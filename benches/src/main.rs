@@ -2,6 +2,7 @@
 //!
 //! ```sh
 //! cargo run --profile dist -p funk-benches                           # all but the hour of load, and the page is written
+//! cargo run --profile dist -p funk-benches -- --overview             # only the table that opens the page
 //! cargo run --profile dist -p funk-benches -- call 100               # only lines that have all of these words
 //! cargo run --profile dist -p funk-benches -- --only failover        # only this part
 //! cargo run --profile dist -p funk-benches -- --quick                # a few turns of each, to see that all runs
@@ -11,12 +12,8 @@
 
 mod calls;
 mod compare;
-#[path = "../../transport-quic/src/congestion.rs"]
-#[allow(dead_code, reason = "the floor closes no connection")]
-mod congestion;
 mod departure;
 mod echoes;
-mod encrypted;
 mod entities;
 mod failover;
 mod first_build;
@@ -29,19 +26,18 @@ mod maps;
 #[path = "../../cli/src/demo/measure/mod.rs"]
 #[allow(dead_code, reason = "the demo measures more than this")]
 mod measure;
+mod overview;
 mod page;
-mod pings;
 mod processes;
 mod proposals;
-mod relay;
 mod rollout;
 mod sidecar;
 #[path = "../../cli/tests/processes/skip.rs"]
 mod skip;
-#[path = "../../cli/src/threads.rs"]
-mod threads;
 mod watcher;
 mod world;
+
+use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use funk::Signals;
@@ -56,10 +52,16 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 struct Arguments {
     /// Measure only what has all of these words in its line
     words: Vec<String>,
-    /// Measure only these parts
+    /// Measure only these parts, and rewrite their sections
     #[arg(long, value_name = "PART,...", value_delimiter = ',')]
     only: Vec<Part>,
-    /// Take a few turns of each, to see that everything runs; the page is not written
+    /// Measure only the table that opens the page, and rewrite it
+    #[arg(long, conflicts_with_all = ["words", "only", "load"])]
+    overview: bool,
+    /// Run this `funk` instead of building it. It should have the version and profile of this program, which the page names
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+    /// Take a few turns of each, to see that everything runs; the page is printed, not written
     #[arg(long)]
     quick: bool,
     /// Also put three nodes under load for this long
@@ -72,12 +74,6 @@ struct Arguments {
 /// Roles in which this program starts itself as a child process.
 #[derive(Subcommand)]
 enum Role {
-    #[command(hide = true)]
-    Node(pings::Pinger),
-    #[command(hide = true)]
-    Relay(relay::Relay),
-    #[command(hide = true)]
-    GuardedRelay(Box<relay::GuardedRelay>),
     #[command(hide = true)]
     Keeper(Box<rollout::KeeperArgs>),
 }
@@ -103,80 +99,65 @@ enum Part {
 
 impl Arguments {
     fn wants(&self, part: Part) -> bool {
-        self.only.is_empty() || self.only.contains(&part)
+        use Part::{Calls, Entities, Failover, Http, Idle, Sidecar};
+        match self.only[..] {
+            [] if self.overview => {
+                matches!(part, Calls | Http | Sidecar | Entities | Failover | Idle)
+            }
+            [] => part != Part::ManyEntities,
+            _ => self.only.contains(&part),
+        }
+    }
+
+    async fn measure(&self, part: Part, bench: &mut Bench) -> Result<(), Failure> {
+        match part {
+            Part::Lookups => lookups::run(bench).await,
+            Part::Maps => maps::run(bench).await,
+            Part::Departure => departure::run(bench).await,
+            Part::Calls => calls::run(bench).await,
+            Part::Http => layer::run(bench).await,
+            Part::Sidecar => sidecar::run(bench).await,
+            Part::Proposals => proposals::run(bench).await,
+            Part::Entities => entities::run(bench).await,
+            Part::Failover => failover::run(bench).await,
+            Part::Rollout => rollout::run(bench).await,
+            Part::Idle => idle::run(bench).await,
+            Part::Build => first_build::run(bench).await,
+            Part::ManyEntities => entities::run_at_scale().await,
+            Part::Load => match self.load {
+                Some(minutes) => load::run(bench, minutes).await,
+                None => Ok(()),
+            },
+        }
     }
 
     async fn run(self) -> Result<(), Failure> {
-        let mut bench = Bench::new(self.words.clone(), self.quick);
-        // A part that fails must not discard the results of earlier ones.
+        if let Some(program) = self.program.as_ref().filter(|program| !program.is_file()) {
+            return Err(format!("--program: {} is not a file", program.display()).into());
+        }
+        let mut bench = Bench::new(&self);
         let mut failed = Vec::new();
-        let mut note = |part: Part, result: Result<(), Failure>| {
-            if let Err(error) = result {
+        for &part in Part::value_variants()
+            .iter()
+            .filter(|&&part| self.wants(part))
+        {
+            let complete = bench.sections().len();
+            // A part that fails leaves its section as it is, and the others are still measured.
+            if let Err(error) = self.measure(part, &mut bench).await {
                 eprintln!("{part:?} failed: {error}");
+                bench.truncate(complete);
                 failed.push(part);
             }
-        };
-        if self.wants(Part::Lookups) {
-            let result = lookups::run(&mut bench).await;
-            note(Part::Lookups, result);
         }
-        if self.wants(Part::Maps) {
-            let result = maps::run(&mut bench).await;
-            note(Part::Maps, result);
-        }
-        if self.wants(Part::Departure) {
-            let result = departure::run(&mut bench).await;
-            note(Part::Departure, result);
-        }
-        if self.wants(Part::Calls) {
-            let result = calls::run(&mut bench).await;
-            note(Part::Calls, result);
-        }
-        if self.wants(Part::Http) {
-            let result = layer::run(&mut bench).await;
-            note(Part::Http, result);
-        }
-        if self.wants(Part::Sidecar) {
-            let result = sidecar::run(&mut bench).await;
-            note(Part::Sidecar, result);
-        }
-        if self.wants(Part::Proposals) {
-            let result = proposals::run(&mut bench).await;
-            note(Part::Proposals, result);
-        }
-        if self.wants(Part::Entities) {
-            let result = entities::run(&mut bench).await;
-            note(Part::Entities, result);
-        }
-        if self.only.contains(&Part::ManyEntities) {
-            note(Part::ManyEntities, entities::run_at_scale().await);
-        }
-        if self.wants(Part::Failover) {
-            let result = failover::run(&mut bench).await;
-            note(Part::Failover, result);
-        }
-        if self.wants(Part::Rollout) {
-            let result = rollout::run(&mut bench).await;
-            note(Part::Rollout, result);
-        }
-        if self.wants(Part::Idle) {
-            let result = idle::run(&mut bench).await;
-            note(Part::Idle, result);
-        }
-        if self.wants(Part::Build) {
-            let result = first_build::run(&mut bench).await;
-            note(Part::Build, result);
-        }
-        if let Some(minutes) = self.load.filter(|_| self.wants(Part::Load)) {
-            let result = load::run(&mut bench, minutes).await;
-            note(Part::Load, result);
-        }
-        if self.words.is_empty() && !self.quick {
-            match self.only[..] {
-                [] => page::write(bench.sections())?,
-                [Part::Load] => page::write_load(bench.sections())?,
-                _ => {}
+        match overview::table(&bench) {
+            Some(table) => bench.table(table),
+            None if self.overview && failed.is_empty() => {
+                return Err("the overview names a row that no part measures".into());
             }
+            None => {}
+        }
+        if self.words.is_empty() {
+            page::write(&bench)?;
         }
         match failed.is_empty() {
             true => Ok(()),
@@ -185,23 +166,11 @@ impl Arguments {
     }
 }
 
-fn main() -> Result<(), Failure> {
-    let arguments = Arguments::parse();
-    let runtime = match arguments.role {
-        Some(Role::Node(_) | Role::Relay(_) | Role::GuardedRelay(_)) => threads::runtime()?,
-        _ => tokio::runtime::Runtime::new()?,
-    };
-    runtime.block_on(run(arguments))
-}
-
-async fn run(mut arguments: Arguments) -> Result<(), Failure> {
-    match arguments.role.take() {
-        // On a worker, as the tasks of a node are.
-        Some(Role::Node(pinger)) => return tokio::spawn(pinger.run()).await?,
-        Some(Role::Relay(relay)) => return tokio::spawn(relay.run()).await?,
-        Some(Role::GuardedRelay(relay)) => return relay.run().await,
-        Some(Role::Keeper(keeper)) => return keeper.run().await,
-        None => {}
+#[tokio::main]
+async fn main() -> Result<(), Failure> {
+    let mut arguments = Arguments::parse();
+    if let Some(Role::Keeper(keeper)) = arguments.role.take() {
+        return keeper.run().await;
     }
     let mut signals = Signals::new()?;
     // Dropping the future kills the processes that it started.

@@ -35,8 +35,8 @@ pub(crate) fn cargo() -> Command {
     cargo
 }
 
-/// Builds the program `funk` with the same profile as this one, and returns its path.
-pub(crate) async fn plain_program() -> Result<PathBuf, Failure> {
+/// The cargo profile of this program.
+pub(crate) fn profile() -> Result<String, Failure> {
     let own = own_program()?;
     let folder = own.parent().and_then(Path::file_name);
     let profile = match folder.and_then(OsStr::to_str) {
@@ -44,6 +44,14 @@ pub(crate) async fn plain_program() -> Result<PathBuf, Failure> {
         Some("debug") | None => "dev",
         Some(profile) => profile,
     };
+    Ok(profile.to_owned())
+}
+
+/// The program `funk`: the one that the user has named, or else one that is built with the same profile as this one.
+pub(crate) async fn program(bench: &Bench) -> Result<PathBuf, Failure> {
+    if let Some(program) = bench.program() {
+        return Ok(program.canonicalize()?);
+    }
     // Together with this program, so that what both use is not built anew.
     let build = [
         "build",
@@ -53,30 +61,15 @@ pub(crate) async fn plain_program() -> Result<PathBuf, Failure> {
         "funk-benches",
         "--profile",
     ];
-    let mut build = cargo().args(build).arg(profile).spawn()?;
+    let mut build = cargo().args(build).arg(profile()?).spawn()?;
     if !build.wait().await?.success() {
         return Err("the program cannot be built".into());
     }
-    let funk = own.with_file_name("funk");
+    let funk = own_program()?.with_file_name("funk");
     match funk.exists() {
         true => Ok(funk),
         false => Err(format!("{} is missing: measure with `cargo run`", funk.display()).into()),
     }
-}
-
-/// Builds the program `funk` as the image has it, with profile-guided optimisation, and returns its path. A quick run does not wait
-/// for that.
-pub(crate) async fn program(bench: &Bench) -> Result<PathBuf, Failure> {
-    if bench.is_quick() {
-        return plain_program().await;
-    }
-    let mut script = Command::new(Path::new(WORKSPACE).join("cli/profiled"));
-    // Not killed on drop: it stops its own processes. `output` would capture the progress, too.
-    let script = script.stdout(Stdio::piped()).spawn()?;
-    let output = script.wait_with_output().await?;
-    let output = String::from_utf8(output.stdout)?;
-    let path = output.trim_end().strip_prefix("built: ");
-    Ok(path.ok_or("cli/profiled has failed")?.into())
 }
 
 /// Loopback addresses whose ports are free for TCP and UDP. They are below the range from which connections take theirs.

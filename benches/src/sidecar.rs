@@ -13,14 +13,11 @@ use tokio::process::{Child, Command};
 use crate::Failure;
 use crate::compare::Bench;
 use crate::folder::Folder;
-use crate::processes::{free_addresses, own_program, plain_program, program, spawn, until};
+use crate::processes::{free_addresses, program, spawn, until};
 
 const TURNS: usize = 15;
-/// Single turns vary by a quarter, so the rows of the shipped program get more.
-const HEADLINE_TURNS: usize = 31;
 
-/// One process that serves `location` at `addr`, and keeps connections to `upstream`. It closes no idle connection during a run,
-/// because the floors would not notice.
+/// One process that serves `location` at `addr`, and keeps connections to `upstream`.
 async fn nginx(
     folder: &Folder,
     addr: SocketAddr,
@@ -97,25 +94,14 @@ async fn path_of_second(addr: SocketAddr) -> Result<String, Failure> {
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("The sidecar");
-    if !bench.wants("funk proxy, its plain build, hyper alone, hyper and QUIC alone, hyper and a guard, hyper and a call, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row") {
+    if !bench.wants(
+        "funk proxy, owner here, forwarded, 1 in flight, 32 in flight, beside two nginx in a row",
+    ) {
         return Ok(());
     }
-    let (funk, plain) = (program(bench).await?, plain_program().await?);
+    let funk = program(bench).await?;
     let folder = Folder::new("sidecar")?;
-    let [
-        app,
-        near,
-        far,
-        elsewhere,
-        here,
-        near_floor,
-        far_floor,
-        far_call,
-        near_call,
-        far_plain,
-        near_plain,
-    ] = free_addresses(11)[..]
-    else {
+    let [app, near, far, elsewhere, here] = free_addresses(5)[..] else {
         unreachable!()
     };
     let pass = r#"proxy_pass http://next; proxy_http_version 1.1; proxy_set_header Connection "";"#;
@@ -130,56 +116,26 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         nginx(&folder, near, app, pass).await?,
         nginx(&folder, far, near, pass).await?,
     ];
-    let proxy = "proxy --key path:1 --upstream http://";
-    for (program, role, [first, second]) in [
-        (funk, proxy, [elsewhere, here]),
-        (plain, proxy, [far_plain, near_plain]),
-        (
-            own_program()?,
-            "guarded-relay --upstream ",
-            [far_call, near_call],
-        ),
-    ] {
-        for (node, addr) in [first, second].into_iter().enumerate() {
-            let arguments = format!(
-                "{role}{app} --name n{node} --listen {addr} --http {addr} --join {first},{second} --bootstrap-expect 2"
-            );
-            running.push(spawn(Command::new(&program), &arguments)?);
-        }
+    for (node, addr) in [elsewhere, here].into_iter().enumerate() {
+        let arguments = format!(
+            "proxy --key path:1 --upstream http://{app} --name n{node} --listen {addr} --http {addr} \
+             --join {elsewhere},{here} --bootstrap-expect 2"
+        );
+        running.push(spawn(Command::new(&funk), &arguments)?);
     }
-    for (addr, via) in [
-        (near_floor, String::new()),
-        (far_floor, format!("--via {near_floor}")),
-    ] {
-        let arguments = format!("relay --listen {addr} --upstream {app} {via}");
-        running.push(spawn(Command::new(own_program()?), &arguments)?);
-        until(async || Ok(TcpStream::connect(addr).await?)).await?;
-    }
-    let path = until(async || path_of_second(elsewhere).await).await?;
-    let owned = until(async || path_of_second(far_plain).await).await?;
-    let called = until(async || path_of_second(far_call).await).await?;
+    let path = &until(async || path_of_second(elsewhere).await).await?;
     let (one, two) = (("nginx", near), ("two nginx in a row", far));
     for in_flight in [1, 32] {
-        for (what, ours, path, (rival, theirs)) in [
-            ("funk proxy, owner here", here, &path, one),
-            ("its plain build, owner here", near_plain, &owned, one),
-            ("hyper and a guard", near_call, &called, one),
-            ("hyper alone", near_floor, &path, one),
-            ("funk proxy, forwarded", elsewhere, &path, two),
-            ("its plain build, forwarded", far_plain, &owned, two),
-            ("hyper and a call", far_call, &called, two),
-            ("hyper and QUIC alone", far_floor, &path, two),
+        for (what, ours, (rival, theirs)) in [
+            ("funk proxy, owner here", here, one),
+            ("funk proxy, forwarded", elsewhere, two),
         ] {
-            let turns = match what.starts_with("funk proxy") {
-                true => HEADLINE_TURNS,
-                false => TURNS,
-            };
             let ours = async || wrk(ours, path, in_flight).await;
             let theirs = async || wrk(theirs, path, in_flight).await;
             bench
                 .compare(
                     format!("{what}, {in_flight} in flight"),
-                    turns,
+                    TURNS,
                     ours,
                     rival,
                     theirs,

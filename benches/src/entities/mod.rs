@@ -15,7 +15,7 @@ use funk::{Cluster, Request};
 
 use crate::Failure;
 use crate::compare::Bench;
-use nodes::{Count, DEADLINE, Nodes, Operation, Read, load};
+use nodes::{Count, DEADLINE, Nodes, Operation, load};
 use postgres_server::Postgres;
 
 const IN_FLIGHT: u64 = 64;
@@ -141,24 +141,16 @@ async fn reads(bench: &mut Bench, dir: &Path) -> Result<(), Failure> {
             );
             Box::pin(async move { Ok(node.call(request.deadline(DEADLINE)).await.map(drop)?) })
         });
-        let by_hand = operation(|nodes, node, key| {
-            let ask = nodes.clusters[node].ask(key.to_string(), Read([!key, key]));
-            Box::pin(async move { Ok(ask.service("keeper").deadline(DEADLINE).await.map(drop)?) })
-        });
         let entity = operation(|nodes, node, key| {
             let ask = nodes.clients[node].ask(key.to_string(), Count::Read);
             Box::pin(async move { Ok(ask.deadline(DEADLINE).await.map(drop)?) })
         });
-        for (what, operation) in [
-            ("reads of loaded entities", &entity),
-            ("reads by hand", &by_hand),
-        ] {
-            let ours = async || turn(operation, IN_FLIGHT, KEYS, duration).await;
-            let theirs = async || turn(&plain, IN_FLIGHT, KEYS, duration).await;
-            bench
-                .compare(format!("{what}, {how}"), turns, ours, "plain calls", theirs)
-                .await?;
-        }
+        let ours = async || turn(&entity, IN_FLIGHT, KEYS, duration).await;
+        let theirs = async || turn(&plain, IN_FLIGHT, KEYS, duration).await;
+        let what = format!("reads of loaded entities, {how}");
+        bench
+            .compare(what, turns, ours, "plain calls", theirs)
+            .await?;
     }
     in_log.stop().await;
     Ok(())

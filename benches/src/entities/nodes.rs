@@ -1,15 +1,13 @@
 //! The cluster that is measured, and the load on it.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use funk::transport::{BoxFuture, Transport};
-use funk::typed::{Handle, Keeper, Message, Typed};
-use funk::{AcquireError, OwnedShard};
+use funk::typed::Message;
 use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest, Storage};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use funk_state::{BoxError, Entities, Entity, EntityClient, Kind};
@@ -46,38 +44,6 @@ async fn fire(mut counter: Entity<u64>, _: String) -> Result<(), BoxError> {
     *counter += 1;
     FIRED.fetch_add(1, Relaxed);
     Ok(())
-}
-
-/// The floor for a read: only what the rules need. The message has an identity (E6), and the handler locks its key (E1) and gets a copy
-/// of the state (E3).
-struct ByHand;
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Read(pub(crate) [u64; 2]);
-
-impl Message for Read {
-    type Reply = u64;
-}
-
-impl Keeper for ByHand {
-    type State = Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<Bytes>>>>;
-
-    async fn open(&self, _: OwnedShard) -> Result<Self::State, AcquireError> {
-        Ok(Mutex::default())
-    }
-}
-
-impl Handle<Read> for ByHand {
-    async fn handle(&self, slots: &Self::State, _: Read, request: &ServiceRequest) -> u64 {
-        let new = || Arc::new(Bytes::from("1").into());
-        let slot = slots
-            .lock()
-            .unwrap()
-            .entry(request.key.to_vec())
-            .or_insert_with(new)
-            .clone();
-        serde_json::from_slice(&slot.lock().await).expect("it is a number")
-    }
 }
 
 struct Echo;
@@ -142,8 +108,7 @@ impl Nodes {
             .seeds(seeds)
             .bootstrap_expect(3)
             .storage(Storage::dir(self.dir.join(name)))
-            .service(Echo)
-            .named_service("keeper", Typed::new(ByHand).handles::<Read>());
+            .service(Echo);
         let cluster = entities.install(builder).start().await?;
         self.clients.push(cluster.clone().into());
         self.clusters.push(cluster);

@@ -1,0 +1,98 @@
+//! The table that opens the page: a few measurements, each as the answer to a user's question.
+
+use crate::compare::{Bench, Section, Table};
+
+/// A question, and the two sides of the comparison that answers it.
+const COMPARISONS: [(&str, &str, &str); 9] = [
+    (
+        "How many durable writes, over 1,000 keys?",
+        "increments of 1,000 keys in the log",
+        "transactions on 8 connections",
+    ),
+    (
+        "How many to a single key?",
+        "increments of one key in the log",
+        "transactions on 8 connections",
+    ),
+    (
+        "How many over 1,000 keys, stored in PostgreSQL?",
+        "increments of 1,000 keys in PostgreSQL",
+        "transactions on 8 connections",
+    ),
+    (
+        "How long is a call to another node?",
+        "a call over one hop, 100 B, 1 in flight",
+        "tonic over TLS",
+    ),
+    (
+        "How long is a forwarded HTTP request?",
+        "a request forwarded, 100 B, 1 in flight",
+        "a plain proxy",
+    ),
+    (
+        "How many requests pass the sidecar, one at a time?",
+        "funk proxy, owner here, 1 in flight",
+        "nginx",
+    ),
+    (
+        "How many if it forwards them?",
+        "funk proxy, forwarded, 1 in flight",
+        "two nginx in a row",
+    ),
+    (
+        "How many pass it, 32 at a time?",
+        "funk proxy, owner here, 32 in flight",
+        "nginx",
+    ),
+    (
+        "How many if it forwards those?",
+        "funk proxy, forwarded, 32 in flight",
+        "two nginx in a row",
+    ),
+];
+
+/// The failover and the idle cluster, which have no rival.
+const OTHER_ANSWERS: usize = 2;
+
+/// Whether the overview shows this comparison.
+pub(crate) fn shows(what: &str, rival: &str) -> bool {
+    COMPARISONS
+        .iter()
+        .any(|row| (row.1, row.2) == (what, rival))
+}
+
+/// The overview, if the run has measured all of its rows.
+pub(crate) fn table(bench: &Bench) -> Option<Table> {
+    let mut rows = Vec::new();
+    for (question, what, rival) in COMPARISONS {
+        rows.push(bench.sections().iter().find_map(|section| {
+            let Section::Group(group) = section else {
+                return None;
+            };
+            let row = group
+                .rows
+                .iter()
+                .find(|row| row.what == what && row.rival == rival)?;
+            let [ours, theirs, ratio] = row.figures(group.is_rate);
+            Some(vec![
+                question.to_owned(),
+                ours,
+                format!("{rival}: {theirs}"),
+                ratio,
+            ])
+        })?);
+    }
+    for (question, answer) in bench.answers() {
+        rows.push(
+            [*question, answer.as_str(), "", ""]
+                .map(str::to_owned)
+                .into(),
+        );
+    }
+    (bench.answers().len() == OTHER_ANSWERS).then_some(Table {
+        title: "Overview",
+        about: "",
+        head: &["question", "funk", "rival", "times as fast"],
+        rows,
+    })
+}
