@@ -55,6 +55,7 @@ jobs:
           apt-get update --quiet
           apt-get install --yes --quiet --no-install-recommends python3-venv
           GOBIN=/usr/local/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+          cargo install --quiet --locked --debug cargo-deny --version 0.19.0
           .ci/full
 
       - name: Keep the output of failed tests and the fuzzer's findings
