@@ -66,7 +66,7 @@ fn main() -> Result<(), Failure> {
     }
     put_maps(&put)?;
     put_streams(&put)?;
-    // The golden bytes of `transport-quic/src/hello.rs`, without the length.
+    // The golden bytes of `transport-quic/src/connection/hello.rs`, without the length.
     put(
         "hello",
         "hello",

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 
-use crate::body::Body;
-pub use crate::body::{Buffered, Buffering, at_once, boxed, either};
-use crate::outcome::{EXECUTED, Failure};
-pub use crate::outcome::{error_response, is_grpc};
+use crate::message::body::Body;
+pub use crate::message::body::{Buffered, Buffering, at_once, boxed, either};
+use crate::message::outcome::{EXECUTED, Failure};
+pub use crate::message::outcome::{error_response, is_grpc};
 
 /// Request header between nodes: the identity. It is removed from the requests of clients.
 pub const CALL: HeaderName = HeaderName::from_static("funk-call");

@@ -19,24 +19,24 @@ use tokio::sync::OwnedSemaphorePermit;
 use tower::{Layer, Service};
 use tracing::Instrument;
 
-use crate::application::{Application, Erased, Lent};
-use crate::body::{Body, BoxError, Buffered, boxed, either};
-use crate::buffer::Buffers;
-use crate::exchange::Exchanges;
-use crate::expiry::Expiry;
-use crate::forward::{forward, is_idempotent, is_upgrade};
-use crate::grpc::Flavor;
-use crate::head::remove_hops;
 use crate::identity::{CALL, Identify, MAX_TIMEOUT, mark_repeated};
 use crate::key::Key;
-use crate::lasting::Lasting;
-use crate::outcome::{Failure, remove_own_headers, sign};
+use crate::message::body::{Body, BoxError, Buffered, boxed, either};
+use crate::message::grpc::Flavor;
+use crate::message::outcome::{Failure, remove_own_headers, sign};
+use crate::message::trace::trace_of;
+use crate::origin::buffer::Buffers;
+use crate::origin::exchange::Exchanges;
+use crate::origin::expiry::Expiry;
+use crate::origin::forward::{forward, is_idempotent, is_upgrade};
+use crate::origin::lasting::Lasting;
+use crate::owner::application::{Application, Erased, Lent};
+use crate::owner::running::Running;
+use crate::owner::shard::Shard;
 use crate::owner::{Owner, handle};
 use crate::proxy::{Chosen, Interim, TryNextOwner};
-use crate::running::Running;
-use crate::shard::Shard;
 use crate::streams::Streams;
-use crate::trace::trace_of;
+use crate::wire::head::remove_hops;
 
 /// The default timeout until a response begins: 30 s.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);

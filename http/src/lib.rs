@@ -36,17 +36,9 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod application;
-mod body;
-mod buffer;
 #[cfg(feature = "health")]
 #[doc(hidden)]
 pub mod console;
-mod exchange;
-mod expiry;
-mod forward;
-mod grpc;
-mod head;
 #[cfg(feature = "health")]
 pub mod health;
 #[doc(hidden)]
@@ -54,24 +46,20 @@ pub mod http1;
 #[doc(hidden)]
 pub mod identity;
 pub mod key;
-mod lasting;
 mod layer;
-mod outcome;
+mod message;
+mod origin;
 mod owner;
 #[doc(hidden)]
 pub mod proxy;
-mod running;
-mod shard;
-mod signal;
 mod streams;
-mod trace;
-mod tunnel;
+mod wire;
 
-pub use body::{Body, BoxError, WHOLE_BYTES};
-#[doc(hidden)]
-pub use forward::splice;
 pub use layer::{DEFAULT_DEADLINE, ShardLayer, Sharded};
-pub use outcome::{EPOCH, EXECUTED, OWNER, SHARD};
-pub use shard::Shard;
+pub use message::body::{Body, BoxError, WHOLE_BYTES};
+pub use message::outcome::{EPOCH, EXECUTED, OWNER, SHARD};
+#[doc(hidden)]
+pub use origin::forward::splice;
+pub use owner::shard::Shard;
 #[doc(hidden)]
 pub use streams::scanner::Scanner;

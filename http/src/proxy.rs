@@ -10,14 +10,14 @@ use funk::ShardGuard;
 use http::Response;
 use http::request::Parts;
 
-use crate::body::{Body, at_once, either};
-use crate::forward::is_idempotent;
-use crate::shard::Shard;
+use crate::message::body::{Body, at_once, either};
+use crate::origin::forward::is_idempotent;
+use crate::owner::shard::Shard;
 
-pub use crate::application::{Application, Lent};
-pub use crate::grpc::Flavor;
-pub use crate::head::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, remove_hops};
-pub use crate::outcome::{Failure, error_response, is_grpc};
+pub use crate::message::grpc::Flavor;
+pub use crate::message::outcome::{Failure, error_response, is_grpc};
+pub use crate::owner::application::{Application, Lent};
+pub use crate::wire::head::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, remove_hops};
 
 /// What is decided in front of the layer, for `Sharded::serve`.
 #[non_exhaustive]

@@ -4,9 +4,9 @@
 
 use rustls::pki_types::CertificateDer;
 
-use crate::hello::{Hello, MAX_HELLO_BYTES};
-use crate::holder::Holder;
-use crate::names::{NameMapping, PeerName};
+use crate::certificates::holder::Holder;
+use crate::certificates::names::{NameMapping, PeerName};
+use crate::connection::hello::{Hello, MAX_HELLO_BYTES};
 
 /// The first peer that a certificate (DER) stands for, or what is wrong with it in words.
 pub fn peer_name(certificate: &[u8], mapping: &dyn NameMapping) -> Result<PeerName, String> {

@@ -19,50 +19,22 @@
 //! # }
 //! ```
 
-mod authority;
-mod batching;
-mod buffers;
-mod client_port;
-mod config;
-mod congestion;
-mod connections;
-mod counters;
-mod credentials;
-mod development;
-mod dials;
+mod api;
+mod certificates;
+mod connection;
 mod endpoint;
 #[doc(hidden)]
-pub mod files;
-#[doc(hidden)]
 pub mod fuzzing;
-mod hello;
-mod holder;
-mod link;
-mod moving_socket;
-mod mtu;
-mod names;
-mod own_address;
-#[cfg(test)]
-mod pair_tests;
-mod pem;
-mod readiness;
-mod refusal;
-mod reset;
 mod runtime;
-mod sending;
-mod socket;
-mod system_socket;
-mod tls;
-mod transport;
-mod unknown_senders;
-mod validity;
-mod verifier;
+mod udp;
 
-pub use authority::{Authority, Issued, Validity};
-pub use client_port::ClientPort;
-pub use config::QuicConfig;
-pub use credentials::Credentials;
+pub use api::client_port::ClientPort;
+pub use api::config::QuicConfig;
+pub use api::transport::QuicTransport;
+pub use certificates::authority::{Authority, Issued, Validity};
+pub use certificates::credentials::Credentials;
 #[doc(hidden)]
-pub use development::directory as development_dir;
-pub use names::{DnsSuffixes, NameMapping, PeerName};
-pub use transport::QuicTransport;
+pub use certificates::development::directory as development_dir;
+#[doc(hidden)]
+pub use certificates::files;
+pub use certificates::names::{DnsSuffixes, NameMapping, PeerName};

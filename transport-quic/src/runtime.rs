@@ -13,7 +13,7 @@ use funk::runtime::Environment;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
 use tokio::task::AbortHandle;
 
-use crate::batching::Writes;
+use crate::connection::batching::Writes;
 
 /// A timer that is postponed by less than this keeps its sleep. Quinn postpones it for every packet.
 const BRIEF_POSTPONEMENT: Duration = Duration::from_millis(100);

@@ -12,7 +12,7 @@ use httparse::{Header, ParserConfig, Status};
 use hyper::ext::ReasonPhrase;
 
 use super::{MAX_HEAD_BYTES, MAX_HEADER_LINES, content_length, elements};
-use crate::head::SIGNED;
+use crate::wire::head::SIGNED;
 
 /// Longest line that begins a chunk, with its extensions.
 const MAX_CHUNK_LINE_BYTES: usize = 16 << 10;

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 
 use super::Streams;
-use crate::shard::Shard;
+use crate::owner::shard::Shard;
 
 /// How long a stream waits with a timer of its own. Most end sooner.
 const SHORT_STREAM: Duration = Duration::from_millis(250);

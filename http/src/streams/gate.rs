@@ -9,8 +9,8 @@ use funk::runtime::Task;
 use http_body::{Body as _, Frame, SizeHint};
 
 use super::Streams;
-use crate::body::{Body, BoxError, boxed};
-use crate::shard::Shard;
+use crate::message::body::{Body, BoxError, boxed};
+use crate::owner::shard::Shard;
 
 /// Controls an upload. An application may respond before it has read all of it. So if this is dropped under a valid guard, the rest
 /// passes until that guard expires or the shard drains.

@@ -12,7 +12,7 @@ use funk::mutants::{Mutant, mutated};
 use funk::runtime::Task;
 
 use super::{Gate, Streams};
-use crate::shard::Shard;
+use crate::owner::shard::Shard;
 
 /// How long managed work is held for the lease to return. A node that is cut off never learns that its shards have moved.
 const MAX_HOLD: Duration = Duration::from_secs(5);

@@ -18,9 +18,9 @@ use tokio::time::Sleep;
 use super::guarded_work::{GuardedWork, Side, Work};
 use super::scanner::Scanner;
 use super::{CLOSE_TIMEOUT, EVENT_STREAM, Gate, Streams};
-use crate::body::{Body, BoxError};
-use crate::grpc::{interrupted, is_grpc};
-use crate::shard::Shard;
+use crate::message::body::{Body, BoxError};
+use crate::message::grpc::{interrupted, is_grpc};
+use crate::owner::shard::Shard;
 
 /// Why a stream was cut.
 pub(super) const CUT: &str = "the shard has moved, or its owner's lease has expired";

@@ -17,7 +17,7 @@ use super::guarded_work::{GuardedWork, Side, Work};
 use super::response::CUT;
 use super::scanner::Scanner;
 use super::{CLOSE_TIMEOUT, Streams};
-use crate::shard::Shard;
+use crate::owner::shard::Shard;
 
 /// A close frame with code 1012, "service restart".
 const CLOSE_TO_CLIENT: &[u8] = &[0x88, 0x02, 0x03, 0xf4];

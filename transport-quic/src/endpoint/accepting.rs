@@ -7,7 +7,7 @@
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::*;
-use crate::tls::MAX_INCOMING;
+use crate::certificates::tls::MAX_INCOMING;
 
 /// Attempts that are queued or in progress. Quinn needs room for more, to offer us those that get a retry.
 const MAX_ATTEMPTS: usize = MAX_INCOMING / 2;

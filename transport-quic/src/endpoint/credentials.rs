@@ -1,9 +1,9 @@
 //! Replacing credentials while the endpoint runs, and warnings about their expiry.
 
 use super::*;
+use crate::certificates::validity::ValidityPeriod;
+use crate::certificates::verifier::End;
 use crate::endpoint::connecting::certificates;
-use crate::validity::ValidityPeriod;
-use crate::verifier::End;
 
 /// How long open streams may continue on a connection whose peer is no longer trusted. The node reuses streams for five seconds.
 const UNTRUSTED_GRACE_PERIOD: Duration = Duration::from_secs(10);

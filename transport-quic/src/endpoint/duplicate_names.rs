@@ -11,10 +11,10 @@ use funk::transport::PeerKind;
 use quinn::Connection;
 
 use super::{Endpoint, canonical};
-use crate::connections::Connection as _;
-use crate::hello::Hello;
-use crate::link::any_answers;
-use crate::refusal::Refusal;
+use crate::connection::hello::Hello;
+use crate::connection::link::any_answers;
+use crate::connection::refusal::Refusal;
+use crate::endpoint::connections::Connection as _;
 
 /// Most addresses of replaced duplicates that are remembered.
 const MAX_REPLACED: usize = 8;

@@ -3,11 +3,17 @@
 mod accepting;
 mod address_change;
 mod connecting;
+pub(crate) mod connections;
+pub(crate) mod counters;
 mod credentials;
+pub(crate) mod dials;
 mod duplicate_names;
 mod maintenance;
+#[cfg(test)]
+mod pair_tests;
 mod receiving;
 mod refusals;
+pub(crate) mod reset;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,26 +29,26 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
-use crate::buffers::CappedBuffers;
-use crate::config::QuicConfig;
-use crate::connections::{Connections, Origin};
-use crate::counters::Counters;
-use crate::credentials::Credentials;
-use crate::dials::{Backoff, Dials, Queued};
-use crate::hello::Hello;
-use crate::holder::Holder;
-use crate::link::{Link, Sent, Traffic};
-use crate::mtu::SmallMtus;
-use crate::own_address::OwnAddress;
-use crate::refusal::{self, Failure, Refusal};
-use crate::reset::{self, ResetKeys};
+use crate::api::config::QuicConfig;
+use crate::certificates::credentials::Credentials;
+use crate::certificates::holder::Holder;
+use crate::certificates::tls::{self, Tls};
+use crate::connection::hello::Hello;
+use crate::connection::link::{Link, Sent, Traffic};
+use crate::connection::refusal::{self, Failure, Refusal};
 use crate::runtime::Tasks;
-use crate::socket::Switch;
-use crate::tls::{self, Tls};
-use crate::unknown_senders::UnknownSenders;
+use crate::udp::buffers::CappedBuffers;
+use crate::udp::mtu::SmallMtus;
+use crate::udp::own_address::OwnAddress;
+use crate::udp::socket::Switch;
+use crate::udp::unknown_senders::UnknownSenders;
 use accepting::Handshakes;
+use connections::{Connections, Origin};
+use counters::Counters;
+use dials::{Backoff, Dials, Queued};
 use duplicate_names::DuplicateNames;
 use refusals::Refusals;
+use reset::ResetKeys;
 
 /// What arrived and was not yet taken by the node: streams wait beyond it, datagrams are dropped.
 const INCOMING_QUEUE: usize = 4_096;

@@ -3,7 +3,7 @@
 use funk::limits::MAX_STREAMS_TO_PEER;
 
 use super::*;
-use crate::config::STREAMS_OF_A_BUSY_PEER;
+use crate::api::config::STREAMS_OF_A_BUSY_PEER;
 
 /// Streams that a node may get beyond `max_streams`. Quinn announces freed streams only once they are an eighth of the limit, so
 /// this is more than the peer uses.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::refusal::Failure;
+use crate::connection::refusal::Failure;
 
 /// How long a refusal is shown. Peers that matter are redialled sooner.
 const SHOWN_FOR: Duration = Duration::from_secs(60);

@@ -1,0 +1,8 @@
+//! One connection to a peer: its handshake, its streams, and how it sends.
+
+pub(crate) mod batching;
+pub(crate) mod congestion;
+pub(crate) mod hello;
+pub(crate) mod link;
+pub(crate) mod refusal;
+pub(crate) mod sending;
