@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use funk::StorageError;
 use funk_config::{SetupError, SetupProblem};
+use funk_proxy::StartError;
 
 /// Something went wrong that has no status of its own.
 pub(crate) const ERROR: u8 = 1;
@@ -48,6 +49,17 @@ impl From<SetupError> for Failure {
             _ => ERROR,
         };
         Self::new(status, error)
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Setting(_) => Self::bad_arguments(error),
+            StartError::Listen(_) => Self::new(CANNOT_LISTEN, error),
+            StartError::Resolve(error) => error.into(),
+            _ => Self::error(error),
+        }
     }
 }
 

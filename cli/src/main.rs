@@ -28,7 +28,6 @@ mod reference;
 mod state;
 mod status;
 mod stop;
-mod threads;
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -52,7 +51,7 @@ const LOG_DEFAULT: &str = "error,openraft=off";
 /// Shows what a node rejects and why, which peers it has discovered, and when a proxy's program has recovered. Openraft
 /// would also warn of each heartbeat that a dead node misses.
 const LOG_DEFAULT_OF_NODES: &str =
-    "warn,openraft=error,funk_config=info,funk::proxy::health=info,mdns_sd=error";
+    "warn,openraft=error,funk_config=info,funk_proxy::health=info,mdns_sd=error";
 /// Exit status after Ctrl-C, by convention.
 const INTERRUPTED: u8 = 130;
 
@@ -154,7 +153,7 @@ fn main() -> ExitCode {
         .with_ansi(std::io::stderr().is_terminal())
         .init();
     let runtime = match is_node {
-        true => threads::runtime(),
+        true => funk_proxy::runtime(),
         false => tokio::runtime::Runtime::new(),
     };
     let runtime = match runtime {

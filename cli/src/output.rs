@@ -77,12 +77,12 @@ pub(crate) fn queue_stdout(
 
 /// Starts the queue for the proxy's access log. `notice` is as for [`queue_stdout`].
 pub(crate) fn queue_access_log(
-    stream: impl Write + Send + 'static,
-    notice: impl Fn(u64) -> String + Send + 'static,
-) -> io::Result<Arc<Queue>> {
+    stream: Box<dyn Write + Send>,
+    notice: fn(u64) -> String,
+) -> io::Result<funk_proxy::LineQueue> {
     let queue = Queue::start("funk-access-log", stream, notice)?;
     let _ = ACCESS_LOG.set(queue.clone());
-    Ok(queue)
+    Ok(Arc::new(move |line| queue.push(line)))
 }
 
 fn queues() -> impl Iterator<Item = (&'static str, &'static Arc<Queue>)> {

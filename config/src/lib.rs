@@ -22,6 +22,8 @@ pub mod credentials;
 mod discovery;
 mod error;
 mod host_port;
+#[doc(hidden)]
+pub mod internal;
 mod layers;
 mod node;
 mod passwords;

@@ -8,6 +8,7 @@ use axum::serve::ListenerExt;
 use funk::{Cluster, Cordon, NodeId};
 use funk_http::console::{Stage, pages};
 use funk_http::health::for_own_hosts;
+use funk_proxy::listen;
 use tokio::sync::{Mutex, mpsc};
 
 use super::fleet::{Callers, Fleet, LiveNode};
@@ -17,7 +18,6 @@ use super::measure::windows::Windows;
 use super::options::Options;
 use crate::arguments::HostPort;
 use crate::failure::Failure;
-use crate::node::web::listen;
 
 const FORMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -7,12 +7,13 @@ use axum::response::Redirect;
 use axum::routing::get;
 use axum::serve::ListenerExt;
 use funk::{Cluster, NodeId};
+use funk_proxy::listen;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use super::printer::Printer;
 use crate::arguments::HostPort;
-use crate::failure::{CANNOT_LISTEN, Failure};
+use crate::failure::Failure;
 
 /// Publishes the URL of this node's console, so that an open page can switch to it when its own node fails.
 fn offer_console(cluster: Cluster, address: SocketAddr) {
@@ -26,21 +27,6 @@ fn offer_console(cluster: Cluster, address: SocketAddr) {
             tracing::warn!(%error, "the console cannot be offered to other nodes");
         }
     });
-}
-
-/// Listens for HTTP clients.
-pub(crate) async fn listen(
-    argument: &str,
-    host_port: &HostPort,
-) -> Result<(TcpListener, SocketAddr), Failure> {
-    let addresses = host_port.addresses(argument)?;
-    let listener = TcpListener::bind(&*addresses).await;
-    let listener = listener.map_err(|error| {
-        let what = format!("{argument}: cannot listen on {}: {error}", addresses[0]);
-        Failure::new(CANNOT_LISTEN, what)
-    })?;
-    let address = listener.local_addr().map_err(Failure::error)?;
-    Ok((listener, address))
 }
 
 /// Upper bounds of the histograms in seconds: from requests that stay on the node to those that wait for a new owner.

@@ -1,45 +1,18 @@
 //! `funk proxy`: a node whose service is an HTTP program beside it.
 
-mod acquired;
-mod client;
-mod files;
-mod front;
-mod health;
-mod hooks;
-mod leaving;
-mod moves;
-mod own_headers;
-mod reserved;
-mod routing;
 pub(crate) mod settings;
-mod state;
-mod throttle;
-mod transfers;
-mod transport;
-mod upstream;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use funk::runtime::Environment;
-use funk_http::ShardLayer;
+use funk_proxy::{Options, Proxy};
 
-use crate::arguments::{HostPort, host_port_or_port, seconds};
+use crate::arguments::{HostPort, host_port_or_port};
 use crate::failure::Failure;
 use crate::node::web::Web;
-use crate::node::{self, NodeArgs};
-use acquired::Acquired;
-use client::{Client, ClientArgs};
-use files::Files;
-use front::{Front, FrontArgs};
-use health::HealthArgs;
-use hooks::Hooks;
-use moves::{MoveArgs, Moves};
-use reserved::Reserved;
-use routing::{Routing, RoutingArgs, no_key};
-use state::{State, StateArgs};
-use upstream::Upstream;
+use crate::node::{self, NodeArgs, open_files};
+use crate::output;
 
 /// How long responses in flight may take after the node has stopped.
 const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,7 +48,7 @@ pub(crate) struct ProxyArgs {
     #[command(flatten)]
     node: NodeArgs,
     #[command(flatten)]
-    front: FrontArgs,
+    proxy: Options,
     /// TCP address for probes and monitoring of this node itself, as --http of `funk node`
     #[arg(long, value_name = "ADDR", value_parser = host_port_or_port)]
     node_http: Option<HostPort>,
@@ -87,77 +60,25 @@ pub(crate) struct ProxyArgs {
         requires = "node_http"
     )]
     node_http_host: Vec<String>,
-    #[command(flatten)]
-    client: ClientArgs,
-    #[command(flatten)]
-    routing: RoutingArgs,
-    /// Timeout until a response begins, in seconds; gRPC clients set their own
-    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
-    deadline: Duration,
-    /// Path of the program to which shards are posted before they are served, or grpc:/SERVICE/METHOD
-    #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
-    acquire: Option<String>,
-    /// Path of the program to which shards are posted after their last request, or grpc:/SERVICE/METHOD
-    #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
-    release: Option<String>,
-    #[command(flatten)]
-    moves: MoveArgs,
-    #[command(flatten)]
-    health: HealthArgs,
-    #[command(flatten)]
-    state: StateArgs,
 }
 
 pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
-    let files = Files::new();
-    let client = Client::new(arguments.client, files.clone())?;
-    let front = Front::bind(arguments.front, files.clone()).await?;
+    open_files::raise_limit();
+    let (proxy, service) = Proxy::bind(
+        arguments.proxy,
+        open_files::limit(),
+        output::queue_access_log,
+    )
+    .await?;
     let web = arguments.node_http.as_ref();
     let web = Web::bind("--node-http", web, arguments.node_http_host).await?;
-    let hooks = [
-        &arguments.acquire,
-        &arguments.release,
-        &arguments.moves.prepare,
-        &arguments.moves.export,
-        &arguments.moves.import,
-        &arguments.state.timer,
-    ];
-    let reserved = hooks.into_iter().flatten();
-    let reserved = Reserved::new(reserved.map(|hook| client::hook_path(hook)));
-    let routing = Routing::new(arguments.routing, arguments.deadline, reserved.clone());
-    let routing = routing.map_err(Failure::bad_arguments)?;
-    let acquired = Acquired::new(arguments.acquire.clone());
-    let upstream = Upstream::new(client.clone(), acquired, reserved);
-    let (state, state_listener) =
-        State::new(arguments.state, upstream.clone(), client.host(), files).await?;
-    let state = Arc::new(state);
-    let hooks = Hooks {
-        upstream: upstream.clone(),
-        release: arguments.release,
-        moves: Moves::new(arguments.moves, arguments.acquire, upstream.clone()),
-    };
     let mut server = None;
     let status = node::run_with(
         arguments.node,
-        |builder, _| state.install(builder.service(hooks).starts_unready()),
+        |builder, _| service.install(builder),
         |cluster, lines| {
-            let program = upstream.clone();
-            let keep = async move { program.acquired.keep(&program).await };
-            cluster.spawn_supervised("the task that watches the program", keep);
-            health::monitor(
-                cluster,
-                upstream.clone(),
-                arguments.health,
-                arguments.deadline,
-            );
-            let layer = ShardLayer::new(cluster.clone(), no_key)
-                .try_next_owner()
-                .manage_streams();
-            state.start(cluster, state_listener);
-            let sharded = routing.around(cluster.clone(), layer.around(state.clone()));
-            let address = front.address;
-            let serve = leaving::serve(front, sharded, cluster.clone());
-            server = Some(cluster.spawn_supervised("the HTTP server", serve));
+            let address = proxy.address();
+            server = Some(proxy.start(cluster));
             lines.serves_http(address);
             if let Some(web) = web {
                 web.serve(cluster, lines);

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_pars
 use funk_config::{Config, Loaded, Origin, hide_passwords};
 use serde_json::Value;
 
-use super::{ProxyArgs, Reserved, Routing};
+use super::ProxyArgs;
 use crate::failure::Failure;
 
 /// The flags that the proxy has besides those of [`Config`], by their long names.
@@ -141,12 +141,7 @@ impl Settings {
     /// Validates the proxy's own settings together.
     pub(crate) fn verify(&self) -> Result<(), Failure> {
         let arguments = parse(self.as_flags(|_| true))?;
-        let routing = Routing::new(
-            arguments.routing,
-            arguments.deadline,
-            Reserved::new([""; 0]),
-        );
-        routing.map(drop).map_err(Failure::bad_arguments)
+        Ok(arguments.proxy.verify()?)
     }
 
     /// Name, value and source of the proxy's own settings, without passwords. A repeated one has a row for each value.

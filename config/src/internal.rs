@@ -1,0 +1,14 @@
+//! What the program `funk` needs of this crate. Not covered by semantic versioning.
+
+use std::time::Duration;
+
+pub use crate::host_port::{HostPort, host_port, host_port_or_port};
+
+/// Seconds, with a fraction if need be; at most a day.
+pub fn seconds(text: &str) -> Result<Duration, String> {
+    const MAX: f64 = 86_400.0;
+    match text.parse::<f64>() {
+        Ok(seconds) if (0.0..=MAX).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
+        _ => Err(format!("expected seconds from 0 to {MAX}, for example 2.5")),
+    }
+}

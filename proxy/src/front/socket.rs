@@ -1,0 +1,141 @@
+//! A client's connection as hyper sees it.
+
+use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
+
+use super::interim::Interims;
+use crate::files::FilePermit;
+use crate::transport::Stream;
+
+/// A head and a body up to this size are joined: the copy costs less than `writev`, which passes through the kernel's file layer.
+const MAX_JOINED_BYTES: usize = 1 << 10;
+
+/// Adds interim responses and a write timeout to a stream. It counts against the budget of files, also after an upgrade.
+pub(super) struct Socket {
+    stream: Box<dyn Stream>,
+    /// What was read to find the HTTP version.
+    unread: Bytes,
+    interims: Arc<Interims>,
+    /// The rest of the interim responses that are being written.
+    interim: Bytes,
+    write_timeout: Duration,
+    /// Runs while the client accepts nothing.
+    stalled: Option<Pin<Box<Sleep>>>,
+    _permit: FilePermit,
+}
+
+impl Socket {
+    pub(super) fn new(
+        stream: Box<dyn Stream>,
+        unread: Bytes,
+        interims: Arc<Interims>,
+        write_timeout: Duration,
+        permit: FilePermit,
+    ) -> Self {
+        Self {
+            stream,
+            unread,
+            interims,
+            interim: Bytes::new(),
+            write_timeout,
+            stalled: None,
+            _permit: permit,
+        }
+    }
+
+    fn limit<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            self.stalled = None;
+            return polled;
+        }
+        let timeout = self.write_timeout;
+        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(timeout)));
+        ready!(stalled.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Completes the interim responses that have been taken from the queue. Nothing else may be written before that.
+    fn poll_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.interim.is_empty() {
+            let polled = Pin::new(&mut self.stream).poll_write(cx, &self.interim);
+            match ready!(self.limit(cx, polled))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.interim.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+        let length = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_interim(cx))?;
+        let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.limit(cx, polled)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= MAX_JOINED_BYTES {
+            let mut joined = [0; MAX_JOINED_BYTES];
+            let length = joined.as_mut_slice().write_vectored(slices)?;
+            return self.poll_write(cx, &joined[..length]);
+        }
+        ready!(self.poll_interim(cx))?;
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.limit(cx, polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    /// Hyper flushes only after it has written all that it has buffered, so the previous response is complete here.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_interim(cx))?;
+        if let Some(queued) = self.interims.take() {
+            self.interim = queued;
+            ready!(self.poll_interim(cx))?;
+        }
+        let polled = Pin::new(&mut self.stream).poll_flush(cx);
+        self.limit(cx, polled)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.limit(cx, polled)
+    }
+}

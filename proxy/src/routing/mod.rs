@@ -1,0 +1,197 @@
+//! Decides the key and the deadline of each request, in front of the layer.
+
+mod ids;
+mod json;
+mod key;
+mod routes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use funk::Cluster;
+use funk_http::key::Ambiguous;
+use funk_http::proxy::{Chosen, Failure, Flavor, Interim};
+use funk_http::{Body, Sharded};
+use http::request::Parts;
+use http::{Response, StatusCode};
+
+use crate::front::Handler;
+use crate::reserved::Reserved;
+use ids::{IdIn, Ids};
+use json::JsonReader;
+use key::KeyIn;
+use routes::{Route, Routes};
+
+/// The arguments that decide where a request goes.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RoutingArgs {
+    /// Where the key of a request is: path:N (a segment of the path, counted from 0), header:NAME, query:NAME, cookie:NAME,
+    /// json:FIELD (of the body), or none
+    #[arg(long, value_name = "WHERE", value_parser = key::parse, required_unless_present = "route")]
+    key: Option<KeyIn>,
+    /// Another key or deadline for the paths below a prefix, such as '/orders key=json:customer deadline=5'. Can be repeated; the
+    /// longest prefix wins, and * matches any one segment
+    #[arg(long, value_name = "ROUTE", value_parser = routes::parse, value_delimiter = ',')]
+    route: Vec<Route>,
+    /// A key that the program chooses and sends in a response: cookie:NAME, header:NAME, or query:sid for Socket.IO. Clients get it
+    /// with a prefix that leads back to the same shard. Can be repeated
+    #[arg(long, value_name = "WHERE", value_parser = ids::parse, value_delimiter = ',')]
+    wrap_id: Vec<IdIn>,
+}
+
+/// The checked arguments.
+pub(crate) struct Routing {
+    routes: Routes,
+    ids: Vec<IdIn>,
+    reserved: Reserved,
+    json: JsonReader,
+}
+
+impl Routing {
+    /// `deadline` is that of requests whose route has none.
+    pub(crate) fn new(
+        arguments: RoutingArgs,
+        deadline: Duration,
+        reserved: Reserved,
+    ) -> Result<Self, String> {
+        let routes = Routes::new(arguments.route, arguments.key, deadline)?;
+        let mut ids: Vec<IdIn> = Vec::new();
+        for id in arguments.wrap_id {
+            if !routes.keys().any(|key| id.is(key)) {
+                return Err(format!(
+                    "--wrap-id {id} is not a key: add --key {id}, or a --route with key={id}"
+                ));
+            }
+            if !ids.contains(&id) {
+                ids.push(id);
+            }
+        }
+        Ok(Self {
+            routes,
+            ids,
+            reserved,
+            json: JsonReader::new(),
+        })
+    }
+
+    /// Puts the routing in front of a layer whose key is [`no_key`].
+    pub(crate) fn around(self, cluster: Cluster, sharded: Sharded) -> Arc<Routed> {
+        Arc::new(Routed {
+            routing: self,
+            cluster,
+            sharded,
+            keyless: Arc::default(),
+        })
+    }
+}
+
+/// The [`Key`](funk_http::key::Key) of the layer behind [`Routed`], which chooses all keys itself.
+pub(crate) fn no_key(_: &Parts) -> Option<Bytes> {
+    None
+}
+
+/// The layer with the routing in front of it.
+pub(crate) struct Routed {
+    routing: Routing,
+    cluster: Cluster,
+    sharded: Sharded,
+    /// Each request without a key holds a clone until its response begins.
+    keyless: Arc<()>,
+}
+
+impl Handler for Arc<Routed> {
+    async fn handle(
+        &self,
+        head: &mut Parts,
+        body: Body,
+        interim: Option<Interim>,
+    ) -> Response<Body> {
+        let flavor = Flavor::of(&head.headers);
+        let served = self.serve(head, body, interim).await;
+        served.unwrap_or_else(|rejection| rejection.response(flavor))
+    }
+}
+
+impl Routed {
+    /// Whether the program is working on a request that no hand-over waits for.
+    pub(crate) fn has_keyless_requests(&self) -> bool {
+        Arc::strong_count(&self.keyless) > 1
+    }
+
+    async fn serve(
+        &self,
+        head: &mut Parts,
+        mut body: Body,
+        interim: Option<Interim>,
+    ) -> Result<Response<Body>, Rejection> {
+        let (routing, environment) = (&self.routing, self.cluster.environment());
+        // The owner checks this too, but many spellings of a reserved path are ambiguous and would not get that far.
+        if routing.reserved.contains(head.uri.path()) {
+            return Err(
+                Failure::Forbidden("this path is reserved for the proxy".to_owned()).into(),
+            );
+        }
+        let (place, mut deadline) = routing.routes.find(head)?;
+        let mut key = place.in_head(head)?;
+        if let KeyIn::Json(field) = place {
+            let start = environment.now();
+            let read = routing
+                .json
+                .key(field, &head.headers, body, environment, deadline);
+            (key, body) = Box::pin(read).await?;
+            deadline = deadline.saturating_sub(environment.now().since(start));
+        }
+        let ids = Ids::unwrap(&routing.ids, head, place, key, &self.cluster);
+        let key = ids.key();
+        let _keyless = key.is_none().then(|| self.keyless.clone());
+        let chosen = Chosen::new(key, deadline, interim);
+        let response = self.sharded.serve(head, body, chosen).await;
+        match routing.ids.is_empty() {
+            true => Ok(response),
+            false => Ok(Box::pin(ids.wrap(response, deadline)).await?),
+        }
+    }
+}
+
+/// Why the routing responds by itself.
+#[derive(Debug)]
+struct Rejection {
+    failure: Failure,
+    /// A more specific HTTP status than the failure's.
+    status: Option<StatusCode>,
+}
+
+impl Rejection {
+    fn invalid(status: StatusCode, reason: String) -> Self {
+        Self {
+            failure: Failure::Invalid(reason),
+            status: Some(status),
+        }
+    }
+
+    fn response(self, flavor: Flavor) -> Response<Body> {
+        let mut response = self.failure.response(flavor == Flavor::Grpc);
+        // A gRPC status travels in a 200 response.
+        if let Some(status) = self.status.filter(|_| response.status() != StatusCode::OK) {
+            *response.status_mut() = status;
+        }
+        flavor.finish(response)
+    }
+}
+
+impl From<Failure> for Rejection {
+    fn from(failure: Failure) -> Self {
+        Self {
+            failure,
+            status: None,
+        }
+    }
+}
+
+impl From<Ambiguous> for Rejection {
+    fn from(reason: Ambiguous) -> Self {
+        Failure::Invalid(reason.to_string()).into()
+    }
+}

@@ -1,0 +1,239 @@
+//! `--route`: a key and a deadline for the paths below a prefix.
+//!
+//! The route decides the key, so a path that only some servers would match with a prefix is rejected like an ambiguous key.
+
+use std::time::Duration;
+
+use funk_config::internal::seconds;
+use funk_http::key::{Ambiguous, Key, path_segment};
+use http::request::Parts;
+
+use super::json::fold_case;
+use super::key::{self, KeyIn};
+
+/// In a prefix: any one segment.
+const ANY: &str = "*";
+
+#[derive(Clone, Debug)]
+pub(super) struct Route {
+    prefix: Vec<String>,
+    key: Option<KeyIn>,
+    deadline: Option<Duration>,
+}
+
+/// Parses `/prefix key=WHERE deadline=SECONDS`.
+pub(super) fn parse(text: &str) -> Result<Route, String> {
+    let allowed = "expected a prefix with key=WHERE, deadline=SECONDS or both, for example '/carts key=path:1 deadline=5'";
+    let mut words = text.split_whitespace();
+    let prefix = words.next().and_then(|word| word.strip_prefix('/'));
+    let prefix = prefix.ok_or(allowed)?.split_terminator('/');
+    let mut route = Route {
+        prefix: prefix.map(segment).collect::<Result<_, _>>()?,
+        key: None,
+        deadline: None,
+    };
+    for word in words {
+        match word.split_once('=') {
+            Some(("key", value)) if route.key.is_none() => route.key = Some(key::parse(value)?),
+            Some(("deadline", value)) if route.deadline.is_none() => {
+                route.deadline = Some(seconds(value)?)
+            }
+            _ => return Err(format!("unexpected `{word}`: {allowed}")),
+        }
+    }
+    if route.key.is_none() && route.deadline.is_none() {
+        return Err(allowed.to_owned());
+    }
+    Ok(route)
+}
+
+fn segment(text: &str) -> Result<String, String> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~@$+".contains(&byte);
+    if text == ANY || (text.bytes().all(is_plain) && !matches!(text, "" | "." | "..")) {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "`{text}` cannot be a segment of a prefix: use letters, digits and -._~@$+, or * for any one segment"
+    ))
+}
+
+pub(super) struct Routes {
+    /// The most specific first.
+    routes: Vec<Route>,
+    key: KeyIn,
+    deadline: Duration,
+}
+
+impl Routes {
+    /// `key` and `deadline` apply where no route sets them.
+    pub(super) fn new(
+        mut routes: Vec<Route>,
+        key: Option<KeyIn>,
+        deadline: Duration,
+    ) -> Result<Self, String> {
+        for (at, route) in routes.iter().enumerate() {
+            if let Some(other) = routes[..at]
+                .iter()
+                .find(|other| other.conflicts_with(route))
+            {
+                let (first, second) = (other.prefix.join("/"), route.prefix.join("/"));
+                return Err(format!(
+                    "--route /{first} and /{second} are the same or differ in case: merge or rename them"
+                ));
+            }
+        }
+        routes.sort_by_cached_key(|route| {
+            let wildcards: Vec<bool> = route.prefix.iter().map(|segment| segment == ANY).collect();
+            (std::cmp::Reverse(wildcards.len()), wildcards)
+        });
+        Ok(Self {
+            routes,
+            key: key.unwrap_or(KeyIn::None),
+            deadline,
+        })
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &KeyIn> {
+        self.routes
+            .iter()
+            .filter_map(|route| route.key.as_ref())
+            .chain([&self.key])
+    }
+
+    /// The place of a request's key and its deadline, each from the most specific matching route that sets it.
+    pub(super) fn find(&self, request: &Parts) -> Result<(&KeyIn, Duration), Ambiguous> {
+        let (mut key, mut deadline) = (None, None);
+        let mut segments = Vec::new();
+        for route in &self.routes {
+            if route.matches(request, &mut segments)? {
+                key = key.or(route.key.as_ref());
+                deadline = deadline.or(route.deadline);
+            }
+        }
+        Ok((key.unwrap_or(&self.key), deadline.unwrap_or(self.deadline)))
+    }
+}
+
+impl Route {
+    /// `folded` caches the leading segments of the path that have been checked, decoded and folded to one case.
+    fn matches(&self, request: &Parts, folded: &mut Vec<String>) -> Result<bool, Ambiguous> {
+        for (at, wanted) in self.prefix.iter().enumerate() {
+            if at == folded.len() {
+                let Some(segment) = path_segment(at).try_of(request)? else {
+                    return Ok(false);
+                };
+                folded.push(fold_case(&String::from_utf8_lossy(&segment)).collect());
+            }
+            if wanted != ANY && !wanted.eq_ignore_ascii_case(&folded[at]) {
+                return Ok(false);
+            }
+        }
+        // Express ignores case and does not decode; Flask does the opposite.
+        let mut pairs = self
+            .prefix
+            .iter()
+            .zip(request.uri.path().split('/').skip(1));
+        match pairs.find(|(wanted, sent)| *wanted != ANY && wanted != sent) {
+            Some((wanted, sent)) => Err(Ambiguous::new(format!(
+                "only some servers read `{sent}` in the path as `{wanted}`; spell it exactly so"
+            ))),
+            None => Ok(true),
+        }
+    }
+
+    /// Whether the prefixes are equal, or a path that matches one would be ambiguous for the other.
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let pairs = || self.prefix.iter().zip(&other.prefix);
+        let literals = || pairs().filter(|(a, b)| *a != ANY && *b != ANY);
+        let overlap = literals().all(|(a, b)| a.eq_ignore_ascii_case(b));
+        self.prefix == other.prefix || (overlap && literals().any(|(a, b)| a != b))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn routes(texts: &[&str]) -> Result<Routes, String> {
+        let routes = texts
+            .iter()
+            .map(|text| parse(text))
+            .collect::<Result<_, _>>()?;
+        Routes::new(routes, key::parse("cookie:s").ok(), Duration::from_secs(30))
+    }
+
+    fn find(routes: &Routes, path: &str) -> Option<String> {
+        let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
+        let (key, deadline) = routes.find(&request).ok()?;
+        Some(format!("{key:?} {deadline:?}"))
+    }
+
+    #[test]
+    fn the_most_specific_route_sets_the_key_and_the_deadline() {
+        let mut texts = [
+            "/carts key=path:1 deadline=5",
+            "/carts/*/export deadline=600",
+            "/carts/* deadline=6",
+            "/carts/all/ key=none deadline=7",
+        ];
+        for _ in 0..2 {
+            let routes = routes(&texts).unwrap();
+            for (path, expected) in [
+                ("/", "cookie:s 30s"),
+                ("/cartset/ann", "cookie:s 30s"),
+                ("/other/a%2Fb;c", "cookie:s 30s"),
+                ("/carts/", "path:1 5s"),
+                ("/carts/Ann%20B", "path:1 6s"),
+                ("/carts/all", "none 7s"),
+                ("/carts/ann/export/a%2Fb", "path:1 600s"),
+            ] {
+                assert_eq!(find(&routes, path).unwrap(), expected, "{path}");
+            }
+            texts.reverse();
+        }
+        assert_eq!(
+            find(&routes(&["/ key=query:id"]).unwrap(), "//").unwrap(),
+            "query:id 30s"
+        );
+    }
+
+    #[test]
+    fn a_path_that_only_some_servers_match_is_ambiguous() {
+        let routes = routes(&["/api/carts key=query:id"]).unwrap();
+        for path in [
+            "/api/CARTS",
+            "/api/cart%C5%BF",
+            "/%61pi/carts",
+            "/api%2Fcarts",
+            "/api\\carts",
+            "//api/carts",
+            "/api//carts",
+            "/api;v=1/carts",
+            "/api/./carts",
+            "/other/../api/carts",
+            "/api/carts/../other",
+        ] {
+            assert_eq!(find(&routes, path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn wrong_routes_are_rejected_with_the_reason() {
+        for (texts, reason) in [
+            (&["carts key=path:1"][..], "for example"),
+            (&["/carts"], "for example"),
+            (&["/carts path:1"], "unexpected `path:1`"),
+            (&["/carts key=none key=none"], "unexpected"),
+            (&["/carts key=body"], "json:FIELD"),
+            (&["/carts deadline=soon"], "seconds"),
+            (&["/carts/{user} key=none"], "* for any"),
+            (&["/carts/:user key=none"], "* for any"),
+            (&["/a//b key=none"], "segment"),
+            (&["/a key=none", "/a/ deadline=1"], "merge"),
+            (&["/a/* key=none", "/A/b/c key=none"], "differ in case"),
+        ] {
+            let error = routes(texts).err().unwrap();
+            assert!(error.contains(reason), "{texts:?}: {error}");
+        }
+    }
+}

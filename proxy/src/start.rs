@@ -1,0 +1,152 @@
+//! Builds a proxy from its options, and attaches it to a node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use funk::runtime::Task;
+use funk::{Builder, Cluster};
+use funk_config::internal::seconds;
+use funk_http::ShardLayer;
+use tokio::net::TcpListener;
+
+use crate::error::StartError;
+use crate::files::Files;
+use crate::front::{Front, FrontArgs, StartWriter};
+use crate::health::{self, HealthArgs};
+use crate::hooks::Hooks;
+use crate::hooks::moves::{MoveArgs, Moves};
+use crate::leaving;
+use crate::reserved::Reserved;
+use crate::routing::{Routing, RoutingArgs, no_key};
+use crate::state::{State, StateArgs};
+use crate::upstream::Upstream;
+use crate::upstream::acquired::Acquired;
+use crate::upstream::client::{self, Client, ClientArgs};
+
+/// The flags that a proxy has besides those of its node.
+#[derive(Args, Clone, Debug)]
+pub struct Options {
+    #[command(flatten)]
+    front: FrontArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    routing: RoutingArgs,
+    /// Timeout until a response begins, in seconds; gRPC clients set their own
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
+    deadline: Duration,
+    /// Path of the program to which shards are posted before they are served, or grpc:/SERVICE/METHOD
+    #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
+    acquire: Option<String>,
+    /// Path of the program to which shards are posted after their last request, or grpc:/SERVICE/METHOD
+    #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
+    release: Option<String>,
+    #[command(flatten)]
+    moves: MoveArgs,
+    #[command(flatten)]
+    health: HealthArgs,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+impl Options {
+    /// Checks that the keys and routes agree with each other, without opening a file or a port.
+    pub fn verify(self) -> Result<(), StartError> {
+        let routing = Routing::new(self.routing, self.deadline, Reserved::new([""; 0]));
+        routing.map(drop).map_err(StartError::Setting)
+    }
+}
+
+/// A proxy whose ports are bound, and not served yet.
+pub struct Proxy {
+    front: Front,
+    routing: Routing,
+    state: Arc<State>,
+    state_listener: Option<TcpListener>,
+    upstream: Upstream,
+    health: HealthArgs,
+    deadline: Duration,
+}
+
+/// The part of a proxy that its node needs before it starts.
+pub struct ProxyService {
+    hooks: Hooks,
+    state: Arc<State>,
+}
+
+impl ProxyService {
+    /// Makes the program the node's service.
+    pub fn install(self, builder: Builder) -> Builder {
+        self.state
+            .install(builder.service(self.hooks).starts_unready())
+    }
+}
+
+impl Proxy {
+    /// Binds the ports. `max_files` is the process's limit on open files, and `start_writer` is for the access log.
+    pub async fn bind(
+        options: Options,
+        max_files: Option<u64>,
+        start_writer: StartWriter,
+    ) -> Result<(Self, ProxyService), StartError> {
+        let files = Files::new(max_files);
+        let client = Client::new(options.client, files.clone())?;
+        let front = Front::bind(options.front, files.clone(), start_writer).await?;
+        let hooks = [
+            &options.acquire,
+            &options.release,
+            &options.moves.prepare,
+            &options.moves.export,
+            &options.moves.import,
+            &options.state.timer,
+        ];
+        let reserved = hooks.into_iter().flatten();
+        let reserved = Reserved::new(reserved.map(|hook| client::hook_path(hook)));
+        let routing = Routing::new(options.routing, options.deadline, reserved.clone());
+        let routing = routing.map_err(StartError::Setting)?;
+        let acquired = Acquired::new(options.acquire.clone());
+        let upstream = Upstream::new(client.clone(), acquired, reserved);
+        let (state, state_listener) =
+            State::new(options.state, upstream.clone(), client.host(), files).await?;
+        let state = Arc::new(state);
+        let hooks = Hooks {
+            upstream: upstream.clone(),
+            release: options.release,
+            moves: Moves::new(options.moves, options.acquire, upstream.clone()),
+        };
+        let proxy = Self {
+            front,
+            routing,
+            state: state.clone(),
+            state_listener,
+            upstream,
+            health: options.health,
+            deadline: options.deadline,
+        };
+        Ok((proxy, ProxyService { hooks, state }))
+    }
+
+    /// The address for HTTP clients.
+    pub fn address(&self) -> SocketAddr {
+        self.front.address
+    }
+
+    /// Starts to serve clients. The task completes when the node has left and the last response is sent.
+    pub fn start(self, cluster: &Cluster) -> Task<()> {
+        let program = self.upstream.clone();
+        let keep = async move { program.acquired.keep(&program).await };
+        cluster.spawn_supervised("the task that watches the program", keep);
+        health::monitor(cluster, self.upstream, self.health, self.deadline);
+        let layer = ShardLayer::new(cluster.clone(), no_key)
+            .try_next_owner()
+            .manage_streams();
+        self.state.start(cluster, self.state_listener);
+        let routed = self
+            .routing
+            .around(cluster.clone(), layer.around(self.state));
+        let serve = leaving::serve(self.front, routed, cluster.clone());
+        cluster.spawn_supervised("the HTTP server", serve)
+    }
+}

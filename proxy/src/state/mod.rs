@@ -1,0 +1,217 @@
+//! `--state`: durable state for the program, at a URL that each request carries. Also `--one-at-a-time`.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`urls`] | the loopback listener: turns the program's requests into operations |
+//! | [`session`] | the transactions behind one URL |
+//! | [`request`] | forwards a request or a timer, and commits before the response |
+//! | [`slots`] | limits one key's requests in the program |
+//! | [`serial`] | `--one-at-a-time` |
+//! | [`store`] | the value of `--state` |
+
+mod detached;
+mod fault;
+mod request;
+mod serial;
+mod session;
+mod slots;
+mod store;
+mod urls;
+
+use std::net::{ToSocketAddrs, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use funk::runtime::boxed_in_place;
+use funk::transport::BoxFuture;
+use funk::{Builder, Cluster};
+use funk_config::internal::seconds;
+use funk_http::Body;
+use funk_http::proxy::{Application, Lent};
+use funk_state::Entities;
+use funk_state::blob::Uploads;
+use http::{HeaderName, Response};
+use tokio::net::TcpListener;
+
+use crate::error::StartError;
+use crate::files::Files;
+use crate::upstream::client::parse_path;
+use crate::upstream::own_headers::remove_forged;
+use crate::upstream::{Guard, Upstream};
+use request::Program;
+use serial::Serial;
+use slots::Slots;
+use store::StoreUrl;
+use urls::Urls;
+
+/// Request header: the URL of the key's state.
+const STATE: HeaderName = HeaderName::from_static("funk-state");
+/// Request header: the name of the timer that has fired.
+const TIMER: HeaderName = HeaderName::from_static("funk-timer");
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StateArgs {
+    /// Keep durable state for each key, at the URL in the request header `funk-state`: in the cluster's `log`, or at
+    /// postgres://USER@HOST/DATABASE, with the password in PGPASSWORD
+    #[arg(long, value_name = "STORE")]
+    state: Option<StoreUrl>,
+    /// Path of the program to which timers of --state are posted
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
+    pub(crate) timer: Option<String>,
+    /// Most timers that are in the program at once; with a fixed pool, use half of its workers
+    #[arg(long, value_name = "N", default_value = "1024", value_parser = clap::value_parser!(u16).range(1..))]
+    timer_concurrency: u16,
+    /// How long an Idempotency-Key is remembered, with --state, in seconds; at least 30 are used
+    #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = seconds)]
+    keep_idempotency_keys: Duration,
+    /// Most requests for one key that are in the program at once, with --state; keep it below the number of the program's workers
+    /// [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), requires = "state")]
+    key_concurrency: Option<u16>,
+    /// Request headers that identify a caller: a repeat with an Idempotency-Key gets the recorded response only if they are equal
+    /// [default: authorization,cookie,x-api-key]
+    #[arg(
+        long,
+        value_name = "NAME,...",
+        value_delimiter = ',',
+        requires = "state"
+    )]
+    credential_headers: Vec<HeaderName>,
+    /// Send the program one request at a time for each key; for programs with a store of their own
+    #[arg(long, conflicts_with = "state")]
+    one_at_a_time: bool,
+    /// How long a request may keep its key locked, with --state or --one-at-a-time, in seconds
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = lock_timeout)]
+    lock_timeout: Duration,
+}
+
+fn lock_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = Some(seconds(text)?).filter(|timeout| !timeout.is_zero());
+    timeout.ok_or_else(|| "expected more than 0 seconds".to_owned())
+}
+
+/// What lies between the owner of a key and its program.
+#[derive(Clone)]
+pub(crate) struct State {
+    upstream: Upstream,
+    mode: Mode,
+}
+
+#[derive(Clone)]
+enum Mode {
+    Concurrent,
+    Serial(Arc<Serial>),
+    Durable(Arc<Durable>),
+}
+
+struct Durable {
+    store: StoreUrl,
+    entities: Entities,
+    program: Arc<Program>,
+}
+
+impl State {
+    /// `host` is that of `--upstream`, unless it is a unix socket. The listener is to be passed to [`start`](Self::start).
+    pub(crate) async fn new(
+        arguments: StateArgs,
+        upstream: Upstream,
+        host: Option<&str>,
+        files: Arc<Files>,
+    ) -> Result<(Self, Option<TcpListener>), StartError> {
+        let Some(store) = arguments.state else {
+            let mode = match arguments.one_at_a_time {
+                true => Mode::Serial(Serial::new(arguments.lock_timeout)),
+                false => Mode::Concurrent,
+            };
+            return Ok((Self { upstream, mode }, None));
+        };
+        let mut entities = store
+            .open()?
+            .timer_concurrency(arguments.timer_concurrency.into())
+            .keep_idempotency_keys(arguments.keep_idempotency_keys);
+        if !arguments.credential_headers.is_empty() {
+            entities = entities.credential_headers(arguments.credential_headers);
+        }
+        if let Some(host) = host.filter(|host| !is_local(host)) {
+            return Err(StartError::Setting(format!(
+                "--state: the program reaches its state at 127.0.0.1, but --upstream {host} is no address of this machine. \
+                 Run the proxy beside the program: on one machine, in one pod, or in the network of its container"
+            )));
+        }
+        let (urls, listener) = Urls::bind(arguments.timer.is_some(), files).await?;
+        let program = Arc::new(Program {
+            upstream: upstream.clone(),
+            urls,
+            uploads: Uploads::default(),
+            slots: arguments.key_concurrency.map(usize::from).map(Slots::new),
+            timer_path: arguments.timer,
+            lock_timeout: arguments.lock_timeout,
+        });
+        let timers = program.clone();
+        let on_timer = move |timer, name| Box::pin(timers.clone().fire(timer, name)) as _;
+        let entities = entities.blobs(Arc::new(on_timer)).build();
+        let mode = Mode::Durable(Arc::new(Durable {
+            store,
+            entities,
+            program,
+        }));
+        Ok((Self { upstream, mode }, Some(listener)))
+    }
+
+    pub(crate) fn install(&self, builder: Builder) -> Builder {
+        match &self.mode {
+            Mode::Durable(durable) => durable.store.publish(durable.entities.install(builder)),
+            _ => builder,
+        }
+    }
+
+    /// Starts to serve the state URLs.
+    pub(crate) fn start(&self, cluster: &Cluster, listener: Option<TcpListener>) {
+        if let (Mode::Durable(durable), Some(listener)) = (&self.mode, listener) {
+            let serve = durable.program.urls.clone().serve(listener);
+            cluster.spawn_supervised("the server of the state URLs", serve);
+            let compare = durable.store.clone().compare(cluster.clone());
+            cluster.spawn_supervised("the task that compares --state", compare);
+        }
+    }
+}
+
+/// Forwards a request from the cluster to the program.
+impl Application for State {
+    fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        remove_forged(&mut request.head.headers);
+        match (&self.mode, request.shard) {
+            (Mode::Durable(durable), Some(shard)) => {
+                let (program, entities) = (durable.program.clone(), &durable.entities);
+                Box::pin(program.forward(entities, shard.clone(), request.into_request()))
+            }
+            (Mode::Serial(serial), Some(shard)) => {
+                let (serial, upstream) = (serial.clone(), self.upstream.clone());
+                Box::pin(serial.forward(upstream, shard.clone(), request.into_request()))
+            }
+            (_, shard) => boxed_in_place(|| {
+                let guard = Guard::held(shard);
+                self.upstream
+                    .forward_head(request.head, request.body, guard, request.interim)
+            }),
+        }
+    }
+}
+
+/// Whether the host has an address that can be bound here. That sends nothing.
+fn is_local(host: &str) -> bool {
+    let addresses = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
+    addresses.is_ok_and(|mut addresses| addresses.any(|address| UdpSocket::bind(address).is_ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_this_machine_are_local() {
+        assert!(is_local("127.0.0.1") && is_local("localhost"));
+        assert!(!is_local("192.0.2.1"));
+    }
+}

@@ -1,0 +1,363 @@
+//! Forwards a request or a timer to the program with a state URL, and commits before the response leaves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::runtime::Environment;
+use funk_http::identity::{Buffering, at_once, boxed, either};
+use funk_http::proxy::{TryNextOwner, is_grpc, with_duplicate};
+use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
+use funk_state::Entities;
+use funk_state::blob::{
+    self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, Upload, Uploads,
+};
+use futures_util::stream::try_unfold;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Empty, StreamBody};
+use hyper::body::Frame;
+use tokio::sync::{mpsc, oneshot};
+
+use super::detached::detached;
+use super::fault::Fault;
+use super::session::{Call, Operation, Phase, Session};
+use super::slots::{Slot, Slots};
+use super::urls::{self, Urls};
+use super::{STATE, TIMER};
+use crate::upstream::Upstream;
+use crate::upstream::extensions::{FromProxy, StateLifetime};
+
+/// How long a response of unknown length may take to end before it counts as a stream.
+const BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
+
+pub(super) struct Program {
+    pub(super) upstream: Upstream,
+    pub(super) urls: Arc<Urls>,
+    pub(super) uploads: Uploads,
+    /// `--key-concurrency`. Timers take no slot: a key has one at a time, and later requests wait for it.
+    pub(super) slots: Option<Arc<Slots>>,
+    pub(super) timer_path: Option<String>,
+    pub(super) lock_timeout: Duration,
+}
+
+/// A request that the program has responded to, with changes that are not committed yet.
+struct Attempt {
+    session: Session,
+    response: Response<Body>,
+    is_grpc: bool,
+    lifetime: StateLifetime,
+    /// Completes when the last clone of `lifetime` is dropped.
+    ended: oneshot::Receiver<()>,
+}
+
+impl Program {
+    pub(super) async fn forward(
+        self: Arc<Self>,
+        entities: &Entities,
+        shard: Shard,
+        request: Request<Body>,
+    ) -> Response<Body> {
+        let (mut parts, body) = request.into_parts();
+        let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
+        let idempotency_key = IdempotencyKey::of(entities, &parts, &body);
+        let is_repeatable = parts.method.is_idempotent() || idempotency_key.is_some();
+        if let Err(streamed) = &mut body
+            && let Some(upload) = self.uploads.watch(&parts, streamed)
+        {
+            // A body without a length may be a two-way stream, so it is awaited only when it would block its key.
+            if upload.has_length() || self.slots.is_some() {
+                upload.read_ahead().await;
+            } else {
+                parts.extensions.insert(upload);
+            }
+        }
+        let admitted = BlobRef::new(entities, &shard)
+            .admit(idempotency_key.as_ref(), self.timer_path.is_some());
+        let admission = match admitted.await {
+            Ok(Admitted::New(admission)) => admission,
+            Ok(Admitted::Replayed(response)) => return response,
+            Err(error) => return blob::respond(&error, is_grpc),
+        };
+        let slot = match &self.slots {
+            Some(slots) => match slots.acquire(shard.key()).await {
+                Ok(slot) => Some(slot),
+                Err(failure) => return failure.response(is_grpc),
+            },
+            None => None,
+        };
+        let request = Request::from_parts(parts, either(body));
+        let response = match idempotency_key {
+            Some(key) => {
+                self.forward_once(admission, shard, key, slot, request)
+                    .await
+            }
+            None => self.forward_plain(admission, shard, request).await,
+        };
+        response.unwrap_or_else(|fault| fault.response(is_grpc, is_repeatable))
+    }
+
+    /// Records the response even if the client has left, so that its retry does not reach the program.
+    async fn forward_once(
+        self: Arc<Self>,
+        admission: Admission,
+        shard: Shard,
+        key: IdempotencyKey,
+        slot: Option<Slot>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Fault> {
+        let (session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
+        let work = async move {
+            let _slot = slot;
+            self.attempt(session, request)
+                .await
+                .finish(Some(&key))
+                .await
+        };
+        let response = detached(shard, timeout, work).await;
+        response.ok_or_else(Fault::interrupted)?
+    }
+
+    /// Sends an idempotent request once more if the connection breaks.
+    async fn forward_plain(
+        &self,
+        admission: Admission,
+        shard: Shard,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Fault> {
+        let session = |admission| self.session(admission, shard.clone());
+        let (head, body) = request.into_parts();
+        let (body, duplicate) = with_duplicate(&head, body);
+        let duplicate = duplicate.map(|body| Request::from_parts(head.clone(), body));
+        let request = Request::from_parts(head, body);
+        let mut attempt = self.attempt(session(admission), request).await;
+        if let Some(request) = duplicate
+            && attempt.is_lost()
+        {
+            let admission = attempt.session.into_admission();
+            attempt = self.attempt(session(admission), request).await;
+            // Even if the second attempt was not executed, the first may have been.
+            if let Some(executed) = attempt.response.headers_mut().get_mut(EXECUTED) {
+                *executed = HeaderValue::from_static("maybe");
+                attempt.response.extensions_mut().remove::<TryNextOwner>();
+            }
+        }
+        attempt.finish(None).await
+    }
+
+    /// Posts a timer to the program. After an error the timer fires again.
+    pub(super) async fn fire(
+        self: Arc<Self>,
+        admission: Admission,
+        name: String,
+    ) -> Result<(), String> {
+        let path = self.timer_path.as_deref();
+        let path = path.ok_or("this proxy was started without --timer")?;
+        let entity = &admission.entity;
+        let guard = entity.guard().ok_or("the shard is moving")?;
+        let shard = funk_http::proxy::shard(guard, entity.key().clone());
+        let request = Request::post(path)
+            .header(TIMER, name)
+            .header(CONTENT_LENGTH, 0)
+            .extension(shard.clone())
+            .extension(FromProxy)
+            .body(boxed(Empty::new()));
+        let request = request.map_err(|error| error.to_string())?;
+        let mut session = self.session(admission, shard);
+        session.phase = Phase::Timer;
+        // Requests for the key wait until this function returns, even if the timer has not locked it.
+        let environment = Environment::current();
+        let attempt = environment.timeout(self.lock_timeout, self.attempt_timer(session, request));
+        let attempt = attempt
+            .await
+            .ok_or("the program did not respond within --lock-timeout")?;
+        let (mut session, status) = attempt.map_err(|fault| fault.text)?;
+        session.check().map_err(|fault| fault.text)?;
+        if !status.is_success() {
+            return Err(format!("POST {path} failed with {status}"));
+        }
+        session.succeed(None).await.map_err(|fault| fault.text)
+    }
+
+    /// Reads a successful response to its end, because the program may send the head before it does its work.
+    async fn attempt_timer(
+        &self,
+        session: Session,
+        request: Request<Body>,
+    ) -> Result<(Session, StatusCode), Fault> {
+        let attempt = self.attempt(session, request).await;
+        let (mut session, status) = (attempt.session, attempt.response.status());
+        let mut body = attempt.response.into_body();
+        while status.is_success()
+            && let Some(frame) = session.serve_until(body.frame()).await
+        {
+            frame.map_err(|_| Fault::incomplete())?;
+        }
+        Ok((session, status))
+    }
+
+    fn session(&self, admission: Admission, shard: Shard) -> Session {
+        Session::new(self.urls.create(), admission, shard, self.lock_timeout)
+    }
+
+    async fn attempt(&self, mut session: Session, mut request: Request<Body>) -> Attempt {
+        let (sender, ended) = oneshot::channel();
+        let lifetime = StateLifetime {
+            _sender: Arc::new(sender),
+        };
+        session.upload = request.extensions_mut().remove::<Upload>();
+        request.headers_mut().insert(STATE, session.url.header());
+        request.extensions_mut().insert(lifetime.clone());
+        let is_grpc = is_grpc(request.headers());
+        let response = self.upstream.forward(request);
+        let response = session.serve_until(response).await;
+        session.upload = None;
+        Attempt {
+            session,
+            response,
+            is_grpc,
+            lifetime,
+            ended,
+        }
+    }
+}
+
+impl Attempt {
+    /// Whether the connection to the program broke, and nothing of the request remains in the state.
+    fn is_lost(&self) -> bool {
+        self.response.status() == StatusCode::BAD_GATEWAY
+            && self.response.headers().contains_key(EXECUTED)
+            && !self.session.has_committed
+            && self.session.check().is_ok()
+    }
+
+    /// Commits if the response reports success, and keeps the URL working if the response is a stream.
+    async fn finish(self, key: Option<&IdempotencyKey>) -> Result<Response<Body>, Fault> {
+        let mut session = self.session;
+        session.check()?;
+        let (head, body) = self.response.into_parts();
+        let is_upgrade = head.status == StatusCode::SWITCHING_PROTOCOLS;
+        let (mut body, mut call) = (Buffering::new(body), None);
+        // The end of a short body decides the outcome too, and a receipt records it.
+        if (session.is_locked() || key.is_some()) && !is_upgrade && may_be_short(&head.headers) {
+            let is_announced = content_length(&head.headers).is_some();
+            call = await_short_body(&mut session, &mut body, is_announced).await;
+            session.check()?;
+            if body.has_failed() {
+                return Err(Fault::incomplete());
+            }
+        }
+        let body: Gathered = body.end().or_else(at_once);
+        let response = Response::from_parts(head, body);
+        // A failure that the proxy has made says nothing about what the program did.
+        let key = key.filter(|_| !response.headers().contains_key(EXECUTED));
+        let recorded = key.and_then(|key| key.record(&response));
+        if !blob::is_success(&response) {
+            session.fail(recorded).await;
+            return Ok(response.map(either));
+        }
+        session.succeed(recorded).await?;
+        if response.body().is_ok() && !is_upgrade {
+            return Ok(response.map(either));
+        }
+        let stream = Stream {
+            // In gRPC the outcome follows the data.
+            remaining: content_length(response.headers()).filter(|_| !self.is_grpc),
+            session: Some((session.url.sender.clone(), self.lifetime)),
+        };
+        session.phase = Phase::Stream;
+        session.is_upgraded = is_upgrade;
+        Environment::current().spawn(async move {
+            if let Some(call) = call {
+                session.serve(call).await;
+            }
+            session.serve_until(self.ended).await.ok();
+            if is_upgrade {
+                session.linger().await;
+            }
+        });
+        Ok(response.map(|body| match body {
+            Ok(empty) => empty.into(),
+            Err(body) => stream.around(body),
+        }))
+    }
+}
+
+/// Waits for the end of a body that may be short. Returns early with an operation that makes the response a stream.
+async fn await_short_body(
+    session: &mut Session,
+    body: &mut Buffering,
+    is_announced: bool,
+) -> Option<Call> {
+    let environment = Environment::current();
+    let mut until = environment.now() + BODY_END_TIMEOUT;
+    let mut has_locked = session.is_locked();
+    loop {
+        let call = tokio::select! {
+            biased;
+            () = body.fill() => return None,
+            () = environment.sleep_until(until), if !is_announced => return None,
+            call = session.next() => call,
+        };
+        // A program may send its head first. A receipt without the changes that follow would block the retry after a failure.
+        if !session.has_idempotency_key() {
+            return Some(call);
+        }
+        session.serve(call).await;
+        // The wait for a busy key must not turn a short response into a stream.
+        if !std::mem::replace(&mut has_locked, true) {
+            until = environment.now() + BODY_END_TIMEOUT;
+        }
+    }
+}
+
+fn content_length(headers: &HeaderMap) -> Option<usize> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+fn may_be_short(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    !kind.is_some_and(|kind| kind.starts_with(b"text/event-stream"))
+        && content_length(headers).is_none_or(|bytes| bytes <= WHOLE_BYTES)
+}
+
+/// Commits an open transaction before the successful end of a streamed response, and aborts the response if that fails.
+struct Stream {
+    /// The bytes after which the client has the whole response.
+    remaining: Option<usize>,
+    /// `None` after the end.
+    session: Option<(mpsc::Sender<Call>, StateLifetime)>,
+}
+
+impl Stream {
+    fn around(self, body: Body) -> Body {
+        let frames = try_unfold((self, body), |(mut stream, mut body)| async move {
+            let frame = body.frame().await.transpose()?;
+            stream.before(frame.as_ref()).await?;
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (stream, body))))
+        });
+        boxed(StreamBody::new(frames))
+    }
+
+    /// Called before each frame is passed on, and with `None` before the end.
+    async fn before(&mut self, frame: Option<&Frame<Bytes>>) -> Result<(), BoxError> {
+        if let Some(data) = frame.and_then(Frame::data_ref) {
+            self.remaining = self.remaining.map(|bytes| bytes.saturating_sub(data.len()));
+            if self.remaining != Some(0) {
+                return Ok(());
+            }
+        }
+        let trailers = frame.and_then(Frame::trailers_ref);
+        let status = trailers.and_then(|trailers| trailers.get("grpc-status"));
+        let session = self.session.take();
+        let Some((session, _lifetime)) = session.filter(|_| status.is_none_or(|code| code == "0"))
+        else {
+            return Ok(());
+        };
+        let committed = urls::call(&session, Operation::Commit).await;
+        match committed.ok_or("the node has stopped")? {
+            Ok(_) => Ok(()),
+            Err(fault) => Err(fault.text.into()),
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! What connections to clients and to the program have in common.
+
+use bytes::Bytes;
+use funk::transport::TransportError;
+use funk_http::Body;
+pub(crate) use funk_http::http1::{MAX_HEAD_BYTES, MAX_HEADER_LINES};
+use http_body_util::{BodyExt, Full};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// Bytes of one HTTP/2 stream that may wait to be sent.
+pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
+
+/// The ALPN name of HTTP/1.1.
+pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// The ALPN name of HTTP/2.
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+
+/// A TCP connection or unix socket, with or without TLS.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
+    let body = Full::new(bytes.into()).map_err(|never| match never {});
+    body.boxed_unsync()
+}
+
+/// The error with its causes, which hyper's messages leave out.
+pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    let causes: Vec<_> = causes.map(ToString::to_string).collect();
+    causes.join(": ")
+}
+
+/// The text of an error about a PEM file.
+pub(crate) fn credentials_problem(error: TransportError) -> String {
+    match error {
+        TransportError::Credentials(text) => text,
+        error => error.to_string(),
+    }
+}

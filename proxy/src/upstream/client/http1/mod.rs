@@ -1,0 +1,162 @@
+//! HTTP/1 connections to the program.
+//!
+//! A connection has no task: the request that uses it polls it. That saves two wake-ups for each request, a small body is there
+//! together with its head, and a cancelled request closes its connection at once.
+
+mod connection;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use funk_http::proxy::remove_hops;
+use funk_http::{Body, BoxError};
+use http::header::UPGRADE;
+use http::request::Parts;
+use http::{Response, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Frame, SizeHint};
+use hyper::upgrade::OnUpgrade;
+
+use super::{Client, Extras, Protocol, SendError};
+use crate::upstream::extensions::StateLifetime;
+pub(super) use connection::Connection;
+
+/// The idle connections, with the time until which each may be reused. The last one is taken first, so that spare ones expire.
+pub(super) struct Pool {
+    idle: Mutex<Vec<(Box<Connection>, Instant)>>,
+    /// `--upstream-keep-alive`.
+    keep_alive: Duration,
+}
+
+impl Pool {
+    pub(super) fn new(keep_alive: Duration) -> Self {
+        Self {
+            idle: Mutex::default(),
+            keep_alive,
+        }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(Box<Connection>, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn take(&self) -> Option<Box<Connection>> {
+        let now = Instant::now();
+        loop {
+            let (mut connection, until) = self.idle().pop()?;
+            if now < until && connection.check().await.is_ok() {
+                return Some(connection);
+            }
+        }
+    }
+
+    fn keep(&self, connection: Box<Connection>) {
+        if connection.is_reusable() && !self.keep_alive.is_zero() {
+            let announced = connection
+                .keep_alive
+                .map_or(Duration::MAX, |timeout| timeout / 2);
+            let until = Instant::now() + self.keep_alive.min(announced);
+            self.idle().push((connection, until));
+        }
+    }
+
+    /// Closes the connections that have expired, or that the program has closed.
+    pub(super) fn sweep(&self) {
+        let (now, mut cx) = (Instant::now(), Context::from_waker(Waker::noop()));
+        let is_useless = |(connection, until): &mut (Box<Connection>, Instant)| {
+            *until <= now || connection.poll_closed(&mut cx).is_ready()
+        };
+        // They are closed after the lock is released.
+        let _useless: Vec<_> = self.idle().extract_if(.., is_useless).collect();
+    }
+
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        client: &Client,
+        head: &mut Parts,
+        body: Body,
+        extras: Extras<'_>,
+    ) -> Result<Response<Body>, SendError> {
+        let mut connection = match self.take().await {
+            Some(connection) => connection,
+            None => Box::pin(connect(client)).await?,
+        };
+        let mut response = connection
+            .send(client.authority(), head, body, extras)
+            .await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            if !head.headers.contains_key(UPGRADE) {
+                let reason = "it switched protocols without an offer";
+                return Err(SendError::Lost(reason.to_owned()));
+            }
+            let state = head.extensions.remove::<StateLifetime>();
+            if let Some(upgrade) = head.extensions.remove::<OnUpgrade>() {
+                tokio::spawn(async move {
+                    connection.splice(upgrade).await;
+                    drop(state);
+                });
+            }
+            return Ok(response.map(|()| Body::default()));
+        }
+        remove_hops(response.headers_mut());
+        if connection.is_end_stream() {
+            self.keep(connection);
+            return Ok(response.map(|()| Body::default()));
+        }
+        let download = Download {
+            connection: Some(connection),
+            pool: self.clone(),
+        };
+        Ok(response.map(|()| download.boxed_unsync()))
+    }
+}
+
+async fn connect(client: &Client) -> Result<Box<Connection>, SendError> {
+    let (stream, permit) = client.dial(Protocol::Http1).await?;
+    let mut connection = Connection::new(stream, Some(permit));
+    connection.check().await?;
+    Ok(connection)
+}
+
+/// The body of a response. At its end the connection returns to the pool.
+struct Download {
+    /// `None` after the end or an error.
+    connection: Option<Box<Connection>>,
+    pool: Arc<Pool>,
+}
+
+impl hyper::body::Body for Download {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let Some(connection) = &mut self.connection else {
+            return Poll::Ready(None);
+        };
+        let frame = ready!(Pin::new(connection).poll_frame(cx));
+        if matches!(frame, Some(Err(_))) {
+            self.connection = None;
+        } else if let Some(connection) = self.connection.take_if(|open| open.is_end_stream()) {
+            self.pool.keep(connection);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.connection.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let connection = self.connection.as_ref();
+        connection.map_or(SizeHint::with_exact(0), |connection| connection.size_hint())
+    }
+}
