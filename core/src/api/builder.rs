@@ -14,6 +14,7 @@ use crate::storage::Storage;
 use crate::testing::observer::Observer;
 use crate::transport::Transport;
 use crate::types::call::DEFAULT_SERVICE;
+use crate::types::conditions::{Condition, Effect};
 use crate::types::ids::{BootId, ClusterName, MemberKind, NodeId};
 use crate::types::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_WORKERS};
 use crate::types::settings::{Balance, Settings};
@@ -270,6 +271,17 @@ impl Builder {
     #[doc(hidden)]
     pub fn starts_unready(mut self) -> Self {
         self.settings.starts_unready = true;
+        self
+    }
+
+    /// Starts the node with a condition, which lasts until [`Cluster::set_condition`] clears it. If it excludes shards, the node
+    /// gets none until then, unless no other node works either (rule M12).
+    #[doc(hidden)]
+    pub fn condition(mut self, name: &'static str, effect: Effect, reason: &str) -> Self {
+        self.settings.starts_impaired |= effect >= Effect::NoShards;
+        self.parts
+            .conditions
+            .insert(name, Condition::new(name, effect, reason));
         self
     }
 

@@ -17,6 +17,7 @@ use crate::telemetry::status::EntityCounts;
 use crate::transport::Stream;
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::combined_state::extension_entry;
+use crate::types::conditions::Effect;
 use crate::types::ids::{Epoch, NodeId, PeerAddr};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
@@ -95,11 +96,17 @@ impl Cluster {
         self.node().entities.store(Some(Arc::new(counts)));
     }
 
-    /// Sets why the node cannot handle requests, or that it can. While there is a reason the node is neither ready nor settled,
-    /// and failures of `acquire` hooks are not logged as warnings: the caller logs their cause, once.
+    /// Sets a condition (rule M19) or, without a reason, clears it. Returns whether it began, ended or changed its effect.
+    ///
+    /// The caller logs it. While a condition makes the node unready, failures of `acquire` hooks are not logged as warnings.
     #[doc(hidden)]
-    pub fn report_unhealthy(&self, reason: Option<String>) {
-        self.node().unhealthy.store(reason.map(Arc::new));
+    pub fn set_condition(
+        &self,
+        name: &'static str,
+        effect: Effect,
+        reason: Option<String>,
+    ) -> bool {
+        self.node().set_condition(name, effect, reason)
     }
 
     /// Returns a weak reference to the node.

@@ -113,12 +113,22 @@ impl Engine {
     }
 
     /// The index of the committed map if this node serves every shard that it owns and keeps; otherwise 0 (rule M8).
-    pub(super) fn served(&self) -> LogIndex {
+    pub(crate) fn served(&self) -> LogIndex {
         if self.serving.serves_all() {
             self.committed.index()
         } else {
             LogIndex(0)
         }
+    }
+
+    /// Whether the node holds any shard, whether it serves any, and one that it has repeatedly failed to acquire.
+    pub(crate) fn acquisition(&self) -> (bool, bool, Option<ShardId>) {
+        let serving = &self.serving;
+        (
+            !serving.is_empty(),
+            serving.serves_any(),
+            serving.unacquirable().next(),
+        )
     }
 
     /// Whether the node has given up all its shards without a hand-over (rule S7).

@@ -23,7 +23,7 @@ pub(super) fn membership_config(config: &EngineConfig) -> MembershipConfig {
         kind: config.settings.kind,
         expect: config.settings.bootstrap_expect,
         capacity: config.settings.capacity,
-        ready: !config.settings.starts_unready,
+        ready: !config.settings.starts_unready && !config.settings.starts_impaired,
         tags: config.tags.clone(),
         versions: config.settings.versions,
         timing: MembershipTiming {
@@ -406,12 +406,18 @@ impl Engine {
     pub(super) fn successor(&self, to: Option<&NodeId>) -> Option<&RaftId> {
         let leader = self.leader_state.as_ref()?;
         let members = self.membership.members();
+        // Rule M20: a leader whose disk hung before its term was opened has never sent a ping.
+        let cannot_ping = !leader.is_ready()
+            && members
+                .get(&self.config.instance.node)
+                .is_some_and(Member::has_lost_vote);
         let stays = |id: &&RaftId| {
             let member = members.get(&id.node);
             id.node != self.config.instance.node
                 && to.is_none_or(|to| id.node == *to)
-                && member.is_none_or(|member| !member.is_leaving_or_left())
-                && leader.answers(&id.node, self.now, &self.config.settings.timing)
+                && member.is_none_or(|member| !member.is_leaving_or_left() && member.can_vote())
+                && (leader.answers(&id.node, self.now, &self.config.settings.timing)
+                    || (cannot_ping && member.is_some_and(Member::is_present)))
         };
         let progress = |id: &&RaftId| {
             let matched = self.raft.matched.get(*id).copied();
@@ -486,8 +492,32 @@ impl Engine {
     fn transfer_leadership_before_exit(&mut self) {
         let owns = |map: &ShardMap| map.member(&self.config.instance.node).is_some();
         let empty = self.pending.is_none() && !owns(&self.committed) && self.serving.is_empty();
+        if empty
+            && self
+                .leader_state
+                .as_ref()
+                .is_some_and(LeaderState::is_ready)
+        {
+            self.try_transfer_leadership();
+        }
+    }
+
+    /// Rule M20: a leader whose disk hangs applies nothing, so it could not even give its own shards away.
+    pub(super) fn transfer_leadership_if_hung(&mut self) {
+        let own = || self.membership.members().get(&self.config.instance.node);
+        let is_unready = self.is_unready_at_once || self.unready_since.is_some();
+        if is_unready
+            && own().is_some_and(Member::has_lost_vote)
+            && !mutated(Mutant::HungLeaderStays)
+        {
+            self.try_transfer_leadership();
+        }
+    }
+
+    /// Transfers leadership, unless an earlier transfer may still be in flight.
+    fn try_transfer_leadership(&mut self) {
         let leader = self.leader_state.as_ref();
-        if empty && leader.is_some_and(|leader| leader.may_transfer_leadership(self.now)) {
+        if leader.is_some_and(|leader| leader.may_transfer_leadership(self.now)) {
             self.transfer_leadership(None);
             let again = self.now + self.config.settings.timing.election_max * 2;
             self.leader_state

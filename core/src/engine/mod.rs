@@ -151,6 +151,8 @@ pub struct Engine {
     unready_since: Option<Time>,
     /// The node starts unready, and its services have not been ready yet (rule M10a).
     never_ready: bool,
+    /// The node is not ready, and announces that without waiting for `unready_after`.
+    is_unready_at_once: bool,
     lease: Lease,
     /// Grants that echo an earlier stamp are ignored, because the machine has been suspended since (rule L0).
     min_valid_stamp: Time,
@@ -217,6 +219,7 @@ impl Engine {
             flaps: Flaps::default(),
             unready_since: None,
             never_ready: config.settings.starts_unready,
+            is_unready_at_once: config.settings.starts_unready || config.settings.starts_impaired,
             lease: Lease::default(),
             min_valid_stamp: Time::default(),
             serving: Serving::default(),
@@ -440,6 +443,7 @@ impl Engine {
         self.check_catch_up_timeout();
         self.update_timeout_scale();
         self.drive_leader();
+        self.transfer_leadership_if_hung();
         self.serve_own_shards();
         self.release_if_leaving();
         self.publish_lease();
@@ -562,10 +566,21 @@ impl Engine {
 
     fn handle_ready(&mut self, ready: bool) {
         self.never_ready &= !ready;
+        self.is_unready_at_once &= !ready;
         self.unready_since = match (ready, self.unready_since) {
             (true, _) => None,
             (false, since) => since.or(Some(self.now)),
         };
+    }
+
+    /// Rule M21: a node that is not ready announces that with the next input.
+    pub(crate) fn skip_unready_delay(&mut self) {
+        self.is_unready_at_once |= self.unready_since.is_some();
+    }
+
+    /// Rule M10a no longer applies, although another condition may keep the node from being ready.
+    pub(crate) fn note_services_ready(&mut self) {
+        self.never_ready = false;
     }
 
     fn unready_at(&self) -> Option<Time> {
@@ -575,7 +590,7 @@ impl Engine {
 
     /// Rule M10: gossips that the services are not ready after `unready_after`, and that they are ready again immediately.
     fn publish_readiness(&mut self) {
-        let ready = !self.never_ready && self.unready_at().is_none_or(|at| self.now < at);
+        let ready = !self.is_unready_at_once && self.unready_at().is_none_or(|at| self.now < at);
         // Rule D2: its shards are not served any more, so they must not wait for a preparation.
         let is_urgent = self.has_released() && self.config.tags.get(PREPARES_TAG).is_some();
         self.membership.set_ready(self.now, ready && !is_urgent);

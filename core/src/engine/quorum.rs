@@ -70,7 +70,7 @@ impl Engine {
         Some(format!("{} has no vote yet", waiting.instance.node))
     }
 
-    /// Whether the voter is running with the store that holds its vote, and is not leaving.
+    /// Whether the voter is running with the store that holds its vote, can write to it, and is not leaving.
     fn is_live(&self, id: &RaftId) -> bool {
         let timing = &self.config.settings.timing;
         let answers = || {
@@ -79,6 +79,8 @@ impl Engine {
                 || leader.is_none_or(|leader| leader.answers(&id.node, self.now, timing))
         };
         let member = self.membership.members().get(&id.node);
-        member.is_some_and(|member| member.is_present() && member.store == id.store) && answers()
+        member.is_some_and(|member| {
+            member.is_present() && member.store == id.store && member.can_vote()
+        }) && answers()
     }
 }

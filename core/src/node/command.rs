@@ -68,8 +68,8 @@ pub(crate) enum Command {
         query_only: bool,
         done: oneshot::Sender<Progress>,
     },
-    /// Whether all services are ready.
-    Ready(bool),
+    /// A condition has begun or ended.
+    ConditionsChanged,
     StepDown,
     /// Leaves the cluster. Acknowledged once the node has stopped.
     Leave(oneshot::Sender<Ending>),

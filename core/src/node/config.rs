@@ -9,6 +9,7 @@ use crate::api::service::ErasedService;
 use crate::storage::{Storage, StorageError};
 use crate::testing::observer::Observer;
 use crate::transport::{Transport, TransportError};
+use crate::types::conditions::Condition;
 use crate::types::ids::{BootId, ClusterName, NodeId};
 use crate::types::settings::Settings;
 use crate::types::state::ReplicatedState;
@@ -67,6 +68,8 @@ pub(crate) struct Parts {
     pub(crate) extension_state: Option<Box<dyn ReplicatedState>>,
     pub(crate) storage: Storage,
     pub(crate) on_start: Vec<StartHook>,
+    /// The conditions with which the node starts.
+    pub(crate) conditions: BTreeMap<&'static str, Condition>,
     pub(crate) boot: Option<BootId>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
 }
@@ -76,6 +79,7 @@ impl Default for Parts {
         Self {
             services: BTreeMap::new(),
             movers: BTreeMap::new(),
+            conditions: BTreeMap::new(),
             state: None,
             extension_state: None,
             storage: Storage::memory(),

@@ -3,6 +3,7 @@
 
 mod calls;
 mod command;
+mod conditions;
 pub(crate) mod config;
 mod counters;
 pub(crate) mod driver;
@@ -36,7 +37,7 @@ use crate::telemetry::traffic::{Responder, Traffic};
 use crate::transport::{ClusterGate, Transport};
 use crate::types::call::{Answer, CallError};
 use crate::types::events::{Event, NodeState, Role};
-use crate::types::ids::{ClusterId, ClusterName, Instance, NodeId, Term};
+use crate::types::ids::{ClusterId, ClusterName, Instance, LogIndex, NodeId, Term};
 use crate::types::stall::Standstill;
 use crate::types::tags::Tags;
 use crate::types::time::Time;
@@ -45,6 +46,7 @@ use crate::wire::{Rpc, StreamPool};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
 pub(crate) use command::Command;
 pub use command::Ending;
+pub(crate) use conditions::Conditions;
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
 use routing::{CallIds, ClockReading, Clocks, DedupTable, Handles, LeaseCell, ServingTable};
@@ -53,7 +55,7 @@ pub(crate) use unacquired::Unacquired;
 
 /// The state of a node that more than one task needs.
 ///
-/// Invariant: only the driver writes it, except for the counters and the bookkeeping of calls, proposals and moves.
+/// Invariant: only the driver writes it, except for the conditions, the counters and the bookkeeping of calls, proposals and moves.
 pub(crate) struct Node {
     pub(crate) cluster: ClusterName,
     pub(crate) instance: Instance,
@@ -110,8 +112,7 @@ pub(crate) struct Node {
     pub(crate) traffic: Traffic,
     /// What `funk-state` has last reported.
     pub(crate) entities: ArcSwapOption<EntityCounts>,
-    /// Why the node cannot handle requests, as `funk proxy` has last reported.
-    pub(crate) unhealthy: ArcSwapOption<String>,
+    pub(crate) conditions: Conditions,
     /// Whether the node has a data directory.
     pub(crate) is_durable: bool,
     /// The shards that this node owns but failed to acquire.
@@ -203,6 +204,8 @@ pub(crate) struct Status {
     pub(crate) cluster_version: u8,
     /// Why the node is stalled, if it is.
     pub(crate) standstill: Option<Standstill>,
+    /// The committed map, if the node serves all its shards in it.
+    pub(crate) served: LogIndex,
     pub(crate) quorum: Option<Quorum>,
 }
 

@@ -65,6 +65,11 @@ impl Unacquired {
         (logged.as_deref() != Some(&reason)).then_some(reason)
     }
 
+    /// The reason for the first shard that has one.
+    pub(crate) fn any_reason(&self) -> Option<Arc<str>> {
+        self.reasons().values().next().cloned()
+    }
+
     /// Why the latest attempt to acquire the shard failed.
     pub(crate) fn reason(&self, shard: ShardId) -> Option<Arc<str>> {
         self.reasons().get(&shard).cloned()

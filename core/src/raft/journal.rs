@@ -16,9 +16,13 @@ use super::log_record::{Head, LogRecord};
 use super::types::LogId;
 use crate::runtime::{Environment, Worker};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::time::Time;
 use crate::types::timeout_scale::RecentDurations;
 use crate::wal::files::Files;
 use crate::wal::segments::Log;
+
+/// An idle log is synced this often, so that a disk that hangs is noticed before it is needed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The log on the disk.
 #[derive(Debug)]
@@ -42,6 +46,8 @@ struct Queue {
     /// Written with the next batch. It does not justify a batch of its own.
     committed: Option<Option<LogId>>,
     is_writing: bool,
+    /// When the latest batch was begun.
+    began: Option<Time>,
     failed: Option<Failure>,
 }
 
@@ -51,12 +57,14 @@ struct Batch {
     records: Vec<LogRecord>,
     /// The number of `append` calls in the batch.
     appends: usize,
+    /// Whether to sync even if there is nothing to write.
+    is_probe: bool,
     acks: Vec<oneshot::Sender<Result<(), Failure>>>,
 }
 
 impl Batch {
     fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.acks.is_empty()
+        self.records.is_empty() && self.acks.is_empty() && !self.is_probe
     }
 
     fn purged(&self) -> Option<u64> {
@@ -118,6 +126,8 @@ impl Failure {
 pub(super) struct Writer {
     log: Log,
     head: Head,
+    /// Whether the last record proves all earlier ones durable.
+    is_marked: bool,
 }
 
 pub(super) fn encode(record: &LogRecord) -> io::Result<Vec<u8>> {
@@ -126,7 +136,11 @@ pub(super) fn encode(record: &LogRecord) -> io::Result<Vec<u8>> {
 
 impl Writer {
     pub(super) fn new(log: Log, head: Head) -> Self {
-        Self { log, head }
+        Self {
+            log,
+            head,
+            is_marked: false,
+        }
     }
 
     /// Overrides the segment size, for tests.
@@ -136,6 +150,7 @@ impl Writer {
     }
 
     fn put(&mut self, record: &LogRecord) -> io::Result<()> {
+        self.is_marked = false;
         if self.log.is_full() {
             let checkpoint = encode(&LogRecord::Checkpoint(self.head.clone()))?;
             self.log.roll(&checkpoint)?;
@@ -166,8 +181,14 @@ impl Writer {
     /// Writes, without syncing, a record that proves all earlier ones durable. Later corruption of the last synced record is then
     /// not mistaken for a torn write.
     fn mark_durable(&mut self, committed: Option<Option<LogId>>) -> io::Result<()> {
+        // Or probes would make an idle log grow.
+        if self.is_marked && committed.is_none() {
+            return Ok(());
+        }
         let committed = committed.unwrap_or(self.head.committed);
-        self.write(&[LogRecord::Committed(committed)])
+        self.write(&[LogRecord::Committed(committed)])?;
+        self.is_marked = true;
+        Ok(())
     }
 }
 
@@ -251,7 +272,7 @@ impl Journal {
             if queue.is_writing || queue.batch.is_empty() {
                 return;
             }
-            queue.is_writing = true;
+            (queue.is_writing, queue.began) = (true, None);
         }
         let environment = Environment::current();
         let journal = self.clone();
@@ -272,6 +293,7 @@ impl Journal {
                 }
             }
             let began = environment.now();
+            self.queue().began = Some(began);
             let (outcome, written) = self.flush_batch(&environment).await;
             self.sync_latencies().note(environment.now().since(began));
             let result = written.map_err(|error| self.fail(&error));
@@ -283,6 +305,24 @@ impl Journal {
                 return;
             }
         }
+    }
+
+    /// Rule M20: returns how long the current batch has been in flight. Queues an empty one if the log is idle.
+    pub(super) fn probe(&self, now: Time) -> Duration {
+        let mut queue = self.queue();
+        let elapsed = now.since(*queue.began.get_or_insert(now));
+        if queue.is_writing {
+            return elapsed;
+        }
+        queue.batch.is_probe |= elapsed >= PROBE_INTERVAL
+            && queue.failed.is_none()
+            && !mutated(Mutant::IdleDiskUnprobed);
+        Duration::ZERO
+    }
+
+    /// Whether [`probe`](Self::probe) has queued a batch.
+    pub(super) fn has_probe(&self) -> bool {
+        self.queue().batch.is_probe
     }
 
     fn sync_latencies(&self) -> MutexGuard<'_, RecentDurations> {

@@ -472,6 +472,11 @@ impl RaftHandle {
         Box::pin(async move { self.0.serve(from, &request).await.encode() })
     }
 
+    /// How long the current write of the log has been in flight (rule M20). To be called regularly.
+    pub(crate) fn probe_disk(&self) -> Duration {
+        self.0.stores.probe_disk(self.0.environment.now())
+    }
+
     /// The error that stopped raft: the store failed, or an entry cannot be applied. The node must then stop.
     pub(crate) fn failure(&self) -> watch::Receiver<Option<String>> {
         self.0.failure.0.subscribe()

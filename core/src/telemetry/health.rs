@@ -1,6 +1,7 @@
 //! Health checks for orchestrators, load balancers and rolling restarts.
 
 use super::status::{MemberStatus, NodeStatus};
+pub use crate::types::conditions::{Condition, Effect};
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::MemberKind;
@@ -26,7 +27,7 @@ pub struct Health {
 
 impl NodeStatus {
     /// Checks that the node can serve or forward calls. It stays ready during a hand-over, since the other shards are still
-    /// served. A proxy is not ready while its program is [unhealthy](Self::unhealthy).
+    /// served. It is not ready while it is [unhealthy](Self::unhealthy).
     ///
     /// # Errors
     ///
@@ -47,8 +48,9 @@ impl NodeStatus {
 
     /// Checks that it is safe to stop the next node, as far as this node knows. A rolling restart waits for that.
     ///
-    /// Two conditions must hold:
+    /// All of these must hold:
     ///
+    /// - The node has no [condition](Self::conditions) other than warnings, and so serves all its shards.
     /// - No shard has to move: every node that may own shards has its share, and no other node has any.
     /// - The cluster [tolerates](Self::fault_tolerance) the loss of a voter, or has only one or two voters and all are alive.
     ///
@@ -72,6 +74,13 @@ impl NodeStatus {
         }
         if let Some(risk) = &self.quorum_risk {
             return Err(risk.clone());
+        }
+        if let Some(found) = self
+            .conditions
+            .iter()
+            .find(|found| found.effect >= Effect::Unsettled)
+        {
+            return Err(found.reason.clone());
         }
         let owned: usize = self.members.iter().map(|member| member.shards).sum();
         let shards = self.shards as usize;

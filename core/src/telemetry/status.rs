@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::traffic::TrafficCounts;
+use crate::types::conditions::Condition;
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::{
@@ -85,12 +86,15 @@ pub struct NodeStatus {
     /// Figures about the node's entities, if its program uses `funk-state`.
     #[serde(default)]
     pub entities: Option<EntityCounts>,
-    /// Why the program behind this node cannot handle requests, if the node is a `funk proxy`.
+    /// Why the node cannot handle requests: the reason of the most severe [condition](Self::conditions) that has this effect.
     #[serde(default)]
     pub unhealthy: Option<String>,
     /// The [application's version](crate::Builder::app_version) on each member that states one.
     #[serde(default)]
     pub app_versions: BTreeMap<NodeId, String>,
+    /// Everything that is wrong with the node, the most severe first. Empty if it uses protocol version 4 or older.
+    #[serde(default)]
+    pub conditions: Vec<Condition>,
 }
 
 /// Figures about the entities of one node, updated every second.
@@ -205,8 +209,12 @@ pub(crate) fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
 
 /// Empties the fields that `version` does not know, and returns their encoded size.
 fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
-    if version >= 4 {
+    if version >= 5 {
         return 0;
+    }
+    status.conditions.clear();
+    if version >= 4 {
+        return BYTES_SINCE_VERSION_5;
     }
     status.fault_tolerance = None;
     status.quorum_risk = None;
@@ -228,17 +236,21 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
 pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
     let padded = |missing| decode(&[response, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
     decode(response)
+        .or_else(|| padded(BYTES_SINCE_VERSION_5))
         .or_else(|| padded(BYTES_SINCE_VERSION_4))
         .or_else(|| padded(BYTES_SINCE_VERSION_2))
 }
 
-/// Size of the empty fields from [`NodeStatus::waits_for`] on, and from [`NodeStatus::fault_tolerance`] on.
+/// Size of the empty fields from [`NodeStatus::waits_for`] on, from [`NodeStatus::fault_tolerance`] on, and from
+/// [`NodeStatus::conditions`] on.
 const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
-const BYTES_SINCE_VERSION_4: usize = 5;
+const BYTES_SINCE_VERSION_4: usize = 5 + BYTES_SINCE_VERSION_5;
+const BYTES_SINCE_VERSION_5: usize = 1;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::conditions::Effect;
 
     #[test]
     fn a_status_of_any_version_is_read_and_one_that_is_cut_off_is_not() {
@@ -270,10 +282,13 @@ mod tests {
             entities: Some(EntityCounts::default()),
             unhealthy: Some("the program is down".to_owned()),
             app_versions: [(NodeId::new("n1").unwrap(), "v2".to_owned())].into(),
+            conditions: vec![Condition::new("disk", Effect::NoVote, "it hangs")],
         };
         status.orders.frozen = true;
         status.traffic.local = 7;
+        assert_eq!(read(&encode_for(status.clone(), 5)).as_ref(), Some(&status));
         let newest = encode_for(status.clone(), 4);
+        status.conditions.clear();
         assert_eq!(read(&newest).as_ref(), Some(&status));
         let newer = encode_for(status.clone(), 3);
         (status.fault_tolerance, status.quorum_risk, status.entities) = (None, None, None);

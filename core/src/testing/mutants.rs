@@ -343,6 +343,24 @@ mutants! {
     RolloutWithoutTimeout = "rollout-without-timeout",
     /// A leaving node that prepares releases its shards as soon as its lease expires (rule S7).
     BriefExpiryDropsState = "brief-expiry-drops-state",
+    /// A node keeps its shards whatever its conditions are (rule M19).
+    ConditionsKeepShards = "conditions-keep-shards",
+    /// Shards move to whichever node notices a common outage last, or its end first (rule M12).
+    OutageMovesShards = "outage-moves-shards",
+    /// A write of the log may take any time (rule M20).
+    HungDiskUnnoticed = "hung-disk-unnoticed",
+    /// An idle log is never synced (rule M20).
+    IdleDiskUnprobed = "idle-disk-unprobed",
+    /// A leader whose disk hangs keeps leading (rule M20).
+    HungLeaderStays = "hung-leader-stays",
+    /// A node that can acquire no shard stays eligible (rule M21).
+    FailingHookKeepsShards = "failing-hook-keeps-shards",
+    /// A node reports the cluster as settled before it serves its shards (rule M21).
+    SettledBeforeAcquire = "settled-before-acquire",
+    /// The first node of a new version gets no shard (rule D4).
+    RolloutWithoutTrial = "rollout-without-trial",
+    /// Entities follow the node's own wall clock, whatever the others show (rule E20).
+    OwnClockTrusted = "own-clock-trusted",
     /// A node counts as idle although it is used (rule L9).
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).

@@ -3,6 +3,7 @@
 pub mod call;
 pub(crate) mod chunks;
 pub(crate) mod combined_state;
+pub(crate) mod conditions;
 pub(crate) mod context;
 pub mod cordons;
 pub mod events;

@@ -59,6 +59,9 @@ pub struct Settings {
     pub admits_all: bool,
     /// Whether the node gets no shards before its services have been ready once (rule M10a).
     pub starts_unready: bool,
+    /// Whether the node starts with a condition that excludes shards (rule M19).
+    #[doc(hidden)]
+    pub starts_impaired: bool,
     /// The protocol's timeouts and intervals.
     pub timing: Timing,
     /// After how many entries of the log a snapshot is taken, at least 1.
@@ -90,6 +93,7 @@ impl Default for Settings {
             balance: Balance::default(),
             admits_all: true,
             starts_unready: false,
+            starts_impaired: false,
             timing: Timing::default(),
             snapshot_every: SNAPSHOT_EVERY,
             versions: VersionRange::SPOKEN,

@@ -18,6 +18,8 @@ pub const ZONE_TAG: &str = "zone";
 pub(crate) const VERSION_TAG: &str = "funk.version";
 /// Name of the tag of a node whose services prepare or transfer shards (rule D1).
 pub(crate) const PREPARES_TAG: &str = "funk.prepares";
+/// Name of the tag of a node that cannot do its work (rule M19).
+pub(crate) const CONDITION_TAG: &str = "funk.condition";
 
 /// Why a tag was rejected. The node's tags are unchanged then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -7,6 +7,7 @@ mod bad_link;
 mod clients;
 mod cluster;
 mod common;
+mod conditions;
 mod durable;
 mod eligible;
 mod endpoints;

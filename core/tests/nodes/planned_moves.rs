@@ -532,7 +532,7 @@ fn d5_a_canary_gets_its_share_after_the_timeout() {
         .await;
         world.settled().await;
         sleep(timeout - SECOND).await;
-        assert_eq!(counts(&world), [20, 20, 20, 0]);
+        assert_eq!(counts(&world), [19, 20, 20, 1]);
         sleep(SECOND * 3).await;
         assert_eq!(counts(&world), [15; 4]);
         let cluster = &world.node(1).cluster;

@@ -6,6 +6,7 @@ mod probe;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use funk::health::Effect;
 use funk::{Cluster, Event, Events, NodeState, Notice};
 use funk_config::internal::seconds;
 
@@ -38,9 +39,11 @@ pub(crate) fn monitor(
     arguments: HealthArgs,
     deadline: Duration,
 ) {
-    cluster.report_unhealthy(Some(format!(
-        "the program at {program} has not responded yet"
-    )));
+    cluster.set_condition(
+        "program",
+        Effect::NotReady,
+        Some(format!("the program at {program} has not responded yet")),
+    );
     let (health, leaving) = (program.health.clone(), leaving(cluster.events()));
     tokio::spawn(async move {
         leaving.await;
@@ -81,14 +84,16 @@ async fn run(cluster: Cluster, prober: Prober) {
             }
             None => Some(backoff.healthy(Instant::now())),
         };
-        health
-            .may_own_shards
-            .send_replace(Some(wait == Some(Duration::ZERO)));
-        cluster.report_unhealthy(
+        cluster.set_condition(
+            "program",
+            Effect::NotReady,
             fault
                 .as_ref()
                 .map(|fault| format!("the program at {program} {fault}")),
         );
+        health
+            .may_own_shards
+            .send_replace(Some(wait == Some(Duration::ZERO)));
         match (&before, &fault) {
             _ if *health.is_leaving.borrow() => {}
             (None, Some(fault)) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::eligible::{Nodes, is_in_committed_map};
 use super::pending::Pin;
+use super::rollout::add_trial_shards;
 use super::{Context, LeaderState, Weights};
 use crate::engine::Counters;
 use crate::engine::io::Output;
@@ -237,6 +238,7 @@ impl LeaderState {
         let weights = loads.or(manual);
         let in_rollout = self.incoming(cx, nodes).and_then(|incoming| {
             place_in_rollout(weights, cx.committed, wanted, &incoming, &pinned)
+                .map(|placed| add_trial_shards(cx, placed, wanted, &pinned))
         });
         let mut assignment =
             in_rollout.unwrap_or_else(|| place_by(weights, cx.committed, shards, wanted, &pinned));

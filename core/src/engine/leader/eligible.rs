@@ -1,14 +1,18 @@
-//! Which nodes are eligible for shards (rules M8 to M11).
+//! Which nodes are eligible for shards (rules M8 to M12).
 
 use std::collections::BTreeSet;
 
 use super::{Context, LeaderState};
 use crate::engine::map::placement::Candidate;
+use crate::engine::membership::Member;
 use crate::engine::timer::Timer;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::conditions::Effect;
 use crate::types::cordons::Cordon;
 use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, NodeId};
 use crate::types::limits::MAX_CAPACITY;
+use crate::types::tags::CONDITION_TAG;
 
 /// The eligible nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -59,8 +63,9 @@ impl LeaderState {
             }
         }
         if cx.settings.starts_unready && cx.committed.shards() == 0 {
-            // Rule M10a: before the first map, a node that has never been ready cannot report that it lags.
-            unready.clear();
+            // Rule M10a: before the first map, a node that has never been ready cannot report that it lags. One that announces
+            // a condition has been ready.
+            unready.retain(|node| cx.tag(&node.instance, CONDITION_TAG) == Effect::NoShards.tag());
         }
         let mut by_need = [wanted, held_back, unready].into_iter();
         Nodes {
@@ -69,9 +74,28 @@ impl LeaderState {
         }
     }
 
-    /// Rules M9 to M11.
+    /// Rule M12: notes when no node could take over from the owners that have failed. Nodes notice the start and the end of a
+    /// common outage at different times.
+    pub(super) fn track_outage(&mut self, cx: &Context<'_>) {
+        let could_take_over = |member: &Member| {
+            member.works()
+                && !cx.cordons.contains_key(&member.instance.node)
+                && self.is_wanted(cx, &member.instance)
+        };
+        let has_failed =
+            |member: &Member| !member.works() && is_in_committed_map(cx, &member.instance);
+        if cx.members.values().any(has_failed)
+            && !cx.members.values().any(could_take_over)
+            && !mutated(Mutant::OutageMovesShards)
+        {
+            self.outage_until = cx.now + cx.settings.timing.unready_after;
+        }
+    }
+
+    /// Rules M9 to M12.
     fn eligibility(&self, cx: &Context<'_>, instance: &Instance) -> Eligibility {
-        let ready = cx.member(instance).is_none_or(|member| member.ready);
+        let ready = cx.member(instance).is_none_or(|member| member.ready)
+            || (cx.now < self.outage_until && is_in_committed_map(cx, instance));
         match cx.cordons.get(&instance.node) {
             Some(Cordon::Cordoned) if ready => Eligibility::Keeps,
             Some(_) => Eligibility::Nothing,

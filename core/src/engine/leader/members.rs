@@ -91,12 +91,18 @@ impl LeaderState {
                 return Duration::ZERO;
             }
             let heard = self.last_heard(node);
-            cx.now.since(
+            let silence = cx.now.since(
                 heard
                     .unwrap_or_default()
                     .max(ready_at)
                     .max(self.awake_since),
-            )
+            );
+            // Rule M20: it responds to pings, but is replaced like a dead voter.
+            let timing = &cx.settings.timing;
+            match cx.members.get(node).is_some_and(Member::has_lost_vote) {
+                true => silence.max(timing.replace_after).max(timing.dead_after),
+                false => silence,
+            }
         };
         let owns = |node: &NodeId| {
             is_in_map(cx.committed, node) || cx.pending.is_some_and(|p| is_in_map(&p.map, node))
@@ -104,6 +110,7 @@ impl LeaderState {
         let answers = |instance: &Instance| {
             let heard = self.followers.get(instance).and_then(|f| f.heard);
             heard.is_some_and(|heard| cx.now < heard + cx.settings.timing.dead_after)
+                && cx.member(instance).is_none_or(Member::can_vote)
         };
         let admits = |node: &NodeId| {
             let is_known = || cx.raft.has(node);

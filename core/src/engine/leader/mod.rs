@@ -146,7 +146,7 @@ pub(super) struct LeaderState {
     quorum_at: Option<Time>,
     /// Responses to heartbeats sent before this time are ignored, because the machine has been suspended since (rule L0).
     quorum_floor: Time,
-    /// When a leaving leader may try again to transfer leadership.
+    /// When the leader may try again to transfer leadership.
     next_transfer_at: Time,
     /// A follower's silence counts from this time at the earliest. Before it, this node was not ready or was suspended.
     awake_since: Time,
@@ -177,6 +177,8 @@ pub(super) struct LeaderState {
     preparation_rounds: u64,
     /// Set while the eligible nodes have different versions (rule D4).
     rollout: Option<rollout::Rollout>,
+    /// Until when owners that are not ready keep their shards, because recently no node worked (rule M12).
+    outage_until: Time,
     pins: BTreeMap<ShardId, Pin>,
     /// Incarnations that gain no shards for a while, because they have not drained shards lost earlier (rule P4a).
     benched: BTreeMap<Instance, Pin>,
@@ -236,6 +238,7 @@ impl LeaderState {
             preparation: None,
             preparation_rounds: 0,
             rollout: None,
+            outage_until: Time::default(),
             pins: BTreeMap::new(),
             benched: BTreeMap::new(),
             avoid: BTreeMap::new(),
@@ -411,9 +414,9 @@ impl LeaderState {
         self.awake_since = now;
     }
 
-    /// Whether a leaving leader may try to transfer leadership now.
+    /// Whether the leader may try to transfer leadership now.
     pub(super) fn may_transfer_leadership(&self, now: Time) -> bool {
-        self.is_ready() && now >= self.next_transfer_at
+        now >= self.next_transfer_at
     }
 
     /// A leadership transfer has been requested. If it has no effect, it is retried at `again`.
@@ -482,6 +485,7 @@ impl LeaderState {
         self.clear_cordons(cx, out);
         self.avoid_owner(cx, cx.me, cx.own_unacquirable);
         self.expire(cx);
+        self.track_outage(cx);
         if let Some(in_flight) = &self.in_flight {
             if cx.now < in_flight.retry_at {
                 return cx.alarm.set(in_flight.retry_at, Timer::ProposalRetry);

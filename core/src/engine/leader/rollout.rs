@@ -1,5 +1,6 @@
 //! Recognising a rollout, and the nodes that should get shards in it (rules D4, D5).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::eligible::Nodes;
@@ -7,7 +8,8 @@ use super::{Context, LeaderState};
 use crate::engine::map::placement::Candidate;
 use crate::engine::timer::Timer;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::ids::{Instance, NodeId};
+use crate::types::ids::{Instance, NodeId, ShardId};
+use crate::types::shard_map::Assignment;
 use crate::types::tags::VERSION_TAG;
 use crate::types::time::Time;
 
@@ -22,6 +24,43 @@ pub(super) struct Rollout {
 
 fn version<'a>(cx: &'a Context<'_>, instance: &Instance) -> Option<&'a str> {
     cx.tag(instance, VERSION_TAG)
+}
+
+/// Rule D4: gives one shard to each version that has none, so that its hooks have run before the next node is stopped.
+pub(super) fn add_trial_shards(
+    cx: &Context<'_>,
+    mut assignment: Assignment,
+    nodes: &[Candidate],
+    pinned: &BTreeSet<ShardId>,
+) -> Assignment {
+    if mutated(Mutant::RolloutWithoutTrial) {
+        return assignment;
+    }
+    let mut counts = BTreeMap::new();
+    for owner in &assignment.owners {
+        *counts.entry(*owner).or_insert(0_usize) += 1;
+    }
+    let owners = assignment
+        .members
+        .iter()
+        .filter(|member| counts.contains_key(&member.worker));
+    let mut tried: BTreeSet<_> = owners.map(|member| version(cx, &member.instance)).collect();
+    for node in nodes
+        .iter()
+        .filter(|node| tried.insert(version(cx, &node.instance)))
+    {
+        let taker = assignment.worker_of(&node.instance.node);
+        let count = |owner| counts.get(&owner).copied().unwrap_or_default();
+        let shards = (0..).map(ShardId).zip(&mut assignment.owners);
+        // Never a node's last shard, which would have to come back.
+        let spare = shards.filter(|(shard, owner)| !pinned.contains(shard) && count(**owner) > 1);
+        let fullest = spare.min_by_key(|(_, owner)| Reverse(count(**owner)));
+        if let Some(((_, owner), taker)) = fullest.zip(taker) {
+            counts.entry(*owner).and_modify(|count| *count -= 1);
+            *owner = taker;
+        }
+    }
+    assignment
 }
 
 impl LeaderState {

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::identity::Identity;
+use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, StoreId};
-use crate::types::tags::Tags;
+use crate::types::tags::{CONDITION_TAG, Tags};
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 
@@ -55,6 +56,21 @@ impl Member {
     /// Whether it is up and not about to leave: alive or suspect.
     pub fn is_present(&self) -> bool {
         matches!(self.state, MemberState::Alive | MemberState::Suspect)
+    }
+
+    /// Whether it has announced no condition that excludes shards (rule M19). Unlike `ready`, this changes without a delay.
+    pub(crate) fn works(&self) -> bool {
+        self.ready && self.tags.get(CONDITION_TAG).is_none()
+    }
+
+    /// Whether its disk works, as far as it has announced (rule M20).
+    pub(crate) fn can_vote(&self) -> bool {
+        self.tags.get(CONDITION_TAG) != Effect::NoVote.tag()
+    }
+
+    /// Whether its disk has hung for so long that another node should take its place.
+    pub(crate) fn has_lost_vote(&self) -> bool {
+        !self.ready && !self.can_vote()
     }
 
     /// Whether it has announced that it is leaving. It may be gone by now.

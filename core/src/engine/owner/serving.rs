@@ -242,7 +242,7 @@ impl Serving {
     }
 
     pub(crate) fn serves_any(&self) -> bool {
-        self.slots.values().any(|slot| slot.stage == Stage::Open)
+        self.opened > 0
     }
 
     /// Whether every desired shard is open.

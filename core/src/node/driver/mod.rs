@@ -3,6 +3,7 @@
 //! The driver owns the engine and turns every event into an input. After each input it executes all outputs in order, then arms
 //! one timer. Requests do not pass through it: they read the state that it publishes.
 
+mod conditions;
 mod dns;
 mod failure;
 mod hooks;
@@ -37,6 +38,7 @@ use crate::types::ids::{ClusterId, NodeId, ShardId};
 use crate::types::tags::{TagError, Tags};
 use crate::types::time::Time;
 use crate::wire::decode_datagram;
+use conditions::Checks;
 use hooks::{HookOutcome, Hooks};
 use lease_expiry::LeaseExpiries;
 use start::RaftMember;
@@ -53,6 +55,7 @@ struct Driver {
     observer: Option<Arc<dyn Observer>>,
     raft: Option<RaftMember>,
     hooks: Hooks,
+    checks: Checks,
     jobs: JoinSet<Done>,
     drained_sender: mpsc::UnboundedSender<ShardId>,
     handles: Option<Installed>,
@@ -114,6 +117,7 @@ impl Driver {
         let monotonic = Time::default() + environment.monotonic();
         let clock_offset = environment.now().since(monotonic);
         Self {
+            checks: Checks::new(&engine.config().settings),
             node,
             engine,
             observer,
@@ -188,6 +192,8 @@ impl Driver {
                     self.engine.observe_usage(self.now(), is_used);
                     self.handle(Input::Tick);
                     self.node.counters.set_all(self.engine.counters().iter());
+                    self.check_disk();
+                    self.check_acquire();
                     self.sample();
                 }
             }
@@ -319,7 +325,7 @@ impl Driver {
                 }
                 let _ = done.send(self.engine.progress(&order));
             }
-            Command::Ready(ready) => self.handle(Input::Ready(ready)),
+            Command::ConditionsChanged => self.apply_conditions(),
             Command::StepDown => self.handle(Input::StepDown),
             Command::Leave(done) => {
                 self.leaving.push(done);
@@ -343,6 +349,7 @@ impl Driver {
         let mut had_input = false;
         while let Some(input) = self.hooks.poll_input() {
             self.handle(input);
+            self.check_acquire();
             had_input = true;
         }
         // After a release without a hand-over (rule S7), no node could use the state.
@@ -434,6 +441,7 @@ impl Driver {
             && published.term == self.engine.term()
             && published.cluster == self.engine.cluster()
             && published.cluster_version == self.engine.cluster_version()
+            && published.served == self.engine.served()
             && published.quorum == quorum
             && published.standstill.as_ref() == self.engine.standstill();
         if same && !self.members_changed {
@@ -460,6 +468,7 @@ impl Driver {
             held_back: self.engine.held_back(),
             cluster_version: self.engine.cluster_version(),
             standstill: self.engine.standstill().cloned(),
+            served: self.engine.served(),
             quorum,
         }));
         // Wakes tasks that wait for a status change.

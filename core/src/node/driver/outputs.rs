@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::conditions::ACQUIRE;
 use super::{CANCEL_AT, Done, Driver};
 use crate::engine::{Input, Output};
 use crate::node::routing::{Handles, ServingTable};
@@ -194,7 +195,7 @@ fn log(node: &Node, event: &Event) {
         Event::NodeFailed(other) => tracing::warn!(node = %node.instance, %other, "a node failed"),
         Event::AcquireFailed { shard, epoch } => {
             node.unacquired.record_behind(*shard);
-            if node.unhealthy.load().is_none()
+            if !node.conditions.is_unready_without(ACQUIRE)
                 && let Some(reason) = node.unacquired.reason_to_log(*shard)
             {
                 tracing::warn!(

@@ -6,29 +6,37 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::node::{Command, Node};
+use crate::node::Node;
+use crate::types::conditions::Effect;
 
+/// The name of the condition.
+pub(super) const SERVICES: &str = "services";
 /// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A service whose hook takes longer than this is not ready.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Polls all services for as long as the node runs, and notifies the driver when the result changes.
-pub(super) async fn watch(node: Arc<Node>, starts_unready: bool) {
-    let mut reported = !starts_unready;
+/// Polls all services for as long as the node runs, and reports the result as a condition.
+pub(super) fn start(node: &Arc<Node>, starts_unready: bool) {
+    report(
+        node,
+        starts_unready.then(|| "the services have not been ready yet".to_owned()),
+    );
+    node.spawn_supervised("the readiness check", watch(node.clone()));
+}
+
+async fn watch(node: Arc<Node>) {
     while !node.is_stopped() {
-        let ready = all_are_ready(&node).await;
-        if ready != reported {
-            reported = ready;
-            if node.commands.send(Command::Ready(ready)).is_err() {
-                return;
-            }
-        }
+        report(&node, why_unready(&node).await);
         node.environment.sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn all_are_ready(node: &Node) -> bool {
+fn report(node: &Node, reason: Option<String>) {
+    node.set_condition(SERVICES, Effect::NoShards, reason);
+}
+
+async fn why_unready(node: &Node) -> Option<String> {
     for (name, service) in &node.services {
         let hook = AssertUnwindSafe(service.clone().ready()).catch_unwind();
         let reason = match node.environment.timeout(HOOK_TIMEOUT, hook).await {
@@ -38,7 +46,9 @@ async fn all_are_ready(node: &Node) -> bool {
             None => "its ready hook timed out",
         };
         tracing::debug!(node = %node.instance, service = %name, reason, "a service is not ready");
-        return false;
+        return Some(format!(
+            "service {name:?} is not ready for shards: {reason}"
+        ));
     }
-    true
+    None
 }

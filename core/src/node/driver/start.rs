@@ -18,7 +18,7 @@ use crate::node::moves::{self, Moves};
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
 use crate::node::rpc::{load, observe};
-use crate::node::{Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
+use crate::node::{Conditions, Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
 use crate::raft::{
     Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
 };
@@ -151,7 +151,7 @@ async fn start_node(
         extensions: Extensions::default(),
         moves,
         entities: ArcSwapOption::empty(),
-        unhealthy: ArcSwapOption::empty(),
+        conditions: Conditions::new(parts.conditions),
         is_durable,
         routes,
         table: ArcSwap::from_pointee(ServingTable::new(0, drained_sender.clone())),
@@ -191,8 +191,7 @@ async fn start_node(
     }
     let datagrams = spawn_listeners(&node, &essential, incoming, inputs_sender, is_member);
     if !node.services.is_empty() {
-        let watch = ready::watch(node.clone(), settings.starts_unready);
-        node.spawn_supervised("the readiness check", watch);
+        ready::start(&node, settings.starts_unready);
     }
     if is_member && node.moves.is_used() {
         node.spawn_supervised(

@@ -1,5 +1,6 @@
 //! Builds this node's [`NodeStatus`], serves it, and collects those of the other nodes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +11,12 @@ use futures_util::future::join_all;
 use super::send::query_with;
 use crate::node::{Node, Status};
 use crate::telemetry::status::{MemberStatus, NodeStatus, encode_for, read};
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::conditions::{Condition, Effect};
 use crate::types::events::Role;
 use crate::types::ids::{Instance, MemberKind, NodeId, PeerAddr};
 use crate::types::orders::Orders;
+use crate::types::shard_map::ShardMap;
 use crate::types::tags::VERSION_TAG;
 use crate::wire::StreamKind;
 
@@ -68,6 +72,13 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         }
     });
     let lease_left = node.lease.end().since(now);
+    let conditions = conditions(node, &status, &routes.map);
+    let warnings = conditions
+        .iter()
+        .filter(|found| found.effect != Effect::Unsettled);
+    let unhealthy = conditions
+        .first()
+        .filter(|worst| worst.effect >= Effect::NotReady);
     NodeStatus {
         cluster: node.cluster.clone(),
         cluster_id: status.cluster,
@@ -90,19 +101,56 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
             .map(|(name, count)| (name.to_owned(), count))
             .collect(),
         waits_for: status.standstill.as_ref().map(ToString::to_string),
-        warnings: [node.transport.warnings(), node.calls.detours().warnings()].concat(),
+        warnings: warnings.map(|found| found.reason.clone()).collect(),
         endpoints: endpoints(&status),
         orders: Orders::clone(&routes.orders),
         traffic: node.traffic.counts(),
         entities: node.entities.load().as_deref().cloned(),
-        unhealthy: node.unhealthy.load().as_deref().cloned(),
+        unhealthy: unhealthy.map(|worst| worst.reason.clone()),
         app_versions: app_versions(&status),
         fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
         quorum_risk: status
             .quorum
             .as_ref()
             .and_then(|quorum| quorum.risk.clone()),
+        conditions,
     }
+}
+
+/// The conditions that were set, and those that follow from the node's state; the most severe first.
+fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
+    let mut all = node.conditions.all();
+    let network = [node.transport.warnings(), node.calls.detours().warnings()].concat();
+    all.extend(
+        network
+            .into_iter()
+            .map(|reason| Condition::new("network", Effect::Warning, reason)),
+    );
+    if status.served != map.index()
+        && map.owned_by(&node.instance).next().is_some()
+        && !mutated(Mutant::SettledBeforeAcquire)
+    {
+        let cause = node
+            .unacquired
+            .any_reason()
+            .map(|cause| format!(": {cause}"));
+        let reason = format!(
+            "{} does not serve all its shards yet{}",
+            node.instance.node,
+            cause.unwrap_or_default()
+        );
+        all.push(Condition::new("acquiring", Effect::Unsettled, reason));
+    }
+    let mut others = status
+        .members
+        .values()
+        .filter(|member| member.is_present() && member.instance != node.instance);
+    if let Some(member) = others.find(|member| !member.works()) {
+        let reason = format!("{} is not ready", member.instance.node);
+        all.push(Condition::new("peers", Effect::Unsettled, reason));
+    }
+    all.sort_by_key(|found| Reverse(found.effect));
+    all
 }
 
 /// The node's own counters and those of its transport.

@@ -20,6 +20,7 @@ use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::engine::log::entry::LogMessage;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
+use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 use crate::wal::Durability;
 
@@ -222,6 +223,18 @@ impl Stores {
     pub(super) fn sync_latency(&self) -> Duration {
         let durable = self.durable.as_ref();
         durable.map_or(Duration::ZERO, |durable| durable.journal.sync_latency())
+    }
+
+    /// How long the current write has been in flight. Syncs an idle log now and then.
+    pub(super) fn probe_disk(&self, now: Time) -> Duration {
+        let Some(durable) = &self.durable else {
+            return Duration::ZERO;
+        };
+        let in_flight = durable.journal.probe(now);
+        if durable.journal.has_probe() {
+            self.kick(durable);
+        }
+        in_flight
     }
 
     /// The last entry of the log, purged or not.

@@ -2,7 +2,9 @@
 //!
 //! Frequent events use cached handles, which cost one atomic addition. Gauges are sampled once a second.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metrics::{
@@ -60,6 +62,8 @@ pub(crate) struct Metrics {
     phases: [Histogram; 5],
     /// When the gauges were last sampled, in nanoseconds on the monotonic clock.
     sampled: AtomicU64,
+    /// The names of all conditions so far. The gauge of one that has ended must return to 0.
+    conditions: Mutex<BTreeSet<String>>,
 }
 
 struct Calls {
@@ -103,6 +107,7 @@ impl Metrics {
             request_seconds: histogram!("funk_request_duration_seconds", "node" => node.clone()),
             wait_seconds: histogram!("funk_call_wait_seconds", "node" => node.clone()),
             phases,
+            conditions: Mutex::new(["disk".to_owned()].into()),
             sampled: AtomicU64::new(0),
             node,
         }
@@ -187,6 +192,15 @@ impl Metrics {
         for role in ROLES {
             set_one("funk_role", "role", role.to_string(), role == status.role);
         }
+        let mut names = self
+            .conditions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        names.extend(status.conditions.iter().map(|found| found.name.clone()));
+        for name in names.iter() {
+            let holds = status.conditions.iter().any(|found| found.name == *name);
+            set_one("funk_condition", "condition", name.clone(), holds);
+        }
         for state in MEMBER_STATES {
             let members = status.members.iter();
             let count = members.filter(|member| member.state == state).count();
@@ -262,6 +276,10 @@ fn describe() {
         (
             "funk_settled",
             "Whether it is safe to stop the next node, as /settledz says",
+        ),
+        (
+            "funk_condition",
+            "1 for each condition that the node has; the status gives the reason",
         ),
         ("funk_voters", "Voters in the raft configuration"),
         (

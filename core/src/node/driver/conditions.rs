@@ -1,0 +1,134 @@
+//! Checks the disk and the `acquire` hooks, and passes the effects of all conditions to the engine (rules M19 to M21).
+
+use std::time::Duration;
+
+use super::Driver;
+use super::ready::SERVICES;
+use crate::engine::Input;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::types::conditions::Effect;
+use crate::types::settings::Settings;
+use crate::types::tags::{CONDITION_TAG, Tags};
+use crate::types::time::Time;
+
+/// The name of the condition of a node that can acquire none of its shards.
+pub(super) const ACQUIRE: &str = "acquire";
+/// A write of the log that takes this long hangs. Busy disks take a second or two.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node whose `acquire` hook failed stays without shards. It doubles with each failed trial.
+const MIN_TRIAL_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(300);
+
+/// What the driver remembers between two checks.
+pub(super) struct Checks {
+    /// What the engine was last told.
+    is_ready: bool,
+    /// Whether the node has been ready, or its services have if it had to wait for them (rule M10a).
+    has_started: bool,
+    /// Since when the node has had no shards with which to try its failing `acquire` hook.
+    empty_since: Option<Time>,
+    is_acquire_failing: bool,
+    /// How often it has asked for shards again since it last served one.
+    trials: u32,
+}
+
+impl Checks {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let starts_unready = settings.starts_unready || settings.starts_impaired;
+        Self {
+            is_ready: !starts_unready,
+            has_started: !starts_unready,
+            empty_since: None,
+            is_acquire_failing: false,
+            trials: 0,
+        }
+    }
+}
+
+impl Driver {
+    /// Rule M19.
+    pub(super) fn apply_conditions(&mut self) {
+        let worst = self.node.conditions.worst();
+        let is_ready = worst < Some(Effect::NoShards)
+            || (self.checks.has_started && mutated(Mutant::ConditionsKeepShards));
+        self.checks.has_started |= is_ready;
+        if self.engine.config().settings.starts_unready && !self.node.conditions.has(SERVICES) {
+            self.checks.has_started = true;
+            self.engine.note_services_ready();
+        }
+        if std::mem::replace(&mut self.checks.is_ready, is_ready) != is_ready {
+            self.handle(Input::Ready(is_ready));
+        }
+        if self.checks.is_acquire_failing && self.checks.trials > 0 {
+            self.engine.skip_unready_delay();
+        }
+        // A node that is starting gossips that it is not ready, so all others need not pull its tags twice.
+        let announced = worst.filter(|&worst| self.checks.has_started || worst == Effect::NoVote);
+        self.announce(announced.and_then(Effect::tag));
+    }
+
+    fn announce(&mut self, value: Option<&str>) {
+        let status = self.node.status.load_full();
+        if status.tags.get(CONDITION_TAG) == value {
+            return;
+        }
+        let mut tags = Tags::clone(&status.tags);
+        tags.remove(CONDITION_TAG);
+        if let Some(Err(error)) = value.map(|value| tags.insert(CONDITION_TAG, value)) {
+            tracing::warn!(node = %self.node.instance, %error, "other nodes learn only that this one is not ready, and later");
+        }
+        self.engine.set_tags(self.now(), tags);
+        self.members_changed = true;
+    }
+
+    /// Rule M20.
+    pub(super) fn check_disk(&self) {
+        let Some(raft) = &self.raft else { return };
+        let in_flight = raft.handle.probe_disk();
+        let hangs = in_flight >= DISK_TIMEOUT && !mutated(Mutant::HungDiskUnnoticed);
+        let reason = hangs.then(|| {
+            format!(
+                "a write to the data directory has not completed for {} s; check the disk, or replace the node",
+                in_flight.as_secs()
+            )
+        });
+        if self
+            .node
+            .set_condition("disk", Effect::NoVote, reason.clone())
+        {
+            match reason {
+                Some(reason) => tracing::warn!(node = %self.node.instance, "{reason}"),
+                None => tracing::info!(node = %self.node.instance, "the disk responds again"),
+            }
+        }
+    }
+
+    /// Rule M21.
+    pub(super) fn check_acquire(&mut self) {
+        let (now, node, checks) = (self.now(), &self.node, &mut self.checks);
+        let (has_shards, serves_any, unacquirable) = self.engine.acquisition();
+        // The other condition explains the failures, and shows when they are over.
+        if serves_any || node.conditions.is_unready_without(ACQUIRE) {
+            checks.trials = 0;
+        } else if let Some(shard) =
+            unacquirable.filter(|_| !mutated(Mutant::FailingHookKeepsShards))
+        {
+            (checks.is_acquire_failing, checks.empty_since) = (true, None);
+            let cause = node.unacquired.reason(shard).unwrap_or_default();
+            let reason = format!("the node can acquire none of its shards: {cause}");
+            node.set_condition(ACQUIRE, Effect::NotReady, Some(reason));
+            return;
+        } else if checks.is_acquire_failing {
+            let backoff = MIN_TRIAL_BACKOFF * 2_u32.saturating_pow(checks.trials);
+            if has_shards
+                || now < *checks.empty_since.get_or_insert(now) + backoff.min(MAX_TRIAL_BACKOFF)
+            {
+                return;
+            }
+            checks.trials += 1;
+        }
+        if std::mem::take(&mut checks.is_acquire_failing) {
+            node.set_condition(ACQUIRE, Effect::NotReady, None);
+        }
+    }
+}
