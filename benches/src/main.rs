@@ -32,8 +32,6 @@ mod processes;
 mod proposals;
 mod rollout;
 mod sidecar;
-#[path = "../../cli/tests/processes/skip.rs"]
-mod skip;
 mod watcher;
 mod world;
 

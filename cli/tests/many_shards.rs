@@ -3,13 +3,8 @@
 //! A test program of its own, so that it runs alone: its nodes need both cores of a small machine.
 #![allow(clippy::disallowed_methods, reason = "the test is outside the nodes")]
 
-#[path = "program/common.rs"]
-#[allow(dead_code, reason = "the other tests use more of it")]
-mod common;
-
+use funk_harness::program::{Scratch, until};
 use serde_json::Value;
-
-use crate::common::{Scratch, until};
 
 const SHARDS: u64 = 1 << 20;
 

@@ -1,9 +1,6 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
 mod nodes;
-#[path = "../../../state/tests/state/postgres_server.rs"]
-#[allow(dead_code, reason = "the tests use more of it")]
-mod postgres_server;
 mod scale;
 
 use std::path::Path;
@@ -15,8 +12,8 @@ use funk::{Cluster, Request};
 
 use crate::Failure;
 use crate::compare::Bench;
+use funk_harness::postgres_server::Postgres;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
-use postgres_server::Postgres;
 
 const IN_FLIGHT: u64 = 64;
 const KEYS: u64 = 1_000;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use funk_state::BoxError;
 
 use super::nodes::{Count, DEADLINE, FIRED, Nodes, Operation, load};
-use super::postgres_server::Postgres;
+use funk_harness::postgres_server::Postgres;
 
 const IN_FLIGHT: u64 = 512;
 const TIMERS: u64 = 100_000;

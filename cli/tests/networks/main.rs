@@ -18,6 +18,4 @@ mod network;
 mod scene;
 mod small_mtu;
 
-#[path = "../processes/mod.rs"]
-mod processes;
-use processes::{authority, fleet, load, process, settings, test_dir};
+use funk_harness::{arguments, authority, fleet, load, process, settings, test_dir};

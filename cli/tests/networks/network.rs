@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::arguments;
-use crate::processes::skip::skip;
+use funk_harness::skip::skip;
 
 /// What the names of all namespaces of these tests begin with; the id of the process follows.
 const PREFIX: &str = "funk-test-";

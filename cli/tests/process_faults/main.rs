@@ -20,6 +20,4 @@ mod replicas;
 mod rolling;
 mod upgrade;
 
-#[path = "../processes/mod.rs"]
-mod processes;
-use processes::{authority, fleet, load, process, settings, test_dir};
+use funk_harness::{arguments, authority, fleet, load, process, settings, test_dir};

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::arguments;
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
-use crate::process::{FUNK, Process};
+use crate::process::{Process, funk};
 use crate::test_dir::TestDir;
 
 /// With three, the two nodes that remain during a restart are both needed for a quorum, whatever their releases.
@@ -109,7 +109,7 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
         version: RELEASED_VERSION,
     };
     let new = Release {
-        program: FUNK,
+        program: funk(),
         version: funk::versions::VersionRange::SPOKEN.newest,
     };
     let test_dir = TestDir::new("upgrade");

@@ -8,7 +8,6 @@ mod broken_output;
 mod busy;
 mod certificates;
 mod commands;
-mod common;
 mod console;
 mod ctl;
 mod cut_off;
@@ -26,9 +25,9 @@ mod proxy;
 mod reference;
 mod released_data;
 mod simultaneous_start;
-#[path = "../processes/skip.rs"]
-mod skip;
 #[cfg(target_os = "linux")]
 mod supervisor;
 mod waiting;
 mod walkthrough;
+
+use funk_harness::{program as common, skip};

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::processes::{Answers, Nodes};
 use crate::world::PATIENCE;
+use funk_harness::examples::{Answers, Nodes};
 
 /// Each makes a request every so often, if it has its answer by then.
 const CUSTOMERS: usize = 10;

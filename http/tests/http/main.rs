@@ -11,7 +11,6 @@ mod health;
 mod hostile;
 mod managed;
 mod moving;
-mod processes;
 mod proxy_hooks;
 mod relays;
 mod requests;

@@ -23,8 +23,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tower::Layer;
 
-use crate::processes::{Answers, Nodes};
 use crate::world::PATIENCE;
+use funk_harness::examples::{Answers, Nodes};
 
 /// 500 requests a second.
 const EVERY: Duration = Duration::from_millis(2);

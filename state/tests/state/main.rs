@@ -8,13 +8,12 @@ mod counter;
 mod evolution;
 mod http;
 mod postgres;
-mod postgres_server;
 mod processes;
 mod receipts;
 mod released;
 mod rules;
-#[path = "../../../cli/tests/processes/skip.rs"]
-mod skip;
 mod stores;
 mod timers;
 mod world;
+
+use funk_harness::postgres_server;

@@ -2,8 +2,6 @@
 #![allow(clippy::disallowed_methods, reason = "the tests are outside the nodes")]
 
 mod entities;
-#[path = "../../../../http/tests/http/processes.rs"]
-mod processes;
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -18,14 +16,13 @@ use funk::transport::Transport;
 use funk::{Builder, Cluster, NodeId};
 use funk_example_grpc::proto::meters_client::MetersClient;
 use funk_example_grpc::proto::{Reading, Sum, WatchRequest};
+use funk_harness::examples::{Answers, Nodes};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use futures_util::stream;
 use tokio::net::TcpListener;
 use tonic::transport::channel::Change;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Streaming};
-
-use processes::{Answers, Nodes};
 
 /// Only a hang takes so long.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -2,9 +2,6 @@
 
 mod examples;
 mod leaving;
-// A symbolic link, so that the package has a copy.
-#[allow(dead_code, reason = "the tests of funk-state use more of it")]
-mod postgres_server;
 mod puppet;
 mod receipts;
 mod streams;
@@ -14,6 +11,7 @@ mod waiting;
 
 use std::net::{TcpListener, TcpStream};
 
+use funk_harness::postgres_server;
 use funk_state::limits::MAX_STATE_BYTES;
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The lines of one pipe.
-pub(crate) struct Transcript {
+pub struct Transcript {
     file: PathBuf,
     shared: Arc<Shared>,
 }
@@ -32,7 +32,7 @@ impl Shared {
 
 impl Transcript {
     /// Reads `pipe` until its end, on a thread of its own.
-    pub(crate) fn record(pipe: impl Read + Send + 'static, file: PathBuf) -> Self {
+    pub fn record(pipe: impl Read + Send + 'static, file: PathBuf) -> Self {
         let mut copy = File::create(&file)
             .unwrap_or_else(|error| panic!("{} cannot be made: {error}", file.display()));
         let shared = Arc::new(Shared::default());
@@ -52,23 +52,23 @@ impl Transcript {
     }
 
     /// Where the lines are kept.
-    pub(crate) fn file(&self) -> &Path {
+    pub fn file(&self) -> &Path {
         &self.file
     }
 
     /// All lines so far.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         self.shared.lock().lines.clone()
     }
 
     /// How many lines there are.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.shared.lock().lines.len()
     }
 
     /// Waits for the first line from number `from` on in which `wanted` finds something. `None`: the process ended, or
     /// patience did.
-    pub(crate) fn wait<T>(
+    pub fn wait<T>(
         &self,
         from: usize,
         patience: Duration,
@@ -98,7 +98,7 @@ impl Transcript {
     }
 
     /// Waits until the process has closed the pipe, which it does when it ends.
-    pub(crate) fn wait_closed(&self, patience: Duration) -> bool {
+    pub fn wait_closed(&self, patience: Duration) -> bool {
         let lines = self.shared.lock();
         let (lines, _) = self
             .shared

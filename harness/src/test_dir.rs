@@ -15,17 +15,17 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 const PORTS_EACH: u32 = 256;
 
 /// A folder that is kept if the test fails.
-pub(crate) struct TestDir {
+pub struct TestDir {
     folder: PathBuf,
     processes: Cell<u32>,
     way: Vec<String>,
 }
 
 impl TestDir {
-    pub(crate) fn new(test: &str) -> Self {
+    pub fn new(test: &str) -> Self {
         let number = DIRS_TAKEN.fetch_add(1, Ordering::Relaxed);
         let id = std::process::id();
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{id}-{number}"));
+        let folder = std::env::temp_dir().join(format!("funk-{test}-{id}-{number}"));
         std::fs::create_dir_all(&folder)
             .unwrap_or_else(|error| panic!("{} cannot be made: {error}", folder.display()));
         Self {
@@ -35,33 +35,33 @@ impl TestDir {
         }
     }
 
-    pub(crate) fn folder(&self) -> &Path {
+    pub fn folder(&self) -> &Path {
         &self.folder
     }
 
     /// From now on programs are started by way of this command, which ends as what it is given: `ip netns exec NAME`.
-    pub(crate) fn start_by(&mut self, way: Vec<String>) {
+    pub fn start_by(&mut self, way: Vec<String>) {
         self.way = way;
     }
 
     /// The command by way of which programs are started; empty: there is none.
-    pub(crate) fn way(&self) -> &[String] {
+    pub fn way(&self) -> &[String] {
         &self.way
     }
 
     /// A file for what a process prints; the numbers are in the order of starting.
-    pub(crate) fn transcript(&self, number: u32, name: &str, pipe: &str) -> PathBuf {
+    pub fn transcript(&self, number: u32, name: &str, pipe: &str) -> PathBuf {
         self.folder.join(format!("{number:03}-{name}.{pipe}"))
     }
 
     /// The number of a new process.
-    pub(crate) fn number(&self) -> u32 {
+    pub fn number(&self) -> u32 {
         self.processes.set(self.processes.get() + 1);
         self.processes.get()
     }
 
     /// An address on this machine that nobody uses, another one each time.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         for _ in PORTS {
             let number =
                 std::process::id() * PORTS_EACH + PORTS_TAKEN.fetch_add(1, Ordering::Relaxed);

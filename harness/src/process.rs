@@ -1,6 +1,8 @@
 //! The program as a process: started, stopped, resumed, killed.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -9,37 +11,41 @@ use super::test_dir::TestDir;
 use super::transcript::Transcript;
 
 /// How long a process may take for anything that is not its work: only against tests that hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The program under test.
-pub(crate) const FUNK: &str = env!("CARGO_BIN_EXE_funk");
+pub fn funk() -> &'static str {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| built("funk"));
+    PATH.to_str().expect("the target directory is UTF-8")
+}
+
+/// A program that cargo has built together with the running test, such as `examples/carts`.
+pub fn built(program: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.ancestors().nth(2).unwrap().join(program)
+}
 
 /// One process, killed when it is dropped.
-pub(crate) struct Process {
+pub struct Process {
     child: Child,
     name: String,
-    pub(crate) stdout: Transcript,
-    pub(crate) stderr: Transcript,
+    pub stdout: Transcript,
+    pub stderr: Transcript,
 }
 
 impl Process {
     /// Runs `funk` with these arguments. The user's data directory is the test's own.
-    pub(crate) fn start(test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
+    pub fn start(test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
         Self::start_by(test_dir.way(), test_dir, name, arguments)
     }
 
     /// The same by way of another command than the others of this place.
-    pub(crate) fn start_by(
-        way: &[String],
-        test_dir: &TestDir,
-        name: &str,
-        arguments: &[String],
-    ) -> Self {
-        Self::start_program(FUNK, way, test_dir, name, arguments)
+    pub fn start_by(way: &[String], test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
+        Self::start_program(funk(), way, test_dir, name, arguments)
     }
 
     /// The same with any build of `funk`.
-    pub(crate) fn start_program(
+    pub fn start_program(
         program: &str,
         way: &[String],
         test_dir: &TestDir,
@@ -72,7 +78,7 @@ impl Process {
     }
 
     /// What a failure shows.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         const SHOWN: usize = 20;
         let last = |transcript: &Transcript| {
             let lines = transcript.lines();
@@ -88,29 +94,29 @@ impl Process {
         )
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal)
             .unwrap_or_else(|error| panic!("{} cannot be sent {signal:?}: {error}", self.name));
     }
 
     /// Whether it still holds on to its output.
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         !self.stdout.wait_closed(Duration::ZERO)
     }
 
     /// SIGKILL; returns when the process is gone.
-    pub(crate) fn kill(mut self) {
+    pub fn kill(mut self) {
         self.end();
     }
 
     /// Waits until it ends by itself.
-    pub(crate) fn wait(&mut self) -> ExitStatus {
+    pub fn wait(&mut self) -> ExitStatus {
         self.wait_for(PATIENCE)
             .unwrap_or_else(|| panic!("this did not end:\n{}", self.describe()))
     }
 
     /// The same for a given time.
-    pub(crate) fn wait_for(&mut self, patience: Duration) -> Option<ExitStatus> {
+    pub fn wait_for(&mut self, patience: Duration) -> Option<ExitStatus> {
         let closed = self.stdout.wait_closed(patience) && self.stderr.wait_closed(patience);
         closed.then(|| self.child.wait().expect("a child can be waited for"))
     }

@@ -7,19 +7,19 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::process::{FUNK, PATIENCE, Process};
+use super::process::{PATIENCE, Process, funk};
 use super::test_dir::TestDir;
 use crate::arguments;
 
 /// Where a node runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Site {
+pub struct Site {
     /// Where others reach it.
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
     /// What it is told of that: `--listen`, and what else it needs.
-    pub(crate) told: Vec<String>,
+    pub told: Vec<String>,
     /// The command by way of which it is started, as `ip netns exec NAME`; empty: there is none.
-    pub(crate) way: Vec<String>,
+    pub way: Vec<String>,
 }
 
 impl Site {
@@ -41,7 +41,7 @@ struct Node {
 }
 
 /// The nodes of one cluster.
-pub(crate) struct Fleet<'a> {
+pub struct Fleet<'a> {
     test_dir: &'a TestDir,
     nodes: Vec<Node>,
     /// How many form the cluster; those after them only join it.
@@ -61,13 +61,13 @@ pub(crate) struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     /// Nodes `n1`, `n2`, and so on. None runs yet. Without `tls` they use the development authority.
-    pub(crate) fn new(test_dir: &'a TestDir, size: usize, tls: Option<PathBuf>) -> Self {
+    pub fn new(test_dir: &'a TestDir, size: usize, tls: Option<PathBuf>) -> Self {
         let sites = (0..size).map(|_| Site::here(test_dir.address()));
         Self::at(test_dir, sites, tls)
     }
 
     /// The same, each where it is told to be.
-    pub(crate) fn at(
+    pub fn at(
         test_dir: &'a TestDir,
         sites: impl IntoIterator<Item = Site>,
         tls: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl<'a> Fleet<'a> {
             shards: None,
             durable: false,
             leaves_within: None,
-            program: FUNK.to_owned(),
+            program: funk().to_owned(),
         };
         for site in sites {
             fleet.add(site);
@@ -91,7 +91,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// One more node, which does not run yet.
-    pub(crate) fn add(&mut self, site: Site) {
+    pub fn add(&mut self, site: Site) {
         self.nodes.push(Node {
             name: format!("n{}", self.len() + 1),
             site,
@@ -100,27 +100,27 @@ impl<'a> Fleet<'a> {
     }
 
     /// Where a node is from now on.
-    pub(crate) fn move_to(&mut self, node: usize, site: Site) {
+    pub fn move_to(&mut self, node: usize, site: Site) {
         self.nodes[node].site = site;
     }
 
     /// What the next processes join, as `--join` takes it.
-    pub(crate) fn joins(&mut self, places: String) {
+    pub fn joins(&mut self, places: String) {
         self.joins = Some(places);
     }
 
     /// What the next processes are told.
-    pub(crate) fn leaves_within(&mut self, seconds: u32) {
+    pub fn leaves_within(&mut self, seconds: u32) {
         self.leaves_within = Some(seconds);
     }
 
     /// Sets the build of `funk` that the next processes run.
-    pub(crate) fn use_program(&mut self, program: &str) {
+    pub fn use_program(&mut self, program: &str) {
         program.clone_into(&mut self.program);
     }
 
     /// The same with data directories and so many shards.
-    pub(crate) fn durable(self, shards: u32) -> Self {
+    pub fn durable(self, shards: u32) -> Self {
         Self {
             shards: Some(shards),
             durable: true,
@@ -128,20 +128,20 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    pub(crate) fn name(&self, node: usize) -> &str {
+    pub fn name(&self, node: usize) -> &str {
         &self.nodes[node].name
     }
 
-    pub(crate) fn address(&self, node: usize) -> SocketAddr {
+    pub fn address(&self, node: usize) -> SocketAddr {
         self.nodes[node].site.address
     }
 
     /// All addresses, as `--join` and `--connect` take them.
-    pub(crate) fn addresses(&self) -> String {
+    pub fn addresses(&self) -> String {
         let addresses: Vec<_> = self
             .nodes
             .iter()
@@ -151,7 +151,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Starts one more process that wants to be a node of this cluster.
-    pub(crate) fn spawn(&self, name: &str, address: SocketAddr, tls: Option<&PathBuf>) -> Process {
+    pub fn spawn(&self, name: &str, address: SocketAddr, tls: Option<&PathBuf>) -> Process {
         self.spawn_at(&Site::here(address), name, self.founders, tls)
     }
 
@@ -185,7 +185,7 @@ impl<'a> Fleet<'a> {
         Process::start_program(&self.program, &site.way, self.test_dir, name, &arguments)
     }
 
-    pub(crate) fn start(&mut self, node: usize) {
+    pub fn start(&mut self, node: usize) {
         let Node { name, site, .. } = &self.nodes[node];
         let expect = if node < self.founders {
             self.founders
@@ -196,13 +196,13 @@ impl<'a> Fleet<'a> {
         self.nodes[node].process = Some(process);
     }
 
-    pub(crate) fn start_all(&mut self) {
+    pub fn start_all(&mut self) {
         for node in 0..self.len() {
             self.start(node);
         }
     }
 
-    pub(crate) fn process(&self, node: usize) -> &Process {
+    pub fn process(&self, node: usize) -> &Process {
         let Node { name, process, .. } = &self.nodes[node];
         process
             .as_ref()
@@ -210,7 +210,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// The process of a node, which is no longer the fleet's.
-    pub(crate) fn take(&mut self, node: usize) -> Process {
+    pub fn take(&mut self, node: usize) -> Process {
         let Node { name, process, .. } = &mut self.nodes[node];
         process
             .take()
@@ -218,7 +218,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// SIGKILL to all of these, one right after the other.
-    pub(crate) fn kill(&mut self, nodes: &[usize]) {
+    pub fn kill(&mut self, nodes: &[usize]) {
         for node in nodes {
             self.process(*node).signal(Signal::KILL);
         }
@@ -228,14 +228,14 @@ impl<'a> Fleet<'a> {
     }
 
     /// SIGTERM; returns when the node has left.
-    pub(crate) fn leave(&mut self, node: usize) {
+    pub fn leave(&mut self, node: usize) {
         let process = self.take(node);
         process.signal(Signal::TERM);
         wait_left(process);
     }
 
     /// SIGTERM to all, one right after the other; returns when all have left.
-    pub(crate) fn leave_all(&mut self) -> Vec<Process> {
+    pub fn leave_all(&mut self) -> Vec<Process> {
         let processes: Vec<_> = (0..self.len()).map(|node| self.take(node)).collect();
         for process in &processes {
             process.signal(Signal::TERM);
@@ -244,7 +244,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Waits until the newest process of a node says that it is operational.
-    pub(crate) fn wait_operational(&self, node: usize) {
+    pub fn wait_operational(&self, node: usize) {
         let process = self.process(node);
         let found = process.stdout.wait(0, PATIENCE, |line| {
             let event: Value = serde_json::from_str(line).ok()?;
@@ -259,12 +259,12 @@ impl<'a> Fleet<'a> {
     }
 
     /// What a node says about itself; `None`: it did not answer.
-    pub(crate) fn status(&self, node: usize) -> Option<Value> {
+    pub fn status(&self, node: usize) -> Option<Value> {
         status(self.test_dir, self.address(node), self.tls.as_ref())
     }
 
     /// Asks a node until what it says is `wanted`.
-    pub(crate) fn wait_status<T>(
+    pub fn wait_status<T>(
         &self,
         node: usize,
         what: &str,
@@ -289,7 +289,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// The node that leads, as node `asked` sees it.
-    pub(crate) fn leader(&self, asked: usize) -> usize {
+    pub fn leader(&self, asked: usize) -> usize {
         self.wait_status(asked, "somebody leads", |status| {
             let leader = status["leader"].as_str()?;
             self.nodes.iter().position(|node| node.name == leader)
@@ -297,7 +297,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Waits until all nodes vote, are operational, and see all others alive, in one cluster; answers with its id.
-    pub(crate) fn wait_whole(&self) -> String {
+    pub fn wait_whole(&self) -> String {
         let ids: Vec<_> = (0..self.len())
             .map(|node| {
                 self.wait_operational(node);
@@ -334,7 +334,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// What all of them printed last.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let texts: Vec<_> = processes.map(Process::describe).collect();
         texts.join("\n")
@@ -352,18 +352,14 @@ fn wait_left(mut process: Process) -> Process {
 }
 
 /// Whether a word is meant, however it is capitalised.
-pub(crate) fn is(value: &Value, word: &str) -> bool {
+pub fn is(value: &Value, word: &str) -> bool {
     value
         .as_str()
         .is_some_and(|found| found.eq_ignore_ascii_case(word))
 }
 
 /// What the node at an address says about itself; `None`: it did not answer.
-pub(crate) fn status(
-    test_dir: &TestDir,
-    address: SocketAddr,
-    tls: Option<&PathBuf>,
-) -> Option<Value> {
+pub fn status(test_dir: &TestDir, address: SocketAddr, tls: Option<&PathBuf>) -> Option<Value> {
     let mut arguments = arguments!["status", "--connect", address, "--json"];
     if let Some(tls) = tls {
         arguments.extend(arguments!["--tls", tls.display()]);

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use crate::skip::skip;
 
-pub(crate) const PASSWORD: &str = "s3cret-pw";
+pub const PASSWORD: &str = "s3cret-pw";
 /// Only a hang takes so long.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// PostgreSQL does not run as root.
 const NOBODY: u32 = 65_534;
 
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
         assert!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}");
@@ -23,7 +23,7 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-pub(crate) fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -32,7 +32,7 @@ pub(crate) fn free_port() -> u16 {
 }
 
 /// Debian keeps the server's programs outside the search path.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = std::fs::read_dir("/usr/lib/postgresql")
         .into_iter()
@@ -47,9 +47,9 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
         .find(|path| path.exists())
 }
 
-pub(crate) struct Postgres {
-    pub(crate) dir: PathBuf,
-    pub(crate) port: u16,
+pub struct Postgres {
+    pub dir: PathBuf,
+    pub port: u16,
     is_root: bool,
     server: Option<Child>,
     bouncer: Option<Child>,
@@ -57,7 +57,7 @@ pub(crate) struct Postgres {
 
 impl Postgres {
     /// Creates a database that is not running yet. `None`: the test is skipped.
-    pub(crate) fn create() -> Option<Self> {
+    pub fn create() -> Option<Self> {
         if find("initdb").is_none() {
             skip(
                 "postgresql",
@@ -104,7 +104,7 @@ impl Postgres {
     }
 
     /// Writes a file that only the server can read.
-    pub(crate) fn write(&self, name: &str, text: &str) {
+    pub fn write(&self, name: &str, text: &str) {
         let path = self.dir.join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
@@ -124,7 +124,7 @@ impl Postgres {
         command
     }
 
-    pub(crate) fn start(&mut self, options: &[&str]) {
+    pub fn start(&mut self, options: &[&str]) {
         let port = self.port.to_string();
         let mut server = self.command("postgres");
         server
@@ -137,7 +137,7 @@ impl Postgres {
     }
 
     /// Ends all of the server's processes without a checkpoint. The next start recovers from the write-ahead log.
-    pub(crate) fn crash(&mut self) {
+    pub fn crash(&mut self) {
         if let Some(mut server) = self.server.take() {
             Command::new("kill")
                 .args(["-QUIT", &server.id().to_string()])
@@ -147,7 +147,7 @@ impl Postgres {
         }
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!(
             "postgres://funk:{PASSWORD}@127.0.0.1:{}/postgres",
             self.port
@@ -155,7 +155,7 @@ impl Postgres {
     }
 
     /// Loads the output of `pg_dump`.
-    pub(crate) fn restore(&self, dump: &Path) {
+    pub fn restore(&self, dump: &Path) {
         let mut psql = self.command("psql");
         psql.args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &self.url()]);
         let status = psql.stdin(std::fs::File::open(dump).unwrap()).status();
@@ -163,7 +163,7 @@ impl Postgres {
     }
 
     /// Starts PgBouncer in transaction mode, with fewer server connections than a store opens. Returns its URL.
-    pub(crate) fn start_bouncer(&mut self) -> Option<String> {
+    pub fn start_bouncer(&mut self) -> Option<String> {
         if find("pgbouncer").is_none() {
             skip(
                 "pgbouncer",

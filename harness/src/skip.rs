@@ -9,7 +9,7 @@ use std::io::Write;
 /// # Panics
 ///
 /// With `CI=true`, unless the requirement is waived: a check must not pass without checking.
-pub(crate) fn skip(requirement: &str, why: &str) {
+pub fn skip(requirement: &str, why: &str) {
     let variable = |name| std::env::var(name).unwrap_or_default();
     assert!(
         may_skip(requirement, &variable("CI"), &variable("FUNK_WAIVE")),

@@ -24,15 +24,15 @@ struct Record {
 }
 
 /// Everything that one load printed.
-pub(crate) struct Recording {
-    pub(crate) calls: Vec<Call>,
+pub struct Recording {
+    pub calls: Vec<Call>,
     /// The shard of each counter that was answered.
-    pub(crate) shards: BTreeMap<String, u32>,
-    pub(crate) summary: Value,
+    pub shards: BTreeMap<String, u32>,
+    pub summary: Value,
 }
 
 /// Reads all lines; anything that is not as documented is an error that names the file and the line.
-pub(crate) fn parse(lines: &[String], file: &Path) -> Result<Recording, String> {
+pub fn parse(lines: &[String], file: &Path) -> Result<Recording, String> {
     let mut calls = Vec::new();
     let mut shards = BTreeMap::new();
     let mut summary = None;
@@ -63,7 +63,7 @@ pub(crate) fn parse(lines: &[String], file: &Path) -> Result<Recording, String> 
 }
 
 /// Whether a line is about a call that was answered.
-pub(crate) fn is_answer(line: &str) -> bool {
+pub fn is_answer(line: &str) -> bool {
     serde_json::from_str::<Value>(line).is_ok_and(|value| value["outcome"] == "ok")
 }
 

@@ -7,7 +7,7 @@ use funk_history::report::{BUDGET, Report};
 use rustix::process::Signal;
 
 use super::fleet::Fleet;
-use super::process::{FUNK, PATIENCE, Process};
+use super::process::{PATIENCE, Process, funk};
 use super::records::{Recording, is_answer, parse};
 use super::test_dir::TestDir;
 use crate::arguments;
@@ -17,26 +17,26 @@ const DEADLINE_SECONDS: u32 = 10;
 
 /// What a load asks for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub struct Shape {
     /// Its counters are this name with a number.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// How many counters.
-    pub(crate) keys: u32,
+    pub keys: u32,
     /// Calls a second.
-    pub(crate) rate: u32,
+    pub rate: u32,
     /// Calls in flight at most.
-    pub(crate) concurrency: u32,
+    pub concurrency: u32,
     /// A call that has no answer after this has failed.
-    pub(crate) deadline_seconds: u32,
+    pub deadline_seconds: u32,
     /// A load that nobody stops ends after this.
-    pub(crate) longest_seconds: u32,
+    pub longest_seconds: u32,
     /// Whether increments have ids, by which they are applied once and may be sent again.
-    pub(crate) idempotent: bool,
+    pub idempotent: bool,
 }
 
 impl Shape {
     /// Enough that every fault meets some calls, few enough for a busy machine.
-    pub(crate) const USUAL: Self = Self {
+    pub const USUAL: Self = Self {
         name: "counter",
         keys: 8,
         rate: 100,
@@ -48,33 +48,33 @@ impl Shape {
 }
 
 /// A running `funk call`.
-pub(crate) struct Load {
+pub struct Load {
     process: Process,
 }
 
 impl Load {
     /// Idempotent increments and gets through all nodes, until it is stopped.
-    pub(crate) fn start(test_dir: &TestDir, fleet: &Fleet<'_>, tls: Option<&PathBuf>) -> Self {
+    pub fn start(test_dir: &TestDir, fleet: &Fleet<'_>, tls: Option<&PathBuf>) -> Self {
         Self::through(&fleet.addresses(), test_dir, tls)
     }
 
     /// The same through the nodes at these addresses only.
-    pub(crate) fn through(addresses: &str, test_dir: &TestDir, tls: Option<&PathBuf>) -> Self {
+    pub fn through(addresses: &str, test_dir: &TestDir, tls: Option<&PathBuf>) -> Self {
         Self::shaped(addresses, test_dir, tls, Shape::USUAL)
     }
 
     /// Gets and increments as `shape` says.
-    pub(crate) fn shaped(
+    pub fn shaped(
         addresses: &str,
         test_dir: &TestDir,
         tls: Option<&PathBuf>,
         shape: Shape,
     ) -> Self {
-        Self::from_program(FUNK, addresses, test_dir, tls, shape)
+        Self::from_program(funk(), addresses, test_dir, tls, shape)
     }
 
     /// The same with any build of `funk` as the client.
-    pub(crate) fn from_program(
+    pub fn from_program(
         program: &str,
         addresses: &str,
         test_dir: &TestDir,
@@ -112,7 +112,7 @@ impl Load {
     }
 
     /// Waits for so many answers from now on.
-    pub(crate) fn wait_answers(&self, answers: usize, what: &str) {
+    pub fn wait_answers(&self, answers: usize, what: &str) {
         let mut left = answers;
         let now = self.process.stdout.count();
         let found = self.process.stdout.wait(now, PATIENCE, |line| {
@@ -127,18 +127,18 @@ impl Load {
     }
 
     /// Begins no more calls, and waits for those that are under way; answers with all of them.
-    pub(crate) fn stop(self) -> Vec<Call> {
+    pub fn stop(self) -> Vec<Call> {
         self.stop_recording().calls
     }
 
     /// The same, with the summary and the shards.
-    pub(crate) fn stop_recording(self) -> Recording {
+    pub fn stop_recording(self) -> Recording {
         self.process.signal(Signal::TERM);
         self.finish()
     }
 
     /// Answers so far.
-    pub(crate) fn answers(&self) -> usize {
+    pub fn answers(&self) -> usize {
         let lines = self.process.stdout.lines();
         lines.iter().filter(|line| is_answer(line)).count()
     }
@@ -154,7 +154,7 @@ impl Load {
 }
 
 /// Reads every counter of a load once; with `replica` as the owner of that shard has it, which may lag behind.
-pub(crate) fn read_all(
+pub fn read_all(
     test_dir: &TestDir,
     fleet: &Fleet<'_>,
     shape: Shape,
@@ -183,7 +183,7 @@ pub(crate) fn read_all(
 }
 
 /// Reads every counter of a history once more, and judges all of it.
-pub(crate) fn judge(
+pub fn judge(
     test_dir: &TestDir,
     fleet: &Fleet<'_>,
     tls: Option<&PathBuf>,

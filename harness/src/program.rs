@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 /// Ends what would hang; no test measures time.
-pub(crate) const HANG: Duration = Duration::from_secs(60);
+pub const HANG: Duration = Duration::from_secs(60);
 
 /// Looks again and again until it is as it should be, where nothing tells when that is.
 #[track_caller]
-pub(crate) fn until<T: Debug>(mut look: impl FnMut() -> T, holds: impl Fn(&T) -> bool) -> T {
+pub fn until<T: Debug>(mut look: impl FnMut() -> T, holds: impl Fn(&T) -> bool) -> T {
     let begun = Instant::now();
     loop {
         let seen = look();
@@ -28,13 +28,13 @@ pub(crate) fn until<T: Debug>(mut look: impl FnMut() -> T, holds: impl Fn(&T) ->
 }
 
 /// Held by tests that keep a processor busy. Two of them together would starve each other's nodes.
-pub(crate) fn heavy() -> MutexGuard<'static, ()> {
+pub fn heavy() -> MutexGuard<'static, ()> {
     static HEAVY: Mutex<()> = Mutex::new(());
     HEAVY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What a process writes, until nobody wants to know any more.
-pub(crate) fn json_lines(out: ChildStdout) -> mpsc::Receiver<Value> {
+pub fn json_lines(out: ChildStdout) -> mpsc::Receiver<Value> {
     let (sender, lines) = mpsc::channel();
     std::thread::spawn(move || {
         for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -48,32 +48,32 @@ pub(crate) fn json_lines(out: ChildStdout) -> mpsc::Receiver<Value> {
 }
 
 /// Addresses that were free a moment ago, and at which nobody listens.
-pub(crate) fn free<const N: usize>() -> [String; N] {
+pub fn free<const N: usize>() -> [String; N] {
     let sockets: [UdpSocket; N] = [(); N].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
     sockets.map(|socket| socket.local_addr().unwrap().to_string())
 }
 
 /// A directory that goes with the test.
-pub(crate) struct Scratch(PathBuf);
+pub struct Scratch(PathBuf);
 
 impl Scratch {
-    pub(crate) fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         let dir = std::env::temp_dir().join(format!("funk-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::create_dir_all(&dir).unwrap();
         Self(dir)
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 
-    pub(crate) fn join(&self, name: &str) -> String {
+    pub fn join(&self, name: &str) -> String {
         self.0.join(name).to_str().unwrap().to_owned()
     }
 
-    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_funk"));
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(crate::process::funk());
         command
             .args(arguments)
             .env("XDG_DATA_HOME", self.0.join("data"))
@@ -84,17 +84,17 @@ impl Scratch {
     }
 
     /// Runs the program to its end.
-    pub(crate) fn funk(&self, arguments: &[&str]) -> Ran {
+    pub fn funk(&self, arguments: &[&str]) -> Ran {
         self.command(arguments).output().unwrap().into()
     }
 
     /// Starts a node and waits until it listens.
-    pub(crate) fn node(&self, arguments: &[&str]) -> Node {
+    pub fn node(&self, arguments: &[&str]) -> Node {
         self.node_by(&[], arguments)
     }
 
     /// Three nodes, n1 to n3, that know each other's addresses, once they are operational.
-    pub(crate) fn three(&self, shards: u32) -> Vec<Node> {
+    pub fn three(&self, shards: u32) -> Vec<Node> {
         let addrs: [String; 3] = free();
         let (join, shards) = (addrs.join(","), shards.to_string());
         let start = |n: usize| {
@@ -109,16 +109,16 @@ impl Scratch {
     }
 
     /// Starts `funk proxy` and waits until its node listens.
-    pub(crate) fn proxy(&self, arguments: &[&str]) -> Node {
+    pub fn proxy(&self, arguments: &[&str]) -> Node {
         self.start(&[], &[&["proxy", "--json"], arguments].concat())
     }
 
     /// Starts a node by way of a program that ends as `funk`.
-    pub(crate) fn node_by(&self, way: &[&str], arguments: &[&str]) -> Node {
+    pub fn node_by(&self, way: &[&str], arguments: &[&str]) -> Node {
         self.start(way, &[&["node", "--json"], arguments].concat())
     }
 
-    pub(crate) fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
+    pub fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
         let mut command = self.command(arguments);
         // Both kinds of runtime, however many processors this machine has.
         let threads = if arguments.contains(&"n2") { "2" } else { "1" };
@@ -169,10 +169,10 @@ impl Drop for Scratch {
 
 /// What a process came to.
 #[derive(Debug)]
-pub(crate) struct Ran {
-    pub(crate) status: Option<i32>,
-    pub(crate) out: String,
-    pub(crate) err: String,
+pub struct Ran {
+    pub status: Option<i32>,
+    pub out: String,
+    pub err: String,
 }
 
 impl From<Output> for Ran {
@@ -188,7 +188,7 @@ impl From<Output> for Ran {
 impl Ran {
     /// Fails with this status, and says all of these on standard error.
     #[track_caller]
-    pub(crate) fn fails(&self, status: i32, texts: &[&str]) {
+    pub fn fails(&self, status: i32, texts: &[&str]) {
         assert_eq!(self.status, Some(status), "{self:?}");
         for text in texts {
             assert!(self.err.contains(text), "{text:?} is not in {}", self.err);
@@ -196,14 +196,14 @@ impl Ran {
     }
 
     #[track_caller]
-    pub(crate) fn succeeds(self) -> String {
+    pub fn succeeds(self) -> String {
         assert_eq!(self.status, Some(0), "{self:?}");
         self.out
     }
 
     /// The lines of standard output.
     #[track_caller]
-    pub(crate) fn json(self) -> Vec<Value> {
+    pub fn json(self) -> Vec<Value> {
         let lines = self.succeeds();
         lines
             .lines()
@@ -213,10 +213,10 @@ impl Ran {
 }
 
 /// A node in a process. Killed when dropped.
-pub(crate) struct Node {
+pub struct Node {
     child: Child,
-    pub(crate) addr: SocketAddr,
-    pub(crate) boot: String,
+    pub addr: SocketAddr,
+    pub boot: String,
     lines: mpsc::Receiver<Value>,
     log: mpsc::Receiver<String>,
     logged: String,
@@ -225,12 +225,12 @@ pub(crate) struct Node {
 impl Node {
     /// The next event of this name; others before it are skipped.
     #[track_caller]
-    pub(crate) fn event(&mut self, name: &str) -> Value {
+    pub fn event(&mut self, name: &str) -> Value {
         self.event_where(|event| event["event"] == name)
     }
 
     #[track_caller]
-    pub(crate) fn event_where(&mut self, holds: impl Fn(&Value) -> bool) -> Value {
+    pub fn event_where(&mut self, holds: impl Fn(&Value) -> bool) -> Value {
         let mut seen = Vec::new();
         loop {
             match self.lines.recv_timeout(HANG) {
@@ -242,19 +242,19 @@ impl Node {
     }
 
     #[track_caller]
-    pub(crate) fn operational(&mut self) {
+    pub fn operational(&mut self) {
         self.event_where(|event| event["event"] == "state_changed" && event["to"] == "operational");
     }
 
     /// Everything on standard error so far.
-    pub(crate) fn log(&mut self) -> &str {
+    pub fn log(&mut self) -> &str {
         self.logged.extend(self.log.try_iter());
         &self.logged
     }
 
     /// Waits until one line of the log has all of these.
     #[track_caller]
-    pub(crate) fn logs(&mut self, texts: &[&str]) {
+    pub fn logs(&mut self, texts: &[&str]) {
         let all = |line: &str| texts.iter().all(|text| line.contains(text));
         until(
             || (texts, self.log().to_owned()),
@@ -262,12 +262,12 @@ impl Node {
         );
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends a signal: TERM, STOP, ...
-    pub(crate) fn signal(&self, name: &str) {
+    pub fn signal(&self, name: &str) {
         let id = self.child.id().to_string();
         let sent = Command::new("kill").args(["-s", name, &id]).status();
         assert!(sent.unwrap().success());
@@ -275,7 +275,7 @@ impl Node {
 
     /// Waits for its end.
     #[track_caller]
-    pub(crate) fn ended(&mut self) -> ExitStatus {
+    pub fn ended(&mut self) -> ExitStatus {
         let ended = || match self.child.try_wait().unwrap() {
             Some(status) => Ok(status),
             None => Err(self.log().to_owned()),

@@ -21,10 +21,10 @@ const COUNT: u16 = 3;
 static PORTS: Mutex<()> = Mutex::const_new(());
 
 /// They end with this.
-pub(crate) struct Nodes {
+pub struct Nodes {
     /// Makes the command that starts a node.
     command: fn(u16) -> Command,
-    pub(crate) dir: PathBuf,
+    pub dir: PathBuf,
     _ports: MutexGuard<'static, ()>,
     running: BTreeMap<u16, Child>,
     client: Client,
@@ -64,7 +64,7 @@ fn make_authority(data: &Path) -> Authority {
 
 impl Nodes {
     /// Three of them, in a folder of their own.
-    pub(crate) async fn start_all(command: fn(u16) -> Command, cluster: &str) -> Self {
+    pub async fn start_all(command: fn(u16) -> Command, cluster: &str) -> Self {
         let ports = PORTS.lock().await;
         let dir = std::env::temp_dir().join(format!("funk-{cluster}-{}", std::process::id()));
         let name = NodeId::new("test").unwrap();
@@ -133,7 +133,7 @@ impl Nodes {
     }
 
     /// A rolling restart and a crash, while others ask.
-    pub(crate) async fn disturb(&mut self, answers: &Answers) {
+    pub async fn disturb(&mut self, answers: &Answers) {
         for n in 1..=COUNT {
             answers.go_on().await;
             self.end_in_order(n).await;
@@ -160,14 +160,14 @@ struct Answer {
 
 /// All answers of a run, by shard.
 #[derive(Clone, Default)]
-pub(crate) struct Answers {
+pub struct Answers {
     by_shard: Arc<std::sync::Mutex<BTreeMap<String, Vec<Answer>>>>,
     count: Arc<AtomicUsize>,
 }
 
 impl Answers {
     /// Notes an answer to a request made at `begun`. `header` returns the headers of the answer.
-    pub(crate) fn add<'a>(&self, begun: Instant, header: impl Fn(&str) -> &'a str) {
+    pub fn add<'a>(&self, begun: Instant, header: impl Fn(&str) -> &'a str) {
         let answer = Answer {
             begun,
             ended: Instant::now(),
@@ -180,7 +180,7 @@ impl Answers {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
     }
 
@@ -194,7 +194,7 @@ impl Answers {
     }
 
     /// No two nodes answered under one token, and none under an earlier one once a later one had answered.
-    pub(crate) fn check(&self) {
+    pub fn check(&self) {
         for (shard, answers) in &*self.by_shard.lock().unwrap() {
             let mut owners = BTreeMap::new();
             let mut ends: Vec<_> = answers.iter().map(|one| (one.ended, one.epoch)).collect();

@@ -10,7 +10,7 @@ use crate::arguments;
 const CLIENT: &str = "cli";
 
 /// `funk ca init`, and `funk ca issue` for these nodes and a client.
-pub(crate) fn authority(test_dir: &TestDir, folder: &str, nodes: &[&str]) -> PathBuf {
+pub fn authority(test_dir: &TestDir, folder: &str, nodes: &[&str]) -> PathBuf {
     let folder = test_dir.folder().join(folder);
     let shown = folder.display();
     funk_ca(test_dir, arguments!["ca", "init", shown]);

@@ -1,1 +1,0 @@
-../../../../../state/tests/state/postgres_server.rs

@@ -1,0 +1,33 @@
+//! Real processes for the tests of all crates. Unix only.
+//!
+//! A [`process::Process`] is killed when it is dropped, and its output is recorded in a [`test_dir::TestDir`], which is kept if the
+//! test fails. The other modules build on these two:
+//!
+//! | module | starts |
+//! | --- | --- |
+//! | [`program`] | single commands, nodes and proxies of `funk` |
+//! | [`fleet`], [`load`] | a cluster of `funk node`, and `funk call` against it |
+//! | [`examples`] | the nodes of an example, on its fixed ports |
+//! | [`postgres_server`] | PostgreSQL and PgBouncer |
+#![cfg(unix)]
+#![allow(clippy::disallowed_methods, reason = "the tests are outside the nodes")]
+#![allow(
+    missing_docs,
+    clippy::len_without_is_empty,
+    reason = "only tests use this crate"
+)]
+
+pub mod authority;
+pub mod examples;
+pub mod fleet;
+pub mod load;
+pub mod postgres_server;
+pub mod process;
+pub mod program;
+pub mod records;
+pub mod settings;
+pub mod skip;
+pub mod test_dir;
+pub mod transcript;
+
+pub use rustix::process::Signal;
