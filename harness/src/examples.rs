@@ -1,43 +1,46 @@
 //! Nodes of an example as processes of their own, as users run them, and what all their answers must agree on.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::fs::File;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use funk::{Client, MemberState, NodeId, Role};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
-use tokio::sync::{Mutex, MutexGuard};
 
-/// Only a hang takes so long.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::Signal;
+use crate::process::{PATIENCE, Process, built};
+use crate::program::until;
+use crate::test_dir::TestDir;
+use crate::transcript::Transcript;
+
 const COUNT: u16 = 3;
 
-/// The ports are the same for all.
-static PORTS: Mutex<()> = Mutex::const_new(());
-
-/// They end with this.
+/// Nodes that are numbered from 1. They are killed when this is dropped.
 pub struct Nodes {
     /// Makes the command that starts a node.
-    command: fn(u16) -> Command,
+    command: Box<dyn Fn(u16) -> Command + Send + Sync>,
+    /// Their working directory.
     pub dir: PathBuf,
-    _ports: MutexGuard<'static, ()>,
-    running: BTreeMap<u16, Child>,
-    client: Client,
+    running: BTreeMap<u16, Process>,
+    /// Includes the processes that have exited.
+    output: Vec<Transcript>,
+    client: Option<Client>,
+    test_dir: TestDir,
+    /// A lock, because all examples use the same ports.
+    _ports: File,
 }
 
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for node in self.running.values_mut() {
-            let _ = node.kill();
-            let _ = node.wait();
-        }
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
+/// The command that starts node `n` of an example of the package under test.
+pub fn example(name: &str, n: u16) -> Command {
+    let mut command = Command::new(built("examples").join(name));
+    command.arg(n.to_string());
+    command
 }
 
 /// Where the examples put the cluster's port of a node.
@@ -63,47 +66,79 @@ fn make_authority(data: &Path) -> Authority {
 }
 
 impl Nodes {
-    /// Three of them, in a folder of their own.
+    /// Waits until no other test runs an example. Starts no node.
+    pub fn new(name: &str, command: impl Fn(u16) -> Command + Send + Sync + 'static) -> Self {
+        let ports = File::create(built("example-ports.lock")).unwrap();
+        ports.lock().unwrap();
+        let test_dir = TestDir::new(name);
+        Self {
+            command: Box::new(command),
+            dir: test_dir.folder().to_owned(),
+            running: BTreeMap::new(),
+            output: Vec::new(),
+            client: None,
+            test_dir,
+            _ports: ports,
+        }
+    }
+
+    /// Starts three nodes, and waits until they share the shards.
     pub async fn start_all(command: fn(u16) -> Command, cluster: &str) -> Self {
-        let ports = PORTS.lock().await;
-        let dir = std::env::temp_dir().join(format!("funk-{cluster}-{}", std::process::id()));
+        let mut nodes = Self::new(cluster, command);
         let name = NodeId::new("test").unwrap();
-        let credentials = make_authority(&dir.join("data")).client_credentials(&name);
+        let credentials = make_authority(&nodes.dir.join("data")).client_credentials(&name);
         let any = "127.0.0.1:0".parse().unwrap();
         let transport = QuicTransport::bind(any, credentials.unwrap(), QuicConfig::default());
         let all = (1..=COUNT).map(addr);
-        let mut nodes = Self {
-            command,
-            dir,
-            _ports: ports,
-            running: BTreeMap::new(),
-            client: Client::start(cluster, name.as_str(), transport.unwrap(), all).unwrap(),
-        };
-        (1..=COUNT).for_each(|n| nodes.start(n));
+        nodes.client =
+            Some(Client::start(cluster, name.as_str(), transport.unwrap(), all).unwrap());
+        (1..=COUNT).for_each(|n| nodes.spawn(n));
         nodes.settled().await;
         nodes
     }
 
-    fn start(&mut self, n: u16) {
+    /// Starts a node without waiting for it.
+    pub fn spawn(&mut self, n: u16) {
         let mut command = (self.command)(n);
         command.current_dir(&self.dir);
-        command.env("XDG_DATA_HOME", self.dir.join("data"));
-        self.running.insert(n, command.spawn().unwrap());
+        let node = Process::spawn(command, &self.test_dir, &format!("n{n}"));
+        self.output
+            .extend([node.stdout.clone(), node.stderr.clone()]);
+        self.running.insert(n, node);
     }
 
-    /// As a process supervisor ends a program.
-    async fn end_in_order(&mut self, n: u16) {
-        let mut node = self.running.remove(&n).unwrap();
-        let sent = Command::new("kill").arg(node.id().to_string()).status();
-        assert!(sent.unwrap().success());
-        let ended = tokio::task::spawn_blocking(move || node.wait());
-        assert!(ended.await.unwrap().unwrap().success());
+    /// Starts a node, and waits until it accepts HTTP clients on port 8080 + `n`.
+    pub fn start(&mut self, n: u16) {
+        self.spawn(n);
+        let node = &self.running[&n];
+        let connect = || {
+            assert!(node.is_running(), "it has exited: {}", node.describe());
+            TcpStream::connect(("127.0.0.1", 8080 + n))
+        };
+        until(connect, Result::is_ok).unwrap();
     }
 
-    fn kill(&mut self, n: u16) {
+    pub fn signal(&self, n: u16, signal: Signal) {
+        self.running[&n].signal(signal);
+    }
+
+    /// Sends SIGTERM, and waits for a successful exit.
+    pub fn terminate(&mut self, n: u16) {
         let mut node = self.running.remove(&n).unwrap();
-        node.kill().unwrap();
-        node.wait().unwrap();
+        node.signal(Signal::TERM);
+        let status = tokio::task::block_in_place(|| node.wait());
+        assert!(status.success(), "{status}: {}", node.describe());
+    }
+
+    /// Sends SIGKILL to all of these before it waits for any.
+    pub fn kill(&mut self, nodes: &[u16]) {
+        nodes.iter().for_each(|n| self.signal(*n, Signal::KILL));
+        self.running.retain(|n, _| !nodes.contains(n));
+    }
+
+    /// Everything that the nodes have printed.
+    pub fn log(&self) -> String {
+        self.output.iter().map(Transcript::text).collect()
     }
 
     /// Waits until all nodes vote and serve shards, and say so of each other: then the loss of one is borne.
@@ -116,8 +151,9 @@ impl Nodes {
     }
 
     async fn are_settled(&self) -> bool {
+        let client = self.client.as_ref().expect("`start_all` made it");
         for n in 1..=COUNT {
-            let Ok(status) = self.client.status(addr(n)).await else {
+            let Ok(status) = client.status(addr(n)).await else {
                 return false;
             };
             let serving = status.members.iter().filter(|member| {
@@ -136,15 +172,15 @@ impl Nodes {
     pub async fn disturb(&mut self, answers: &Answers) {
         for n in 1..=COUNT {
             answers.go_on().await;
-            self.end_in_order(n).await;
+            self.terminate(n);
             answers.go_on().await;
-            self.start(n);
+            self.spawn(n);
             self.settled().await;
         }
         answers.go_on().await;
-        self.kill(2);
+        self.kill(&[2]);
         answers.go_on().await;
-        self.start(2);
+        self.spawn(2);
         self.settled().await;
         answers.go_on().await;
     }

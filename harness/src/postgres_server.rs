@@ -1,13 +1,16 @@
 //! A PostgreSQL server of a test's own, on loopback.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::Signal;
+use crate::process::Running;
 use crate::skip::skip;
+use crate::test_dir::free_address;
 
 pub const PASSWORD: &str = "s3cret-pw";
 /// Only a hang takes so long.
@@ -24,11 +27,7 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
+    free_address().port()
 }
 
 /// Debian keeps the server's programs outside the search path.
@@ -51,8 +50,8 @@ pub struct Postgres {
     pub dir: PathBuf,
     pub port: u16,
     is_root: bool,
-    server: Option<Child>,
-    bouncer: Option<Child>,
+    server: Option<Running>,
+    bouncer: Option<Running>,
 }
 
 impl Postgres {
@@ -130,7 +129,7 @@ impl Postgres {
         server
             .args(["-D", "data", "-h", "127.0.0.1", "-p", &port, "-k", ""])
             .args(options);
-        self.server = Some(server.spawn().unwrap());
+        self.server = Some(Running(server.spawn().unwrap()));
         let mut ready = self.command("pg_isready");
         ready.args(["-h", "127.0.0.1", "-p", &port, "-U", "funk"]);
         wait_until("PostgreSQL is ready", || ready.status().unwrap().success());
@@ -139,11 +138,8 @@ impl Postgres {
     /// Ends all of the server's processes without a checkpoint. The next start recovers from the write-ahead log.
     pub fn crash(&mut self) {
         if let Some(mut server) = self.server.take() {
-            Command::new("kill")
-                .args(["-QUIT", &server.id().to_string()])
-                .status()
-                .unwrap();
-            server.wait().unwrap();
+            server.signal(Signal::QUIT);
+            server.0.wait().unwrap();
         }
     }
 
@@ -178,12 +174,8 @@ impl Postgres {
              unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\ndefault_pool_size = 2\n"
         );
         self.write("pgbouncer.ini", &settings);
-        self.bouncer = Some(
-            self.command("pgbouncer")
-                .arg("pgbouncer.ini")
-                .spawn()
-                .unwrap(),
-        );
+        let bouncer = self.command("pgbouncer").arg("pgbouncer.ini").spawn();
+        self.bouncer = Some(Running(bouncer.unwrap()));
         wait_until("PgBouncer listens", || {
             TcpStream::connect(("127.0.0.1", port)).is_ok()
         });
@@ -196,9 +188,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        if let Some(bouncer) = &mut self.bouncer {
-            let _ = (bouncer.kill(), bouncer.wait());
-        }
+        self.bouncer = None;
         self.crash();
         let _ = std::fs::remove_dir_all(&self.dir);
     }

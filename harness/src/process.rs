@@ -25,9 +25,30 @@ pub fn built(program: &str) -> PathBuf {
     test.ancestors().nth(2).unwrap().join(program)
 }
 
-/// One process, killed when it is dropped.
+/// A process that is killed when it is dropped, for a test that handles the output itself.
+pub struct Running(pub Child);
+
+impl Running {
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal)
+            .unwrap_or_else(|error| panic!("cannot send {signal:?} to {}: {error}", self.0.id()));
+    }
+
+    fn kill(&mut self) {
+        // Fails only if it has exited already.
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// A process whose output is recorded. It is killed when it is dropped.
 pub struct Process {
-    child: Child,
+    child: Running,
     name: String,
     pub stdout: Transcript,
     pub stderr: Transcript,
@@ -54,18 +75,27 @@ impl Process {
     ) -> Self {
         let words = [way, &[program.to_owned()], arguments].concat();
         let number = test_dir.number();
-        let mut child = Command::new(&words[0])
-            .args(&words[1..])
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).env("HOME", test_dir.folder());
+        // Both kinds of runtime, however many processors this machine has.
+        command.env("TOKIO_WORKER_THREADS", (1 + number % 2).to_string());
+        Self::record(command, test_dir, number, name)
+    }
+
+    /// Runs any command. The user's data directory is the test's own.
+    pub fn spawn(command: Command, test_dir: &TestDir, name: &str) -> Self {
+        Self::record(command, test_dir, test_dir.number(), name)
+    }
+
+    fn record(mut command: Command, test_dir: &TestDir, number: u32, name: &str) -> Self {
+        let mut child = command
             .env("XDG_DATA_HOME", test_dir.folder().join("data"))
-            .env("HOME", test_dir.folder())
-            // Both kinds of runtime, however many processors this machine has.
-            .env("TOKIO_WORKER_THREADS", (1 + number % 2).to_string())
             .env_remove("FUNK_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .unwrap_or_else(|error| panic!("{words:?} does not start: {error}"));
+            .unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
         let file = |pipe| test_dir.transcript(number, name, pipe);
         let stdout = child.stdout.take().expect("piped above");
         let stderr = child.stderr.take().expect("piped above");
@@ -73,7 +103,7 @@ impl Process {
             stdout: Transcript::record(stdout, file("out")),
             stderr: Transcript::record(stderr, file("err")),
             name: name.to_owned(),
-            child,
+            child: Running(child),
         }
     }
 
@@ -95,8 +125,11 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal)
-            .unwrap_or_else(|error| panic!("{} cannot be sent {signal:?}: {error}", self.name));
+        self.child.signal(signal);
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.0.id()
     }
 
     /// Whether it still holds on to its output.
@@ -118,13 +151,11 @@ impl Process {
     /// The same for a given time.
     pub fn wait_for(&mut self, patience: Duration) -> Option<ExitStatus> {
         let closed = self.stdout.wait_closed(patience) && self.stderr.wait_closed(patience);
-        closed.then(|| self.child.wait().expect("a child can be waited for"))
+        closed.then(|| self.child.0.wait().expect("a child can be waited for"))
     }
 
     fn end(&mut self) {
-        // Fails only if it has ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.kill();
         // Everything that it printed has been read.
         self.stdout.wait_closed(PATIENCE);
         self.stderr.wait_closed(PATIENCE);

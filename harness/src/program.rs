@@ -1,17 +1,18 @@
 //! The program as real processes, with a data directory of the test's own.
 
 use std::fmt::Debug;
-use std::io::{BufRead, BufReader, Read};
-use std::net::{SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{ChildStdout, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Ends what would hang; no test measures time.
-pub const HANG: Duration = Duration::from_secs(60);
+pub use crate::process::PATIENCE as HANG;
+use crate::process::{Process, funk};
+use crate::test_dir::{TestDir, free_address};
 
 /// Looks again and again until it is as it should be, where nothing tells when that is.
 #[track_caller]
@@ -49,35 +50,36 @@ pub fn json_lines(out: ChildStdout) -> mpsc::Receiver<Value> {
 
 /// Addresses that were free a moment ago, and at which nobody listens.
 pub fn free<const N: usize>() -> [String; N] {
-    let sockets: [UdpSocket; N] = [(); N].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
-    sockets.map(|socket| socket.local_addr().unwrap().to_string())
+    [(); N].map(|()| free_address().to_string())
 }
 
-/// A directory that goes with the test.
-pub struct Scratch(PathBuf);
+/// Runs the program in a directory of the test's own.
+pub struct Scratch(TestDir);
 
 impl Scratch {
     pub fn new(name: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("funk-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
-        Self(dir)
+        Self(TestDir::new(name))
     }
 
     pub fn path(&self) -> &Path {
-        &self.0
+        self.0.folder()
     }
 
     pub fn join(&self, name: &str) -> String {
-        self.0.join(name).to_str().unwrap().to_owned()
+        self.path().join(name).to_str().unwrap().to_owned()
     }
 
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(crate::process::funk());
+        self.command_by(&[], arguments)
+    }
+
+    fn command_by(&self, way: &[&str], arguments: &[&str]) -> Command {
+        let words = [way, &[funk()], arguments].concat();
+        let mut command = Command::new(words[0]);
         command
-            .args(arguments)
-            .env("XDG_DATA_HOME", self.0.join("data"))
-            .env("TMPDIR", &self.0)
+            .args(&words[1..])
+            .env("XDG_DATA_HOME", self.join("data"))
+            .env("TMPDIR", self.path())
             .env_remove("FUNK_LOG")
             .stdin(Stdio::null());
         command
@@ -119,51 +121,21 @@ impl Scratch {
     }
 
     pub fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
-        let mut command = self.command(arguments);
+        let mut command = self.command_by(way, arguments);
         // Both kinds of runtime, however many processors this machine has.
         let threads = if arguments.contains(&"n2") { "2" } else { "1" };
         command.env("TOKIO_WORKER_THREADS", threads);
-        if let Some((program, more)) = way.split_first() {
-            let funk = std::mem::replace(&mut command, Command::new(program));
-            command
-                .args(more)
-                .arg(funk.get_program())
-                .args(funk.get_args());
-            command.envs(
-                funk.get_envs()
-                    .filter_map(|(name, value)| Some((name, value?))),
-            );
-            command.env_remove("FUNK_LOG").stdin(Stdio::null());
-        }
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        let lines = json_lines(child.stdout.take().unwrap());
-        let (sender, log) = mpsc::channel();
-        let mut err = child.stderr.take().unwrap();
-        std::thread::spawn(move || {
-            let mut chunk = [0; 4_096];
-            while let Ok(read @ 1..) = err.read(&mut chunk) {
-                let _ = sender.send(String::from_utf8_lossy(&chunk[..read]).into_owned());
-            }
-        });
         let mut node = Node {
-            child,
+            process: Process::spawn(command, &self.0, "node"),
             addr: ([127, 0, 0, 1], 0).into(),
             boot: String::new(),
-            lines,
-            log,
+            next_event: 0,
             logged: String::new(),
         };
         let listening = node.event("listening");
         node.addr = listening["addr"].as_str().unwrap().parse().unwrap();
         node.boot = listening["boot"].as_str().unwrap().to_owned();
         node
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -214,11 +186,10 @@ impl Ran {
 
 /// A node in a process. Killed when dropped.
 pub struct Node {
-    child: Child,
+    process: Process,
     pub addr: SocketAddr,
     pub boot: String,
-    lines: mpsc::Receiver<Value>,
-    log: mpsc::Receiver<String>,
+    next_event: usize,
     logged: String,
 }
 
@@ -231,14 +202,14 @@ impl Node {
 
     #[track_caller]
     pub fn event_where(&mut self, holds: impl Fn(&Value) -> bool) -> Value {
-        let mut seen = Vec::new();
-        loop {
-            match self.lines.recv_timeout(HANG) {
-                Ok(event) if holds(&event) => return event,
-                Ok(event) => seen.push(event),
-                Err(error) => panic!("{error}: {seen:#?}\n{}", self.log()),
-            }
-        }
+        let found = self.process.stdout.wait(self.next_event, HANG, |line| {
+            self.next_event += 1;
+            Some(serde_json::from_str(line).expect(line)).filter(&holds)
+        });
+        let Some(event) = found else {
+            panic!("the event did not occur in {}", self.process.describe());
+        };
+        event
     }
 
     #[track_caller]
@@ -248,7 +219,7 @@ impl Node {
 
     /// Everything on standard error so far.
     pub fn log(&mut self) -> &str {
-        self.logged.extend(self.log.try_iter());
+        self.logged = self.process.stderr.text();
         &self.logged
     }
 
@@ -256,19 +227,20 @@ impl Node {
     #[track_caller]
     pub fn logs(&mut self, texts: &[&str]) {
         let all = |line: &str| texts.iter().all(|text| line.contains(text));
-        until(
-            || (texts, self.log().to_owned()),
-            |(_, log)| log.lines().any(all),
-        );
+        let found = self
+            .process
+            .stderr
+            .wait(0, HANG, |line| all(line).then_some(()));
+        assert!(found.is_some(), "{texts:?} is not in {}", self.log());
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 
     /// Sends a signal: TERM, STOP, ...
     pub fn signal(&self, name: &str) {
-        let id = self.child.id().to_string();
+        let id = self.process.pid().to_string();
         let sent = Command::new("kill").args(["-s", name, &id]).status();
         assert!(sent.unwrap().success());
     }
@@ -276,17 +248,6 @@ impl Node {
     /// Waits for its end.
     #[track_caller]
     pub fn ended(&mut self) -> ExitStatus {
-        let ended = || match self.child.try_wait().unwrap() {
-            Some(status) => Ok(status),
-            None => Err(self.log().to_owned()),
-        };
-        until(ended, Result::is_ok).unwrap()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.wait()
     }
 }

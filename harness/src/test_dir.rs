@@ -1,7 +1,6 @@
 //! Where one test keeps its files, and the ports that it uses.
 
-use std::cell::Cell;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -17,7 +16,7 @@ const PORTS_EACH: u32 = 256;
 /// A folder that is kept if the test fails.
 pub struct TestDir {
     folder: PathBuf,
-    processes: Cell<u32>,
+    processes: AtomicU32,
     way: Vec<String>,
 }
 
@@ -26,11 +25,13 @@ impl TestDir {
         let number = DIRS_TAKEN.fetch_add(1, Ordering::Relaxed);
         let id = std::process::id();
         let folder = std::env::temp_dir().join(format!("funk-{test}-{id}-{number}"));
+        // A failed test with the same process id may have left it.
+        let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(&folder)
             .unwrap_or_else(|error| panic!("{} cannot be made: {error}", folder.display()));
         Self {
             folder,
-            processes: Cell::new(0),
+            processes: AtomicU32::new(0),
             way: Vec::new(),
         }
     }
@@ -56,22 +57,12 @@ impl TestDir {
 
     /// The number of a new process.
     pub fn number(&self) -> u32 {
-        self.processes.set(self.processes.get() + 1);
-        self.processes.get()
+        self.processes.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// An address on this machine that nobody uses, another one each time.
     pub fn address(&self) -> SocketAddr {
-        for _ in PORTS {
-            let number =
-                std::process::id() * PORTS_EACH + PORTS_TAKEN.fetch_add(1, Ordering::Relaxed);
-            let port = PORTS.start + (number % u32::from(PORTS.end - PORTS.start)) as u16;
-            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            if UdpSocket::bind(address).is_ok() {
-                return address;
-            }
-        }
-        panic!("no port from {PORTS:?} is free");
+        free_address()
     }
 }
 
@@ -83,4 +74,17 @@ impl Drop for TestDir {
             let _ = std::fs::remove_dir_all(&self.folder);
         }
     }
+}
+
+/// A loopback address whose port is free for UDP and TCP, and another one each time.
+pub fn free_address() -> SocketAddr {
+    for _ in PORTS {
+        let number = std::process::id() * PORTS_EACH + PORTS_TAKEN.fetch_add(1, Ordering::Relaxed);
+        let port = PORTS.start + (number % u32::from(PORTS.end - PORTS.start)) as u16;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
+            return address;
+        }
+    }
+    panic!("no port from {PORTS:?} is free");
 }

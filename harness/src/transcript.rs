@@ -7,6 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The lines of one pipe.
+#[derive(Clone)]
 pub struct Transcript {
     file: PathBuf,
     shared: Arc<Shared>,
@@ -59,6 +60,15 @@ impl Transcript {
     /// All lines so far.
     pub fn lines(&self) -> Vec<String> {
         self.shared.lock().lines.clone()
+    }
+
+    /// All lines so far, each with its newline.
+    pub fn text(&self) -> String {
+        let lines = &self.shared.lock().lines;
+        lines
+            .iter()
+            .flat_map(|line| [line.as_str(), "\n"])
+            .collect()
     }
 
     /// How many lines there are.

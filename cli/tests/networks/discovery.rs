@@ -2,23 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use funk_harness::process::Running;
 use serde_json::Value;
 
 use crate::authority::authority;
 use crate::scene::network;
 use crate::test_dir::TestDir;
-
-/// A node that ends with the test.
-struct Started(Child);
-
-impl Drop for Started {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 #[test]
 fn nodes_on_one_network_are_a_cluster_without_being_told() {
@@ -44,9 +35,9 @@ fn nodes_on_one_network_are_a_cluster_without_being_told() {
         node.arg("--tls").arg(&tls);
         // Nodes of one machine find each other by what is in this folder; these must not.
         node.env("XDG_DATA_HOME", tls.join(name));
-        Started(node.stdout(Stdio::piped()).spawn().unwrap())
+        Running(node.stdout(Stdio::piped()).spawn().unwrap())
     };
-    let mut nodes: Vec<Started> = names.iter().enumerate().map(start).collect();
+    let mut nodes: Vec<Running> = names.iter().enumerate().map(start).collect();
     let leaders = nodes.iter_mut().map(|node| {
         let lines = BufReader::new(node.0.stdout.take().unwrap()).lines();
         let events = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());

@@ -2,19 +2,12 @@
 
 use std::io::{PipeReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
+
+use funk_harness::Signal;
+use funk_harness::process::Running;
 
 use crate::common::{Scratch, until};
-
-/// Killed when dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
@@ -45,7 +38,7 @@ fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
     let http = free.unwrap().to_string();
     let mut command = scratch.command(&["node", "--name", "n1", "--listen", "127.0.0.1:0"]);
     command.args(["--http", &http]).env("FUNK_LOG", "trace");
-    let mut node = Process(command.stdout(stdout).stderr(stderr).spawn().unwrap());
+    let mut node = Running(command.stdout(stdout).stderr(stderr).spawn().unwrap());
     until(|| get(&http, "/readyz"), |got| got.contains("200 OK"));
     let status = get(&http, "/status");
     let status = status.split_once("\r\n\r\n").unwrap().1;
@@ -66,8 +59,7 @@ fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
     };
     until(|| get(&http, "/metrics"), is_counted);
     scratch.funk(&call).succeeds();
-    let id = node.0.id().to_string();
-    assert!(Command::new("kill").arg(id).status().unwrap().success());
+    node.signal(Signal::TERM);
     let ended = until(|| node.0.try_wait().unwrap(), Option::is_some);
     assert_eq!(ended.unwrap().code(), Some(0));
 }

@@ -4,10 +4,11 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use funk_harness::process::Running;
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -18,16 +19,6 @@ use crate::common::{Scratch, heavy};
 use crate::skip::skip;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// A program that is ended with the test.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// The first line with this text, on standard output or standard error.
 fn line_with(source: impl std::io::Read, text: &str) -> Option<String> {

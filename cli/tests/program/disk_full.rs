@@ -5,14 +5,16 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use funk_harness::process::Running;
 
 use crate::common::{Node, Ran, Scratch, free, until};
 use crate::skip::skip;
 
 /// Keeps a mount namespace with a small file system in it.
 struct SmallDisk {
-    holder: Child,
+    holder: Running,
     dir: String,
 }
 
@@ -36,9 +38,11 @@ impl SmallDisk {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn();
-        let mut holder = spawned.map_err(|error| format!("unshare: {error}"))?;
+        let mut holder = spawned
+            .map(Running)
+            .map_err(|error| format!("unshare: {error}"))?;
         let mut line = String::new();
-        let out = holder.stdout.take().expect("piped");
+        let out = holder.0.stdout.take().expect("piped");
         let read = BufReader::new(out).read_line(&mut line);
         let dir = dir.to_owned();
         let disk = Self { holder, dir };
@@ -50,13 +54,13 @@ impl SmallDisk {
 
     /// Where a file of it is, from outside.
     fn outside(&self, name: &str) -> String {
-        format!("/proc/{}/root{}/{name}", self.holder.id(), self.dir)
+        format!("/proc/{}/root{}/{name}", self.holder.0.id(), self.dir)
     }
 
     /// From inside: makes it read-only, which binds root, too, or writable again.
     fn remount(&self, how: &str) {
         let mut command = Command::new("nsenter");
-        let target = self.holder.id().to_string();
+        let target = self.holder.0.id().to_string();
         let inside = ["--mount", "--target", &target, "mount", "-o"];
         let command = command.args(inside).args([how, &self.dir]);
         assert!(command.status().unwrap().success(), "{how}");
@@ -67,13 +71,6 @@ impl SmallDisk {
         let mut filler = File::create(self.outside("filler")).unwrap();
         while filler.write_all(&[1; 4_096]).is_ok() {}
         while filler.write_all(&[1]).is_ok() {}
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
     }
 }
 
@@ -111,7 +108,7 @@ impl<'a> Three<'a> {
     fn start(&self, n: usize) -> Node {
         let arguments = self.arguments(n);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let holder = self.small.holder.id().to_string();
+        let holder = self.small.holder.0.id().to_string();
         match n {
             2 => {
                 let way = ["nsenter", "--mount", "--target", &holder];
@@ -124,7 +121,7 @@ impl<'a> Three<'a> {
     /// Runs the third node until it ends by itself.
     fn third_fails(&self) -> Ran {
         let mut command = Command::new("nsenter");
-        let holder = self.small.holder.id().to_string();
+        let holder = self.small.holder.0.id().to_string();
         command
             .args(["--mount", "--target", &holder])
             .args([env!("CARGO_BIN_EXE_funk"), "node"])

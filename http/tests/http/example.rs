@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::world::PATIENCE;
-use funk_harness::examples::{Answers, Nodes};
+use funk_harness::examples::{Answers, Nodes, example};
 
 /// Each makes a request every so often, if it has its answer by then.
 const CUSTOMERS: usize = 10;
@@ -84,11 +84,7 @@ impl Customer {
 }
 
 fn carts(n: u16) -> Command {
-    let test = std::env::current_exe().unwrap();
-    let profile = test.parent().and_then(|deps| deps.parent()).unwrap();
-    let mut command = Command::new(profile.join("examples/carts"));
-    command.arg(n.to_string());
-    command
+    example("carts", n)
 }
 
 #[tokio::test(flavor = "multi_thread")]

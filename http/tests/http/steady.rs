@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -74,7 +74,7 @@ async fn node() {
 fn start(n: u16) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "steady::node", "--ignored"]);
-    command.env(NODE, n.to_string()).stdout(Stdio::null());
+    command.env(NODE, n.to_string());
     command
 }
 

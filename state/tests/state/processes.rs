@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use funk_harness::Signal;
+use funk_harness::examples::{Nodes, example};
 
 use crate::postgres_server::{PASSWORD, Postgres, TIMEOUT, wait_until};
 
@@ -18,88 +19,13 @@ const CLIENTS: u64 = 16;
 /// After this long a client retries through another node.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The examples have fixed ports.
-static PORTS: Mutex<()> = Mutex::new(());
-
-struct Nodes {
-    example: &'static str,
-    store: String,
-    dir: PathBuf,
-    running: BTreeMap<u16, Child>,
-    _ports: MutexGuard<'static, ()>,
-}
-
-fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("examples").join(name)
-}
-
-impl Nodes {
-    fn new(example: &'static str, store: &str) -> Self {
-        let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let dir = std::env::temp_dir().join(format!("funk-state-{example}-{}", std::process::id()));
-        std::fs::create_dir(&dir).unwrap();
-        Self {
-            example,
-            store: store.to_owned(),
-            dir,
-            running: BTreeMap::new(),
-            _ports: ports,
-        }
-    }
-
-    fn start(&mut self, n: u16) {
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.join("log"))
-            .unwrap();
-        let mut command = Command::new(example(self.example));
+fn nodes(name: &'static str, store: &str) -> Nodes {
+    let store = store.to_owned();
+    Nodes::new(name, move |n| {
+        let mut command = example(name, n);
+        command.env("STORE", &store);
         command
-            .arg(n.to_string())
-            .current_dir(&self.dir)
-            .stderr(log.try_clone().unwrap())
-            .stdout(log);
-        command
-            .env("STORE", &self.store)
-            .env("XDG_DATA_HOME", self.dir.join("home"));
-        self.running.insert(n, command.spawn().unwrap());
-        wait_until("the node listens", || {
-            let exit = self.running.get_mut(&n).unwrap().try_wait().unwrap();
-            assert!(exit.is_none(), "n{n} exited: {}", self.log());
-            TcpStream::connect(("127.0.0.1", 8080 + n)).is_ok()
-        });
-    }
-
-    fn signal(&self, n: u16, signal: &str) {
-        assert!(
-            Command::new("kill")
-                .args([signal, &self.running[&n].id().to_string()])
-                .status()
-                .unwrap()
-                .success()
-        );
-    }
-
-    fn kill(&mut self, nodes: &[u16]) {
-        nodes.iter().for_each(|n| self.signal(*n, "-KILL"));
-        nodes
-            .iter()
-            .for_each(|n| drop(self.running.remove(n).unwrap().wait()));
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).unwrap()
-    }
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        self.running
-            .values_mut()
-            .for_each(|node| drop((node.kill(), node.wait())));
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
+    })
 }
 
 /// The head and the body of the response, if there is one.
@@ -170,7 +96,7 @@ fn the_tutorial_shows_only_code_that_is_compiled() {
 
 #[test]
 fn the_shop_runs_alone_and_keeps_its_carts_across_a_restart() {
-    let mut nodes = Nodes::new("shop", "");
+    let mut nodes = nodes("shop", "");
     nodes.start(1);
     assert_eq!(
         retry(0, "POST /carts/ann", "", "apples").1,
@@ -186,7 +112,7 @@ fn the_shop_runs_alone_and_keeps_its_carts_across_a_restart() {
 
 #[test]
 fn transfers_conserve_the_total() {
-    let output = Command::new(example("transfer")).arg("2").output().unwrap();
+    let output = example("transfer", 2).output().unwrap();
     assert!(
         output.status.success(),
         "{}",
@@ -203,7 +129,7 @@ fn transfers_conserve_the_total() {
 /// Half of the increments go to one key, and half to 1,000 others.
 fn count_through_faults(mut postgres: Option<Postgres>) {
     let each: u64 = std::env::var("FUNK_INCREMENTS").map_or(1_000, |text| text.parse().unwrap());
-    let mut nodes = Nodes::new(
+    let mut nodes = nodes(
         "counters",
         &postgres.as_ref().map_or("log".to_owned(), Postgres::url),
     );
@@ -269,10 +195,10 @@ fn count_through_faults(mut postgres: Option<Postgres>) {
         serves(victim);
         let victim = owner();
         reach(3 * tenth);
-        nodes.signal(victim, "-STOP");
+        nodes.signal(victim, Signal::STOP);
         // Every third request waits for the stopped node until its client times out.
         reach(3 * tenth + tenth.min(1_000));
-        nodes.signal(victim, "-CONT");
+        nodes.signal(victim, Signal::CONT);
         reach(6 * tenth);
         nodes.kill(&[1, 2, 3]);
         (1..=3).for_each(|n| nodes.start(n));

@@ -6,7 +6,7 @@ mod entities;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -286,16 +286,6 @@ async fn no_call_that_may_be_repeated_fails_while_nodes_restart_and_crash() {
     answers.check();
 }
 
-/// A process that does not outlive a test that fails.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Asks n4 to watch one meter after the other, until one has such an owner: the node may not have joined yet.
 async fn watch_at_n4(is_wanted: fn(&str) -> bool) -> Streaming<Sum> {
     let channel = Endpoint::from_static("http://127.0.0.1:8084").connect_lazy();
@@ -317,19 +307,10 @@ async fn watch_at_n4(is_wanted: fn(&str) -> bool) -> Streaming<Sum> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_ends_on_sigterm_while_it_serves_and_forwards_streams() {
-    let others = Nodes::start_all(program, "meters").await;
-    let mut command = program(4);
-    command.env("XDG_DATA_HOME", others.dir.join("data"));
-    let mut node = Process(command.spawn().unwrap());
+    let mut nodes = Nodes::start_all(program, "meters").await;
+    nodes.spawn(4);
     let _served = watch_at_n4(|owner| owner == "n4").await;
     let _forwarded = watch_at_n4(|owner| owner != "n4").await;
 
-    let sent = Command::new("kill").arg(node.0.id().to_string()).status();
-    assert!(sent.unwrap().success());
-    let begun = Instant::now();
-    while node.0.try_wait().unwrap().is_none() {
-        assert!(begun.elapsed() < PATIENCE, "the node does not end");
-        tokio::time::sleep(EVERY).await;
-    }
-    assert!(node.0.wait().unwrap().success());
+    nodes.terminate(4);
 }

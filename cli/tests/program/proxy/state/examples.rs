@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
+
+use funk_harness::process::Running;
 
 use super::postgres_server::{PASSWORD, Postgres, wait_until};
 use super::puppet::{Message, Peer, send};
@@ -19,7 +21,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running example. Killed when dropped.
 struct Example {
-    process: Child,
+    process: Running,
     url: String,
 }
 
@@ -34,12 +36,12 @@ impl Example {
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
         let missing = |error: &_| skip(interpreter, &format!("it cannot be started: {error}"));
-        let process = command.spawn().inspect_err(missing).ok()?;
+        let process = command.spawn().map(Running).inspect_err(missing).ok()?;
         let mut example = Self {
             process,
             url: String::new(),
         };
-        let mut out = BufReader::new(example.process.stdout.take().unwrap());
+        let mut out = BufReader::new(example.process.0.stdout.take().unwrap());
         out.read_line(&mut example.url).unwrap();
         assert!(
             example.url.starts_with("http://127.0.0.1:"),
@@ -59,12 +61,6 @@ impl Example {
             .unwrap()
             .to_owned();
         (node, http)
-    }
-}
-
-impl Drop for Example {
-    fn drop(&mut self) {
-        let _ = (self.process.kill(), self.process.wait());
     }
 }
 
