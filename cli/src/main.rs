@@ -28,6 +28,7 @@ mod reference;
 mod state;
 mod status;
 mod stop;
+mod threads;
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -153,7 +154,7 @@ fn main() -> ExitCode {
         .with_ansi(std::io::stderr().is_terminal())
         .init();
     let runtime = match is_node {
-        true => funk_proxy::runtime(),
+        true => threads::runtime(),
         false => tokio::runtime::Runtime::new(),
     };
     let runtime = match runtime {

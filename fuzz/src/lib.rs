@@ -12,7 +12,6 @@ pub mod keys;
 pub mod log;
 pub mod maps;
 pub mod raft;
-pub mod responses;
 pub mod scanners;
 pub mod wire;
 
@@ -29,7 +28,6 @@ pub const TARGETS: [Target; 16] = [
     ("gossip", wire::gossip),
     ("hello", certificates::hello),
     ("http_keys", keys::extract),
-    ("http_responses", responses::decode),
     ("http_streams", scanners::boundaries),
     ("log_message", log::message),
     ("raft_rpc", raft::rpc),

@@ -42,8 +42,6 @@ pub mod console;
 #[cfg(feature = "health")]
 pub mod health;
 #[doc(hidden)]
-pub mod http1;
-#[doc(hidden)]
 pub mod identity;
 pub mod key;
 mod layer;

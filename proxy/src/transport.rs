@@ -1,12 +1,17 @@
 //! What connections to clients and to the program have in common.
 
+use std::any::Any;
+
 use bytes::Bytes;
 use funk::transport::TransportError;
 use funk_http::Body;
-pub(crate) use funk_http::http1::{MAX_HEAD_BYTES, MAX_HEADER_LINES};
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// Largest head of a request or response, in either HTTP version. Common servers accept 8 to 64 KiB.
+pub(crate) const MAX_HEAD_BYTES: u32 = 400 << 10;
+/// Most header lines in an HTTP/1 message.
+pub(crate) const MAX_HEADER_LINES: usize = 1_000;
 /// Bytes of one HTTP/2 stream that may wait to be sent.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
@@ -16,9 +21,9 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
 /// A TCP connection or unix socket, with or without TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Any + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Any + Send + Unpin> Stream for T {}
 
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     let body = Full::new(bytes.into()).map_err(|never| match never {});

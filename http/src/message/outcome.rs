@@ -47,17 +47,12 @@ pub(crate) fn sign(response: &mut Response<Body>, owner: &NodeId, shard: ShardId
             headers.remove(name);
         }
     }
-    let (mut shard_digits, mut epoch_digits) = (itoa::Buffer::new(), itoa::Buffer::new());
-    for (name, value) in [
-        (OWNER, owner.as_str()),
-        (SHARD, shard_digits.format(u64::from(shard.0))),
-        (EPOCH, epoch_digits.format(epoch.0)),
-    ] {
-        // Names of nodes are DNS labels.
-        if let Ok(value) = HeaderValue::from_str(value) {
-            headers.append(name, value);
-        }
+    // Names of nodes are DNS labels.
+    if let Ok(owner) = HeaderValue::from_str(owner.as_str()) {
+        headers.append(OWNER, owner);
     }
+    headers.append(SHARD, shard.0.into());
+    headers.append(EPOCH, epoch.0.into());
 }
 
 /// Why there is no response of the application.

@@ -15,7 +15,7 @@ use crate::message::body::{Body, Buffered};
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
 /// Headers that the layer adds to a response: owner, shard and token.
-pub(crate) const SIGNED: usize = 3;
+const SIGNED: usize = 3;
 
 /// The addresses of the client and of the proxies that a request has passed.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");

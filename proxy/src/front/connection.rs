@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -130,6 +131,7 @@ async fn serve_http1(
     client_timeout: Duration,
     stop: impl Future<Output = ()>,
 ) -> hyper::Result<()> {
+    let peer = exchanges.peer.clone();
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
         // It also runs between requests.
@@ -138,18 +140,22 @@ async fn serve_http1(
         .max_headers(MAX_HEADER_LINES)
         .serve_connection(TokioIo::new(socket), exchanges)
         .with_upgrades();
-    let served = tokio::select! {
+    let (served, is_stopping) = tokio::select! {
         biased;
-        served = &mut connection => served,
+        served = &mut connection => (served, false),
         () = stop => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
-            return connection.await;
+            ((&mut connection).await, true)
         }
     };
-    if !served.as_ref().is_err_and(hyper::Error::is_timeout)
-        && let Some(parts) = connection.into_parts()
-    {
-        let mut socket = parts.io.into_inner();
+    let Some(parts) = connection.into_parts() else {
+        return served;
+    };
+    let mut socket = parts.io.into_inner();
+    if peer.is_http10.load(Ordering::Relaxed) && served.as_ref().is_err_and(hyper::Error::is_user) {
+        // The body has failed. Without chunks, a clean close would look like its end.
+        socket.abort();
+    } else if !is_stopping && !served.as_ref().is_err_and(hyper::Error::is_timeout) {
         let linger = async {
             socket.shutdown().await?;
             tokio::io::copy(&mut socket, &mut tokio::io::sink()).await

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -22,7 +23,6 @@ use super::head::{self, Forwarded, Rejection};
 use super::interim::Interims;
 use super::stall::{Responding, Upload, set_waiting};
 use super::{Handler, Settings};
-use crate::threads::{group_write, pace_burst};
 
 /// Largest piece of an HTTP/2 response. Progress shows only between pieces, so a slow client needs small ones.
 const PIECE_BYTES: usize = 16 << 10;
@@ -36,6 +36,8 @@ pub(super) struct Peer {
     rejection: Option<Rejection>,
     pub(super) interims: Arc<Interims>,
     streams: Mutex<Streams>,
+    /// Whether the latest request was of HTTP/1.0.
+    pub(super) is_http10: AtomicBool,
 }
 
 /// The activity of an HTTP/2 connection.
@@ -57,6 +59,7 @@ impl Peer {
             forwarded: Forwarded::new(address.ip(), is_encrypted, replace),
             settings,
             rejection,
+            is_http10: AtomicBool::new(false),
             interims: Arc::default(),
             streams: Mutex::new(Streams {
                 open: 0,
@@ -125,6 +128,8 @@ async fn exchange(
 ) -> Result<Response<Outgoing>, Infallible> {
     let (version, is_head) = (request.version(), request.method() == Method::HEAD);
     let stream = (version == Version::HTTP_2).then(|| Arc::new(OpenStream::new(&peer)));
+    peer.is_http10
+        .store(version == Version::HTTP_10, Ordering::Relaxed);
     let mut responding = None;
     let mut request = request.map(|body| {
         if body.is_end_stream() {
@@ -136,7 +141,6 @@ async fn exchange(
     });
     let log = peer.settings.access_log.as_ref();
     let mut entry = log.map(|log| log.begin(peer.address, &request));
-    pace_burst().await;
     let checked = match peer.rejection {
         Some(rejection) => Err(rejection),
         None => head::normalise(&mut request, &peer.forwarded),
@@ -180,11 +184,11 @@ async fn exchange(
     if let Some(entry) = &mut entry {
         entry.responds(&response);
     }
-    group_write().await;
     Ok(response.map(|body| Outgoing {
         body,
         entry,
         rest: Bytes::new(),
+        error: None,
         stream,
         _responding: responding,
     }))
@@ -196,6 +200,8 @@ pub(super) struct Outgoing {
     entry: Option<Box<Entry>>,
     /// What is left of a frame that is sent in pieces.
     rest: Bytes,
+    /// The failure of the body, until hyper is told of it.
+    error: Option<BoxError>,
     stream: Option<Arc<OpenStream>>,
     _responding: Option<Responding>,
 }
@@ -225,6 +231,9 @@ impl hyper::body::Body for Outgoing {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Some(error) = self.error.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
         let frame = ready!(match self.stream {
             Some(_) => self.poll_piece(cx),
             None => Pin::new(&mut self.body).poll_frame(cx),
@@ -233,11 +242,17 @@ impl hyper::body::Body for Outgoing {
         if let Some(entry) = &mut self.entry {
             entry.sends(frame.as_ref(), is_last);
         }
+        // At an error hyper discards its buffer, which may still hold the head. It flushes when the body is pending.
+        if let Some(Err(error)) = frame {
+            self.error = Some(error);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.error.is_none() && self.rest.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

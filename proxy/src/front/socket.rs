@@ -1,5 +1,6 @@
 //! A client's connection as hyper sees it.
 
+use std::any::Any;
 use std::io::{self, IoSlice, Write};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::interim::Interims;
@@ -47,6 +49,13 @@ impl Socket {
             write_timeout,
             stalled: None,
             _permit: permit,
+        }
+    }
+
+    /// Closes the connection so that the client sees an error: with a reset, or without the closing alert of TLS.
+    pub(super) fn abort(self) {
+        if let Some(stream) = (&*self.stream as &dyn Any).downcast_ref::<TcpStream>() {
+            let _ = stream.set_zero_linger();
         }
     }
 

@@ -4,11 +4,12 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use funk::{Epoch, ShardId};
-use funk_http::Shard;
+use funk_http::{EPOCH, SHARD, Shard};
 use http::header::TRAILER;
 use http::{HeaderMap, HeaderName};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
+const KEY: HeaderName = HeaderName::from_static("funk-key");
 /// What follows `funk-` in the names of the headers that the proxy adds for the program.
 const RESERVED: [&str; 5] = ["key", "shard", "epoch", "state", "timer"];
 /// All but the unreserved characters of RFC 3986, so that every percent-decoder returns the key.
@@ -51,17 +52,11 @@ impl ShardHeaders {
         }
     }
 
-    /// Passes their names and values, which are valid, to `write`.
-    pub(crate) fn with(&self, write: impl FnOnce(&[(&'static str, &str)])) {
+    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
         let key: Cow<'_, str> = percent_encode(&self.key, ESCAPED).into();
-        write(&[
-            ("funk-key", &key),
-            (
-                "funk-shard",
-                itoa::Buffer::new().format(u64::from(self.shard.0)),
-            ),
-            ("funk-epoch", itoa::Buffer::new().format(self.epoch.0)),
-        ]);
+        headers.insert(KEY, key.parse().expect("it is percent-encoded"));
+        headers.insert(SHARD, self.shard.0.into());
+        headers.insert(EPOCH, self.epoch.0.into());
     }
 }
 

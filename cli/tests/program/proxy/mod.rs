@@ -5,6 +5,7 @@ mod gateway;
 mod health;
 mod hooks;
 mod http2;
+mod malformed;
 mod operators;
 mod protocols;
 mod routing;

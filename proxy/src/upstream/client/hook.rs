@@ -145,7 +145,7 @@ impl HookConnection {
         let mut probe = None;
         let stream = in_time(client.dialer.dial(protocol, Some(&mut probe))).await?;
         let sender = match protocol {
-            Protocol::Http1 => Sender::Http1(http1::Connection::new(stream, None)),
+            Protocol::Http1 => Sender::Http1(http1::Connection::open(stream, None).await?),
             Protocol::Http2 => {
                 let (sender, task) = in_time(http2::handshake(stream, None)).await?;
                 Sender::Http2(sender, task)
@@ -176,7 +176,7 @@ impl HookConnection {
     /// Whether the last response allows another request.
     pub(crate) fn stays_open(&self) -> bool {
         match &self.sender {
-            Sender::Http1(connection) => connection.is_reusable(),
+            Sender::Http1(connection) => connection.stays_open(),
             Sender::Http2(..) => true,
         }
     }
@@ -220,7 +220,7 @@ impl HookConnection {
     ) -> Result<(Response<Vec<u8>>, HeaderMap), BoxError> {
         match &mut self.sender {
             Sender::Http1(connection) => {
-                connection.check().await?;
+                connection.check()?;
                 let (head, body) = request.into_parts();
                 let response = connection
                     .send(self.client.authority(), &head, body, Default::default())

@@ -16,7 +16,7 @@ use funk_http::Body;
 use funk_http::proxy::{Interim, is_grpc};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response};
+use http::{Request, Response};
 
 use crate::error::StartError;
 use crate::files::{FilePermit, Files};
@@ -92,23 +92,13 @@ impl Extras<'_> {
         }
     }
 
-    fn with_headers(self, write: impl FnOnce(&[(&'static str, &str)])) {
-        match self.shard {
-            Some(shard) => shard.with(write),
-            None => write(&[]),
+    /// The request for one attempt.
+    fn request(self, head: &Parts, body: Body) -> Request<Body> {
+        let mut request = Request::from_parts(head.clone(), body);
+        if let Some(shard) = self.shard {
+            shard.add_to(request.headers_mut());
         }
-    }
-
-    fn add_to(self, request: &mut Request<Body>) {
-        self.with_headers(|headers| {
-            for &(name, value) in headers {
-                let value = HeaderValue::from_str(value).expect("it is valid");
-                request.headers_mut().insert(name, value);
-            }
-        });
-        if let Some(interim) = self.interim {
-            request.extensions_mut().insert(interim.clone());
-        }
+        request
     }
 }
 
@@ -168,8 +158,10 @@ impl Client {
         match wants_http2 && !headers.contains_key(UPGRADE) {
             // Boxed, or every HTTP/1 request would move this far larger future.
             true => {
-                let mut request = Request::from_parts(head.clone(), body);
-                extras.add_to(&mut request);
+                let mut request = extras.request(head, body);
+                if let Some(interim) = extras.interim {
+                    request.extensions_mut().insert(interim.clone());
+                }
                 Box::pin(self.http2.send(self, request, extras)).await
             }
             false => self.http1.send(self, head, body, extras).await,

@@ -4,18 +4,21 @@
 //! together with its head, and a cancelled request closes its connection at once.
 
 mod connection;
+mod head;
+mod socket;
 #[cfg(test)]
 mod tests;
-mod upload;
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use funk_http::identity::Buffering;
 use funk_http::proxy::remove_hops;
 use funk_http::{Body, BoxError};
+use futures_util::FutureExt;
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::{Response, StatusCode};
@@ -46,18 +49,18 @@ impl Pool {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn take(&self) -> Option<Box<Connection>> {
+    fn take(&self) -> Option<Box<Connection>> {
         let now = Instant::now();
         loop {
             let (mut connection, until) = self.idle().pop()?;
-            if now < until && connection.check().await.is_ok() {
+            if now < until && connection.check().is_ok() {
                 return Some(connection);
             }
         }
     }
 
     fn keep(&self, connection: Box<Connection>) {
-        if connection.is_reusable() && !self.keep_alive.is_zero() {
+        if connection.stays_open() && !self.keep_alive.is_zero() {
             let announced = connection
                 .keep_alive
                 .map_or(Duration::MAX, |timeout| timeout / 2);
@@ -68,9 +71,9 @@ impl Pool {
 
     /// Closes the connections that have expired, or that the program has closed.
     pub(super) fn sweep(&self) {
-        let (now, mut cx) = (Instant::now(), Context::from_waker(Waker::noop()));
+        let now = Instant::now();
         let is_useless = |(connection, until): &mut (Box<Connection>, Instant)| {
-            *until <= now || connection.poll_closed(&mut cx).is_ready()
+            *until <= now || connection.check().is_err()
         };
         // They are closed after the lock is released.
         let _useless: Vec<_> = self.idle().extract_if(.., is_useless).collect();
@@ -83,7 +86,7 @@ impl Pool {
         body: Body,
         extras: Extras<'_>,
     ) -> Result<Response<Body>, SendError> {
-        let mut connection = match self.take().await {
+        let mut connection = match self.take() {
             Some(connection) => connection,
             None => Box::pin(connect(client)).await?,
         };
@@ -97,8 +100,9 @@ impl Pool {
             }
             let state = head.extensions.remove::<StateLifetime>();
             if let Some(upgrade) = head.extensions.remove::<OnUpgrade>() {
+                let program = hyper::upgrade::on(&mut response);
                 tokio::spawn(async move {
-                    connection.splice(upgrade).await;
+                    connection.splice(upgrade, program).await;
                     drop(state);
                 });
             }
@@ -113,14 +117,22 @@ impl Pool {
             connection: Some(connection),
             pool: self.clone(),
         };
-        Ok(response.map(|()| download.boxed_unsync()))
+        // While the client has no head yet, it can still get an error response.
+        let mut body = Buffering::new(download.boxed_unsync());
+        body.fill().now_or_never();
+        if body.has_failed() {
+            let reason = "the body of its response is malformed or incomplete";
+            return Err(SendError::Lost(reason.to_owned()));
+        }
+        Ok(response.map(|()| body.boxed_unsync()))
     }
 }
 
 async fn connect(client: &Client) -> Result<Box<Connection>, SendError> {
     let (stream, permit) = client.dial(Protocol::Http1).await?;
-    let mut connection = Connection::new(stream, Some(permit));
-    connection.check().await?;
+    let opened = Connection::open(stream, Some(permit)).await;
+    let mut connection = opened.map_err(SendError::Connect)?;
+    connection.check()?;
     Ok(connection)
 }
 
