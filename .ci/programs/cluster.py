@@ -111,10 +111,11 @@ class Cluster:
         self.cleanup.callback(kill, process)
         return process
 
-    def start(self, nodes: Sequence[Node]) -> None:
+    def launch(self, nodes: Sequence[Node]) -> None:
+        proxies = " ".join(str(node.port) for node in self.nodes)
         for node in nodes:
             variables = {"PORT": str(node.program_port), "NAME": node.name, "SHARED": str(self.folder / "shared")}
-            node.program = self.spawn(f"{node.name}-program", self.program, **variables)
+            node.program = self.spawn(f"{node.name}-program", self.program, PROXIES=proxies, **variables)
         seeds = ",".join(f"127.0.0.1:{node.peer_port}" for node in self.all[:3])
         for node in nodes:
             until(f"the program of {node.name}", lambda: accepts(node.program_port))
@@ -126,6 +127,9 @@ class Cluster:
             )
             command = [self.funk, *arguments.split(), "--data-dir", str(self.folder / node.name), *self.flags]
             node.proxy = self.spawn(node.name, command, XDG_DATA_HOME=str(self.folder))
+
+    def start(self, nodes: Sequence[Node]) -> None:
+        self.launch(nodes)
         for node in nodes:
             until(f"shards on {node.name}", lambda: "shards gained" in (self.folder / f"{node.name}.log").read_text())
         until("a settled cluster", lambda: all(request(node.probe_port, "/settledz").status == 200 for node in self.nodes))

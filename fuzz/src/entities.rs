@@ -6,9 +6,11 @@ use crate::allocation::Bound;
 
 /// The worst cases are a timer of three bytes in a node of a map, and an empty header in a `HeaderMap`.
 const DECODER: Bound = Bound::linear(16 << 10, 256);
+/// With gzip's buffers, and one frame of the largest size.
+const BACKUP: Bound = Bound::linear(4 << 20, 512);
 
 /// The first byte selects the decoder: `r` for a record, `c` for a call, `h` for a recorded HTTP response, `e` for a line of an
-/// export, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
+/// export, `b` for a backup, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -20,6 +22,10 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'h', rest @ ..] => round_trip(fuzzing::reencode_response, rest).is_some(),
         [b'e', rest @ ..] => round_trip(fuzzing::reexport, rest)
             .inspect(|line| assert!(!line.contains(&b'\n'), "an entity takes one line"))
+            .is_some(),
+        [b'b', rest @ ..] => BACKUP
+            .hold(rest.len(), || fuzzing::reencode_backup(rest))
+            .inspect(|again| assert_eq!(fuzzing::reencode_backup(again).as_ref(), Some(again)))
             .is_some(),
         [b'p', rest @ ..] => DECODER.hold(rest.len(), || fuzzing::parse_libpq_file(rest)),
         [b'u', rest @ ..] => url(&String::from_utf8_lossy(rest)),

@@ -132,7 +132,7 @@ impl EntityClient {
         }
     }
 
-    async fn attempt(&self, request: Request) -> Result<Bytes, Error> {
+    pub(crate) async fn attempt(&self, request: Request) -> Result<Bytes, Error> {
         let result = match &self.0.route {
             Route::Cluster(cluster) => cluster.call(request).await,
             // Boxed, because it is by far the largest of the three.

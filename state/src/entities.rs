@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::Builder;
+use funk::health::Effect;
 
 use crate::error::Error;
 use crate::kind::{EntityState, Kind};
 use crate::limits::MAX_LOG_LIMIT_BYTES;
+use crate::shell::custody::CONDITION;
 use crate::shell::registry::Registry;
 use crate::shell::service::EntityService;
 use crate::shell::{Settings, Shell};
@@ -41,6 +43,7 @@ impl Entities {
             http: Default::default(),
             log_limit: 256 << 20,
             settings: Settings {
+                awaits_restore: false,
                 idle_timeout: Duration::from_secs(300),
                 memory_budget: 256 << 20,
                 keep_idempotency_keys: Duration::from_secs(600),
@@ -52,8 +55,17 @@ impl Entities {
     /// Adds the entities to a node. Its own services and `ReplicatedState` are not affected.
     pub fn install(&self, builder: Builder) -> Builder {
         let builder = builder.named_service(SERVICE, EntityService(self.0.clone()));
-        match &self.0.log {
-            Some(log) => builder.tag(TAG, "log").extension_state(log.clone()),
+        let shell = self.0.clone();
+        let builder = builder
+            .extension_state(shell.replica.clone())
+            .condition(
+                CONDITION,
+                Effect::NotReady,
+                "the store of the entities has not been checked yet",
+            )
+            .on_start(move |cluster| shell.attach(cluster));
+        match self.0.log {
+            Some(_) => builder.tag(TAG, "log"),
             None => builder,
         }
     }
@@ -134,6 +146,12 @@ impl EntitiesBuilder {
         self
     }
 
+    /// Sets whether a new cluster with an empty store serves no entities until a [restore](crate::EntityClient::restore): no by default.
+    pub fn await_restore(mut self, awaits: bool) -> Self {
+        self.settings.awaits_restore = awaits;
+        self
+    }
+
     /// Sets how much memory this node's loaded entities may take: 256 MiB by default.
     pub fn memory_budget(mut self, bytes: usize) -> Self {
         self.settings.memory_budget = bytes;
@@ -165,17 +183,15 @@ impl EntitiesBuilder {
         self
     }
 
-    /// Completes the description. Nothing connects or runs until the node has shards.
+    /// Completes the description. Nothing connects or runs until the node starts.
     pub fn build(self) -> Entities {
-        let (store, log): (Arc<dyn Store>, _) = match self.store {
-            Some(store) => (store, None),
-            None => {
-                let log = LogStore::new(self.log_limit);
-                (Arc::new(log.clone()), Some(log))
-            }
-        };
         Entities(
-            Arc::new(Shell::new(store, log, self.kinds, self.settings)),
+            Arc::new(Shell::new(
+                self.store,
+                LogStore::new(self.log_limit),
+                self.kinds,
+                self.settings,
+            )),
             #[cfg(feature = "http")]
             self.http,
         )

@@ -74,6 +74,13 @@ impl Error {
         Self::new(ErrorKind::Invalid, message)
     }
 
+    pub(crate) fn suspended() -> Self {
+        Self::new(
+            ErrorKind::Unavailable,
+            "an operator has suspended all changes; retry later",
+        )
+    }
+
     pub(crate) fn full() -> Self {
         Self::new(
             ErrorKind::Full,

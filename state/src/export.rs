@@ -1,4 +1,4 @@
-//! Entities as lines of JSON, for inspection, backups and moving between stores.
+//! Entities as lines of JSON, for inspection and repair.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use crate::client::EntityClient;
 use crate::error::{Error, ErrorKind};
 use crate::record::{BYTES_VERSION, Content, State, Timer};
-use crate::wire::{Call, Page};
+use crate::wire::{Call, FailingTimers, Page};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -146,7 +146,24 @@ impl Exported {
     }
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+/// A timer whose last attempt has failed. As JSON it is a line of `funk state timers --json`.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct FailingTimer {
+    /// The kind and the key of its entity, without the content.
+    #[serde(flatten)]
+    pub entity: Exported,
+    /// Its name.
+    pub timer: String,
+    /// How many attempts have failed in a row.
+    pub failures: u32,
+    /// When it is retried, in milliseconds since 1970.
+    pub retry_ms: u64,
+    /// Why it has failed. Only the node that made the attempt knows that, and only for its last 4,096 failures.
+    pub last_error: Option<String>,
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     postcard::from_bytes(bytes)
         .map_err(|_| Error::new(ErrorKind::Unreadable, "the owner's response cannot be read"))
 }
@@ -180,6 +197,34 @@ impl EntityClient {
         self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
             .await
             .map(drop)
+    }
+
+    /// Lists the failing timers of a shard. Its owner reads all its entities for that.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn failing_timers(&self, shard: ShardId) -> Result<Vec<FailingTimer>, Error> {
+        let (mut timers, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(after) = next {
+            let request = || Request::shard(shard, Call::FailingTimers(after.clone()).encode());
+            let page: FailingTimers = decode(&self.send(request, TIMEOUT).await?)?;
+            timers.extend(page.0.into_iter().filter_map(
+                |(key, timer, Timer { due_ms, failures }, last_error)| {
+                    let (kind, key) = key.as_entity()?;
+                    let entity = Exported::new(kind, &key, Ok(Content::default()));
+                    Some(FailingTimer {
+                        entity,
+                        timer,
+                        failures,
+                        retry_ms: due_ms,
+                        last_error,
+                    })
+                },
+            ));
+            next = page.1;
+        }
+        Ok(timers)
     }
 
     /// Reads all entities of a shard, ordered by kind and key. It is no snapshot of a shard that is being changed.

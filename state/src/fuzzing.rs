@@ -61,3 +61,20 @@ pub fn parse_libpq_file(bytes: &[u8]) -> bool {
             Ok(Some(_))
         )
 }
+
+/// The content of a backup file. It is compressed here, so that the checksum does not stop the fuzzer.
+pub fn reencode_backup(content: &[u8]) -> Option<Vec<u8>> {
+    use crate::backup::file::{Reader, Writer};
+    let mut reader = Reader::new(flate2::read::GzEncoder::new(
+        content,
+        flate2::Compression::none(),
+    ))
+    .ok()?;
+    let mut plain = flate2::write::GzDecoder::new(Vec::new());
+    let mut writer = Writer::new(&mut plain, &reader.origin).ok()?;
+    while let Some(row) = reader.read().ok()? {
+        writer.write(&row).ok()?;
+    }
+    writer.finish().ok()?;
+    plain.finish().ok()
+}

@@ -53,6 +53,7 @@
 
 #[cfg(test)]
 mod access_tests;
+pub mod backup;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod blob;
@@ -71,6 +72,7 @@ mod json;
 mod kind;
 pub mod limits;
 mod message;
+mod operations;
 #[cfg(feature = "http")]
 mod read_ahead;
 mod record;
@@ -87,7 +89,7 @@ pub use client::{Ask, EntityClient};
 pub use entities::{Entities, EntitiesBuilder};
 pub use entity::Entity;
 pub use error::{Error, ErrorKind};
-pub use export::Exported;
+pub use export::{Exported, FailingTimer};
 pub use kind::{BoxError, EntityState, Kind};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.

@@ -4,9 +4,11 @@ use bytes::{Buf, Bytes};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::engine::custody::StoreId;
 use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::record::{CallId, Content, Fingerprint, RecordKey, Subject};
+use crate::record::{CallId, Content, Fingerprint, RecordKey, Subject, Timer};
+use crate::store::batch::Change;
 
 /// The name of the service.
 pub(crate) const SERVICE: &str = "funk.entities";
@@ -71,6 +73,81 @@ pub(crate) enum Call<'a> {
     Put(String, Content),
     /// The [`Page`] of a shard that follows this record key.
     Page(Bytes),
+    /// Addressed to a shard.
+    Operate(Operation),
+    /// Like `Page`, but the response is [`FailingTimers`].
+    FailingTimers(Bytes),
+}
+
+/// Each with its entity, its name and its last error, and where the next page starts.
+pub(crate) type FailingTimers = (
+    Vec<(RecordKey, String, Timer, Option<String>)>,
+    Option<Bytes>,
+);
+
+/// A step of an operation on the whole store. Unless noted, the response is a [`Mark`]. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Operation {
+    /// Responds, with nothing, once the shard complies.
+    Await(Mark),
+    Suspend,
+    Resume,
+    PauseTimers {
+        id: u64,
+        renewals: u64,
+    },
+    ResumeTimers {
+        id: u64,
+    },
+    UseStore,
+    /// Responds with an id and the [`Origin`].
+    BeginBackup,
+    /// Responds with rows.
+    ReadBackup {
+        id: u64,
+        after: Option<(funk::ShardId, Bytes)>,
+        bytes: usize,
+    },
+    BeginRestore {
+        origin: Origin,
+        rows: u64,
+        bytes: u64,
+        replaces: bool,
+    },
+    /// Deletes some of the old rows, and responds with their number.
+    Clear {
+        generation: u64,
+        replaces: bool,
+    },
+    /// Responds with nothing.
+    Load {
+        generation: u64,
+        rows: Vec<Change>,
+    },
+    FinishRestore {
+        generation: u64,
+    },
+    /// Like `Clear`, for a log whose whole content was restored into another store.
+    FreeLog(Origin),
+}
+
+/// A change of a store's control record.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) store: StoreId,
+    pub(crate) revision: u64,
+    pub(crate) generation: u64,
+    /// How many shards have to comply with it.
+    pub(crate) shards: u32,
+}
+
+/// Where and when a backup was taken. Part of its file format.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) cluster: String,
+    pub(crate) shards: u32,
+    pub(crate) taken_ms: u64,
+    pub(crate) suspension: Option<u64>,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -193,17 +193,44 @@ pub(super) async fn run(
     allow_delete: bool,
 ) -> Result<u8, Failure> {
     let unreadable = |error| Failure::error(format!("{} cannot be read: {error}", path.display()));
-    let input: Box<dyn BufRead> = match path.to_str() {
-        Some("-") => Box::new(std::io::stdin().lock()),
+    let input: Input = match path.to_str() {
+        Some("-") => Box::new(BufReader::new(std::io::stdin())),
         _ => Box::new(BufReader::new(File::open(path).map_err(unreadable)?)),
     };
-    let (mut batches, environment) = (Batches::new(input, allow_delete), Environment::current());
+    let mut import = Some(send_all(
+        entities.clone(),
+        Batches::new(input, allow_delete),
+    ));
+    // In a task of its own, so that the pause is renewed while the input blocks.
+    let paused = entities.with_timers_paused(async {
+        Environment::current()
+            .spawn(import.take().expect("it runs once"))
+            .await
+    });
+    match (paused.await, import) {
+        (Ok(result), _) => result.map_err(Failure::error)?,
+        // A custom store, or nodes of an older release.
+        (Err(error), Some(import)) if error.kind() == ErrorKind::Invalid => {
+            errln!("funk state: warning: timers cannot be paused during this import: {error}");
+            import.await
+        }
+        (Err(error), _) => Err(Failure::error(format!(
+            "the import may be incomplete: {error}. Import the file again"
+        ))),
+    }
+}
+
+type Input = Box<dyn BufRead + Send>;
+
+async fn send_all(entities: EntityClient, mut batches: Batches<Input>) -> Result<u8, Failure> {
+    let (entities, allow_delete, environment) =
+        (&entities, batches.allow_delete, Environment::current());
     let (bar, mut deleted) = (
         super::progress(None, "{spinner} {human_pos} lines imported"),
         0,
     );
     loop {
-        let (batch, has_more) = batches.next_batch()?;
+        let (batch, has_more) = tokio::task::block_in_place(|| batches.next_batch())?;
         let begun = environment.now();
         try_join_all(batch.iter().map(|line| send(entities, line))).await?;
         batches.adapt(&batch, environment.now().since(begun));

@@ -1,5 +1,6 @@
-//! `funk state`: reads, lists, exports and imports entities.
+//! `funk state`: inspects, repairs, backs up and restores entities.
 
+mod backup;
 mod import;
 
 use std::path::PathBuf;
@@ -19,11 +20,15 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
-  funk state export > backup.jsonl         all entities, one line each
-  funk state import backup.jsonl           replaces the entities in the file; others stay
+  funk state timers                        the timers that fail, and why
+  funk state backup shop.backup            one point in time of all entities
+  funk state backup shop.backup --verify   checks that file, without a cluster
+  funk state restore shop.backup           loads it into an empty cluster
+  funk state export > entities.jsonl       all entities, one line each
+  funk state import entities.jsonl         replaces the entities in the file; others stay
 
-The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy`. An export is no snapshot while
-requests change entities. An import that has failed can be repeated.
+The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy`. An export is for inspection and
+repair, and is no backup. An import or a restore that has failed can be repeated.
 
 With --tls, these commands need an operator's certificate: `funk ca issue DIR NAME --operator`, and --client NAME.
 
@@ -82,10 +87,65 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Print the timers whose last attempt has failed, with its error
+    Timers {
+        /// Print each as a line of JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Write all entities, timers and receipts to a file, as they are at one point in time
+    Backup {
+        /// The backup
+        file: PathBuf,
+        /// Only check the existing file; needs no cluster
+        #[arg(long)]
+        verify: bool,
+        /// Print the summary as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Load a backup into the store that the nodes were started with, and serve it
+    Restore {
+        /// The backup
+        file: PathBuf,
+        /// Confirm that all existing state is to be deleted
+        #[arg(long, visible_alias = "yes")]
+        replace: bool,
+        /// Print the summary as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Stop all changes and timers; requests that write get a retryable error
+    Suspend(Connection),
+    /// End a suspension
+    Resume(Connection),
+    /// Serve the store that the nodes were started with, as it is, instead of the one that the cluster remembers
+    UseStore(Connection),
 }
 
 pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure> {
+    if let Command::Backup {
+        file,
+        verify: true,
+        json,
+        ..
+    } = &command
+    {
+        return backup::verify(file, *json);
+    }
     let (Command::Get { connection, .. }
+    | Command::Timers { connection, .. }
+    | Command::Backup { connection, .. }
+    | Command::Restore { connection, .. }
+    | Command::Suspend(connection)
+    | Command::Resume(connection)
+    | Command::UseStore(connection)
     | Command::List { connection, .. }
     | Command::Export { connection, .. }
     | Command::Import { connection, .. }) = &command;
@@ -126,18 +186,79 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 (None, hex, true) => {
                     serde_json::json!({"kind": entity.kind, "key_hex": hex}).to_string()
                 }
-                // Keys are users' text, and must not control the terminal.
-                (Some(key), _, false) => format!("{} {}", entity.kind, key.escape_debug()),
-                (None, hex, false) => {
-                    format!("{} 0x{}", entity.kind, hex.as_deref().unwrap_or_default())
-                }
+                (_, _, false) => kind_and_key(entity),
             };
             print_all(entities, shards, kind.as_deref(), &name).await
         }
         Command::Import {
             file, allow_delete, ..
         } => import::run(entities, file, *allow_delete).await,
+        Command::Timers { json, .. } => print_failing_timers(entities, shards, *json).await,
+        Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
+        Command::Restore {
+            file,
+            replace,
+            json,
+            ..
+        } => backup::restore(entities, file, *replace, *json).await,
+        Command::Suspend(_) => done(
+            entities.suspend().await,
+            "all changes are suspended until `funk state resume` or a restore\n",
+        ),
+        Command::Resume(_) => done(entities.resume().await, "changes are accepted\n"),
+        Command::UseStore(_) => done(
+            entities.use_store().await,
+            "the cluster now uses the store that its nodes were started with\n",
+        ),
     }
+}
+
+fn done(result: Result<(), funk_state::Error>, text: &str) -> Result<u8, Failure> {
+    result
+        .map_err(Failure::error)
+        .and_then(|()| crate::write_out(text))
+}
+
+/// Keys are users' text, and must not control the terminal.
+fn kind_and_key(entity: &Exported) -> String {
+    match (&entity.key, &entity.key_hex) {
+        (Some(key), _) => format!("{} {}", entity.kind, key.escape_debug()),
+        (None, hex) => format!("{} 0x{}", entity.kind, hex.as_deref().unwrap_or_default()),
+    }
+}
+
+async fn print_failing_timers(
+    entities: &EntityClient,
+    shards: u32,
+    json: bool,
+) -> Result<u8, Failure> {
+    let bar = progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
+    for shard in bar.wrap_iter(0..shards) {
+        for timer in entities
+            .failing_timers(ShardId(shard))
+            .await
+            .map_err(Failure::error)?
+        {
+            let error = timer
+                .last_error
+                .as_deref()
+                .unwrap_or("unknown until its next attempt");
+            let line = match json {
+                true => serde_json::json!(timer).to_string(),
+                false => format!(
+                    "{} {:?} has failed {} times: {}",
+                    kind_and_key(&timer.entity),
+                    timer.timer,
+                    timer.failures,
+                    error.escape_debug()
+                ),
+            };
+            if !crate::write_on(&(line + "\n"))? {
+                return Ok(0);
+            }
+        }
+    }
+    Ok(0)
 }
 
 /// Shown on standard error if that is a terminal.

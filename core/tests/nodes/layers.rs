@@ -56,7 +56,7 @@ const STATE_LAYERS: Layers = &[
     ("record", &[STATE_VALUES]),
     ("store::batch", &[]),
     ("engine", &[STATE_VALUES]),
-    ("wire", &[STATE_VALUES]),
+    ("wire", &[STATE_VALUES, &["engine"]]),
     ("call_ids", &[STATE_VALUES, &["lock"]]),
     ("store", &[STATE_VALUES, &["lock"]]),
     ("shell", &[STATE_VALUES, BELOW_SHELL]),

@@ -78,6 +78,9 @@ pub(crate) struct StateArgs {
         requires = "state"
     )]
     credential_headers: Vec<HeaderName>,
+    /// If the cluster is new and its store is empty, serve no state until `funk state restore` has run
+    #[arg(long, requires = "state")]
+    await_restore: bool,
     /// Send the program one request at a time for each key; for programs with a store of their own
     #[arg(long, conflicts_with = "state")]
     one_at_a_time: bool,
@@ -128,6 +131,7 @@ impl State {
         };
         let mut entities = store
             .open()?
+            .await_restore(arguments.await_restore)
             .timer_concurrency(arguments.timer_concurrency.into())
             .keep_idempotency_keys(arguments.keep_idempotency_keys);
         if !arguments.credential_headers.is_empty() {

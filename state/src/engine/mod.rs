@@ -13,9 +13,11 @@
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
 //! | [`health`] | when the store counts as down |
+//! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/backups.md` |
 
 mod batches;
 pub(crate) mod cache;
+pub(crate) mod custody;
 pub(crate) mod health;
 pub(crate) mod schedule;
 mod shard;

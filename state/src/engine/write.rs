@@ -49,6 +49,7 @@ impl ReplyBudget {
 /// What the store and the node can still take.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Capacity {
+    pub(crate) is_suspended: bool,
     pub(crate) is_store_full: bool,
     pub(crate) is_memory_exhausted: bool,
     pub(crate) replies: ReplyBudget,
@@ -138,6 +139,9 @@ impl Shard {
     ) -> Result<(), Error> {
         if let Some((_, content, _)) = &write.content {
             content.check_limits()?;
+        }
+        if capacity.is_suspended {
+            return Err(Error::suspended());
         }
         if grows && capacity.is_store_full {
             return Err(Error::full());

@@ -99,7 +99,9 @@ impl Shell {
             match woken {
                 Some(Ok(())) => return Ok(held),
                 Some(Err(Denied::Reset(_))) => {}
-                Some(Err(Denied::Moving)) => return Err(Error::moving()),
+                Some(Err(Denied::Moving)) => {
+                    return Err(self.custody.obstacle().unwrap_or_else(Error::moving));
+                }
                 Some(Err(Denied::Unavailable | Denied::Cancelled)) | None => {
                     return Err(self.unavailable());
                 }

@@ -7,10 +7,12 @@
 //! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
 //! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
+//! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
 //! | [`registry`] | the program's handlers, without their types |
 
+pub(crate) mod custody;
 mod cycles;
 pub(crate) mod locking;
 mod memory;
@@ -19,6 +21,7 @@ mod pipeline;
 pub(crate) mod registry;
 pub(crate) mod service;
 mod shards;
+mod timer_errors;
 mod timers;
 pub(crate) mod transaction;
 
@@ -44,6 +47,7 @@ use shards::{Shards, Tasks};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    pub(crate) awaits_restore: bool,
     pub(crate) idle_timeout: Duration,
     pub(crate) memory_budget: usize,
     pub(crate) keep_idempotency_keys: Duration,
@@ -67,6 +71,10 @@ pub(crate) struct Shell {
     store: Arc<dyn Store>,
     /// The same store, if it is the log.
     pub(crate) log: Option<LogStore>,
+    /// This node's copy of the log store, which it keeps even if it uses another, so that the store can be changed.
+    pub(crate) replica: LogStore,
+    custody: custody::Custody,
+    timer_errors: timer_errors::TimerErrors,
     pub(crate) kinds: Registry,
     pub(crate) settings: Settings,
     node: OnceLock<Node>,
@@ -77,14 +85,17 @@ pub(crate) struct Shell {
 
 impl Shell {
     pub(crate) fn new(
-        store: Arc<dyn Store>,
-        log: Option<LogStore>,
+        external: Option<Arc<dyn Store>>,
+        replica: LogStore,
         kinds: Registry,
         settings: Settings,
     ) -> Self {
         Self {
-            store,
-            log,
+            log: external.is_none().then(|| replica.clone()),
+            store: external.unwrap_or_else(|| Arc::new(replica.clone())),
+            replica,
+            custody: Default::default(),
+            timer_errors: Default::default(),
             kinds,
             settings,
             node: OnceLock::new(),
@@ -118,6 +129,7 @@ impl Shell {
     fn capacity(&self) -> Capacity {
         let is_store_full = self.store.is_full();
         Capacity {
+            is_suspended: self.custody.is_suspended(),
             is_store_full,
             is_memory_exhausted: self.node().tasks.memory.is_exhausted(),
             replies: match self.log.as_ref().map(LogStore::reply_bytes) {
@@ -129,7 +141,7 @@ impl Shell {
     }
 
     /// Starts the tasks, unless they run already.
-    fn attach(self: &Arc<Self>, cluster: &Cluster) {
+    pub(crate) fn attach(self: &Arc<Self>, cluster: &Cluster) {
         let (claims, commits) = (unbounded_channel(), unbounded_channel());
         let (loads, timers) = (unbounded_channel(), unbounded_channel());
         let name = cluster.node_id();
@@ -157,10 +169,9 @@ impl Shell {
                 "an `Entities` belongs to one node: build another for each start"
             );
         }
-        if let Some(log) = &self.log {
-            log.attach(cluster);
-        }
+        self.replica.attach(cluster, self.log.is_some());
         let tasks: [BoxFuture<'static, ()>; _] = [
+            Box::pin(self.clone().keep_custody()),
             Box::pin(self.clone().claim_shards(claims.1)),
             Box::pin(self.clone().commit_batches(commits.1)),
             Box::pin(self.clone().load_records(loads.1)),

@@ -17,7 +17,7 @@ use crate::engine::{Committed, Load};
 use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_COMMIT_BYTES;
 use crate::lock;
-use crate::store::{Fence, Pending, StoreError};
+use crate::store::{Batch, Fence, Pending, StoreError, control};
 
 /// How long a request to the store may take.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +37,20 @@ async fn fill<T>(mut items: Vec<T>, queue: &mut UnboundedReceiver<T>, limit: usi
         queue.recv_many(&mut items, missing).await;
     }
     items
+}
+
+/// A request with one result for each item. A store of the program's own may return too few.
+pub(super) async fn each<T>(
+    items: usize,
+    request: Pending<'_, Vec<T>>,
+) -> Result<Vec<T>, StoreError> {
+    let results = request.await?;
+    match results.len() {
+        found if found == items => Ok(results),
+        found => Err(StoreError::Unknown(format!(
+            "the store returned {found} results for {items} items"
+        ))),
+    }
 }
 
 impl Shell {
@@ -78,32 +92,20 @@ impl Shell {
         result
     }
 
-    /// The same for a request with one result for each item. A store of the program's own may return too few.
-    async fn request_each<T>(
-        &self,
-        items: usize,
-        request: Pending<'_, Vec<T>>,
-    ) -> Result<Vec<T>, StoreError> {
-        self.request(async {
-            let results = request.await?;
-            match results.len() {
-                found if found == items => Ok(results),
-                found => Err(StoreError::Unknown(format!(
-                    "the store returned {found} results for {items} items"
-                ))),
-            }
-        })
-        .await
-    }
-
-    /// The store's last error, if it has been failing for so long that requests should not wait.
+    /// Why requests should not wait for the store: it is not served, or has been failing for long.
     pub(super) fn outage(&self) -> Option<String> {
-        lock(&self.health)
-            .outage(self.node().environment.now())
-            .map(str::to_owned)
+        let closure = self.custody.standing.borrow().closure().map(str::to_owned);
+        closure.or_else(|| {
+            lock(&self.health)
+                .outage(self.node().environment.now())
+                .map(str::to_owned)
+        })
     }
 
     pub(crate) fn unavailable(&self) -> Error {
+        if let Some(error) = self.custody.obstacle() {
+            return error;
+        }
         let health = lock(&self.health);
         let reason = match self.log {
             Some(_) => health
@@ -122,9 +124,13 @@ impl Shell {
         self: Arc<Self>,
         mut queue: UnboundedReceiver<Arc<SharedShard>>,
     ) {
-        let (mut is_open, mut backoff, mut rejections) = (false, MIN_BACKOFF, 0);
+        let (mut is_open, mut backoff, mut rejections) = (true, MIN_BACKOFF, 0);
         loop {
-            let mut shards = fill(Vec::new(), &mut queue, SHARDS_PER_REQUEST).await;
+            let shards = fill(Vec::new(), &mut queue, SHARDS_PER_REQUEST).await;
+            self.custody
+                .until(|standing| standing.closure().is_none())
+                .await;
+            let mut shards = fill(shards, &mut queue, SHARDS_PER_REQUEST).await;
             shards.sort_by_key(|shard| shard.id);
             shards.dedup_by_key(|shard| shard.id);
             let pending = |shared: Arc<SharedShard>| {
@@ -137,7 +143,7 @@ impl Shell {
             if claims.is_empty() {
                 continue;
             }
-            let accepted = self.claim(&claims, is_open).await;
+            let accepted = self.request(self.claim(&claims, is_open)).await;
             is_open = accepted.is_ok();
             let accepted = accepted.unwrap_or_else(|_| vec![false; claims.len()]);
             for ((shard, (_, claim)), is_accepted) in shards.into_iter().zip(&claims).zip(&accepted)
@@ -172,16 +178,57 @@ impl Shell {
         claims: &[(ShardId, Fence)],
         is_open: bool,
     ) -> Result<Vec<bool>, StoreError> {
-        if !is_open {
-            let cluster = self
-                .cluster()
-                .map_err(|error| StoreError::NotApplied(error.to_string()))?;
-            let shards = cluster.shard_map().shards();
-            self.request(self.store.open(cluster.name().as_str(), shards))
-                .await?;
+        let is_served = || self.custody.standing.borrow().closure().is_none();
+        // Before, because a claim would fence another cluster out (rule O2), and would hide a rollback (O3).
+        self.check(!is_open).await?;
+        if is_served() {
+            let offset = self.custody.epoch_offset();
+            let claims: Vec<_> = claims
+                .iter()
+                .map(|(shard, fence)| (*shard, fence.offset(offset)))
+                .collect();
+            let accepted = each(claims.len(), self.store.claim(&claims)).await?;
+            // And after, to learn of an operation that has only reached the former owner (O4).
+            self.check(false).await?;
+            if is_served() {
+                return Ok(accepted);
+            }
         }
-        self.request_each(claims.len(), self.store.claim(claims))
-            .await
+        Ok(vec![false; claims.len()])
+    }
+
+    fn has_database(&self) -> bool {
+        self.log.is_none() && self.store.control().is_some()
+    }
+
+    async fn send_commit(&self, batches: &mut [Batch]) -> Result<Vec<bool>, StoreError> {
+        let _committing = self.custody.committing.lock().await;
+        if self.custody.is_suspended() {
+            return Err(StoreError::NotApplied(Error::suspended().to_string()));
+        }
+        let offset = self.custody.epoch_offset();
+        batches
+            .iter_mut()
+            .for_each(|batch| batch.fence = batch.fence.offset(offset));
+        let applied = self
+            .request(each(batches.len(), self.store.commit(batches)))
+            .await;
+        // The log fails briefly in each election.
+        let error = applied.as_ref().err().filter(|_| self.log.is_none());
+        *lock(&self.custody.commit_failure) =
+            error.map(|error| (self.node().environment.now(), error.to_string()));
+        if let (true, Ok(applied)) = (self.has_database(), &applied) {
+            let applied = batches
+                .iter()
+                .zip(applied)
+                .filter(|(_, is_applied)| **is_applied);
+            lock(&self.custody.committed)
+                .extend(applied.map(|(batch, _)| (batch.shard, batch.fence.next())));
+        }
+        batches
+            .iter_mut()
+            .for_each(|batch| batch.fence.epoch.0 -= offset);
+        applied
     }
 
     /// One commit is in flight at a time. A second would halve the batches, and each has a fixed cost in the store.
@@ -207,9 +254,7 @@ impl Shell {
                 continue;
             }
             let begun = node.environment.now();
-            let applied = self
-                .request_each(batches.len(), self.store.commit(&batches))
-                .await;
+            let applied = self.send_commit(&mut batches).await;
             if applied.is_ok() {
                 let changes = || batches.iter().flat_map(|batch| &batch.changes);
                 node.metrics
@@ -251,11 +296,18 @@ impl Shell {
         if loads.is_empty() {
             return;
         }
+        // Rule O1: a database may have been replaced since its last check, and every entity would seem new.
+        let identity = self
+            .has_database()
+            .then_some((control::SHARD, control::KEY));
         let keys: Vec<_> = loads
             .iter()
             .map(|(shard, load)| (shard.id, load.key.0.clone()))
+            .chain(identity)
             .collect();
-        if let Ok(values) = self.request_each(keys.len(), self.store.load(&keys)).await {
+        if let Ok(mut values) = self.request(each(keys.len(), self.store.load(&keys))).await
+            && (!self.has_database() || self.is_checked_store(values.pop().flatten()))
+        {
             for ((shard, load), value) in loads.iter().zip(values) {
                 shard.step(|shard| shard.loaded(load, value));
             }

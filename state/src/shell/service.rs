@@ -121,7 +121,10 @@ impl Shell {
         let message = postcard::from_bytes(&call.body).map_err(unreadable)?;
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
         if call.key.is_empty()
-            && !matches!(message, Call::Page(_))
+            && !matches!(
+                message,
+                Call::Page(_) | Call::Operate(_) | Call::FailingTimers(_)
+            )
             && call.cluster.shard_of(b"") != Some(owned.shard)
         {
             return Err(Error::invalid("the call has no key"));
@@ -157,6 +160,14 @@ impl Shell {
             Call::Put(kind, content) => {
                 Box::pin(self.replace(owned, &kind, &call.key, Some(content))).await
             }
+            Call::Operate(operation) => {
+                Box::pin(self.operate(&call.cluster, owned.shard, operation)).await
+            }
+            Call::FailingTimers(after) => Ok(encode(
+                &self
+                    .timer_errors
+                    .failing(Box::pin(self.page(owned, after)).await?),
+            )),
             Call::Page(after) => Ok(encode(&Box::pin(self.page(owned, after)).await?)),
         }
     }

@@ -83,7 +83,7 @@ impl Shell {
             .iter()
             .map(|shard| shard.id)
             .collect();
-        if shards.is_empty() {
+        if shards.is_empty() || self.custody.standing.borrow().pause().is_some() {
             return Some(Vec::new());
         }
         let found = self
@@ -121,11 +121,13 @@ impl Shell {
     async fn guarded(self: &Arc<Self>, shard: ShardId, work: Work<'_>) -> Option<Ended> {
         let cluster = self.cluster().ok()?;
         let begin = |guard: ShardGuard| async move {
+            let _firing = self.custody.firing.read().await;
             let grace = guard
                 .draining()
                 .then(|()| self.node().environment.sleep(DRAIN_GRACE));
             tokio::select! {
                 biased;
+                () = self.custody.until(|standing| standing.pause().is_some()) => None,
                 ended = self.work(&guard, work) => ended,
                 () = grace => None,
             }
@@ -192,6 +194,7 @@ impl Shell {
         if guard.draining().now_or_never().is_some() {
             return None;
         }
+        self.timer_errors.record(key, &due.name, &reason);
         let lock = self.hold(owned(guard), key, Access::Lock).await.ok()?;
         let (random, now) = (node.environment.next_seed(), self.now());
         let failures = lock.step(|shard, lock| {

@@ -20,6 +20,11 @@ impl Fence {
         Self { epoch, sequence }
     }
 
+    /// The fence as a store has it that adds so much to the cluster's epochs (rule O2).
+    pub(crate) fn offset(self, epochs: u64) -> Self {
+        Self::new(Epoch(self.epoch.0 + epochs), self.sequence)
+    }
+
     /// The fence after one more batch.
     pub fn next(self) -> Self {
         Self::new(self.epoch, self.sequence + 1)

@@ -17,8 +17,10 @@ use funk::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::table::Table;
+use super::control::{Control, Inspection, Position, Snapshot, Swap};
+use super::table::{ROW_OVERHEAD_BYTES, Table};
 use super::{Batch, Fence, Pending, Store, StoreError};
+use crate::error::{Error, ErrorKind};
 use crate::lock;
 
 const FORMAT: u8 = 1;
@@ -31,6 +33,8 @@ pub(crate) const TAG: &str = "funk.entities";
 enum Entry<'a> {
     Claim(Cow<'a, [(ShardId, Fence)]>),
     Commit(Cow<'a, [Batch]>),
+    /// Since protocol version 5.
+    Swap(Swap),
 }
 
 impl Entry<'_> {
@@ -64,8 +68,8 @@ impl LogStore {
         }))
     }
 
-    pub(crate) fn attach(&self, cluster: &Cluster) {
-        if self.0.node.set(cluster.watch()).is_ok() && !cluster.is_durable() {
+    pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool) {
+        if self.0.node.set(cluster.watch()).is_ok() && is_used && !cluster.is_durable() {
             tracing::warn!(
                 node = %cluster.node_id(),
                 "entities are kept in the log, but this node has no data directory, so they are lost when all nodes stop; set --data-dir"
@@ -82,6 +86,21 @@ impl LogStore {
     pub(crate) fn reply_bytes(&self) -> (usize, usize) {
         let budget = (self.0.limit_bytes / 4).min(MAX_REPLY_BUDGET_BYTES);
         (self.0.reply_bytes.load(Ordering::Relaxed), budget)
+    }
+
+    /// Fails if a backup does not fit. That of a full store must, with its replies and the commits that have passed the limit.
+    pub(crate) fn check_room(&self, rows: u64, bytes: u64) -> Result<(), Error> {
+        let (needed, limit) = (
+            bytes.saturating_add(rows.saturating_mul(ROW_OVERHEAD_BYTES as u64)),
+            self.0.limit_bytes,
+        );
+        if needed <= (limit + limit / 8 + self.reply_bytes().1) as u64 {
+            return Ok(());
+        }
+        let message = format!(
+            "the backup needs {needed} bytes, and the log store's limit is {limit}; raise it, or restore into PostgreSQL"
+        );
+        Err(Error::new(ErrorKind::Full, message))
     }
 
     fn cluster(&self) -> Result<Cluster, StoreError> {
@@ -146,6 +165,10 @@ impl Store for LogStore {
         Box::pin(ready(self.check_members()))
     }
 
+    fn control(&self) -> Option<&dyn Control> {
+        Some(self)
+    }
+
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {
         Box::pin(self.propose(Entry::Claim(claims.into())))
     }
@@ -181,6 +204,32 @@ impl Store for LogStore {
     }
 }
 
+/// Reads are local, and current after any proposal of this node.
+impl Control for LogStore {
+    fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, _: bool) -> Pending<'a, ()> {
+        self.open(cluster, shards)
+    }
+
+    fn inspect<'a>(&'a self, shards: &'a [ShardId]) -> Pending<'a, Inspection> {
+        Box::pin(ready(Ok(lock(&self.0.table).inspect(shards, 0))))
+    }
+
+    fn swap(&self, swap: Swap) -> Pending<'_, bool> {
+        Box::pin(async { Ok(self.propose(Entry::Swap(swap)).await? == [true]) })
+    }
+
+    fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>> {
+        Box::pin(ready(Ok(lock(&self.0.table).positions(&after, limit))))
+    }
+
+    fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {
+        Box::pin(async {
+            self.claim(&[]).await?;
+            Ok(Box::new(lock(&self.0.table).shards.clone()) as _)
+        })
+    }
+}
+
 impl ReplicatedState for LogStore {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
         // The panic stops the node, which must not continue without an entry that others have applied.
@@ -190,6 +239,7 @@ impl ReplicatedState for LogStore {
         let results = match entry {
             Entry::Claim(claims) => table.claim(&claims),
             Entry::Commit(batches) => table.commit(&batches),
+            Entry::Swap(swap) => vec![table.swap(swap)],
         };
         self.publish_size(&table);
         results.into_iter().map(u8::from).collect()
@@ -272,7 +322,18 @@ mod tests {
             );
         }
         let golden = &b"\x01\x01\x03\x05\x08\x01\x01k\x01v\x01\x09"[..];
-        assert_eq!(store.snapshot(), golden);
+        assert_eq!(ReplicatedState::snapshot(&store), golden);
+        let rows = vec![(shard, Change::new("d".into(), None, None))];
+        let swap = Swap {
+            key: "c".into(),
+            old: None,
+            new: "n".into(),
+            rows,
+        };
+        assert_eq!(
+            Entry::Swap(swap).encode(),
+            b"\x01\x02\x01c\x00\x01n\x01\x03\x01d\x00\x00"
+        );
         let mut restored = LogStore::new(1 << 20);
         restored.restore(golden.into()).unwrap();
         assert_eq!(restored.bytes(), store.bytes());
@@ -296,7 +357,7 @@ mod tests {
                 .extension_state(store.clone());
             let cluster = builder.start().await.unwrap();
             assert!(cluster.operational(Duration::from_secs(30)).await);
-            store.attach(&cluster);
+            store.attach(&cluster, true);
             conformance::check_data(&store).await;
         };
         environment.scope(test).await;

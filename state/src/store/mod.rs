@@ -5,6 +5,7 @@
 
 pub(crate) mod batch;
 pub mod conformance;
+pub(crate) mod control;
 pub(crate) mod log;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -44,6 +45,12 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// The first call records the cluster's name and its number of shards. Later calls fail if either differs.
     fn open<'a>(&'a self, cluster: &'a str, shards: u32) -> Pending<'a, ()>;
+
+    /// Only the built-in stores have it. Its types are private.
+    #[doc(hidden)]
+    fn control(&self) -> Option<&dyn control::Control> {
+        None
+    }
 
     /// Raises each shard's fence to the given one if it is lower. Returns, for each, whether the fence now equals the given one.
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>>;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use funk::ShardId;
 use funk::runtime::Environment;
 
+use super::control::{Control, Inspection, Position, SHARD, Snapshot, Swap};
 use super::table::Table;
 use super::{Batch, Fence, Pending, Store, StoreError};
 use crate::lock;
@@ -66,6 +67,8 @@ struct Shared {
     faults: StoreFaults,
     requests: u64,
     loads: u64,
+    /// A simulation has no common clock, so the store follows the caller that is furthest ahead.
+    now_ms: u64,
     /// With the number of the request before which each arrives.
     late: Vec<(u64, LateWrite)>,
 }
@@ -193,6 +196,10 @@ impl Store for SimulatedStore {
         })
     }
 
+    fn control(&self) -> Option<&dyn Control> {
+        Some(self)
+    }
+
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {
         let claims = claims.to_vec();
         self.request(move |table| table.claim(&claims))
@@ -204,7 +211,7 @@ impl Store for SimulatedStore {
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
-        lock(&self.shared).loads += keys.len() as u64;
+        lock(&self.shared).loads += keys.iter().filter(|(shard, _)| *shard != SHARD).count() as u64;
         let keys = keys.to_vec();
         self.request(move |table| table.load(&keys))
     }
@@ -227,6 +234,33 @@ impl Store for SimulatedStore {
     ) -> Pending<'a, Vec<Bytes>> {
         let after = after.to_vec();
         self.request(move |table| table.list(shard, &after, limit))
+    }
+}
+
+impl Control for SimulatedStore {
+    fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, _: bool) -> Pending<'a, ()> {
+        self.open(cluster, shards)
+    }
+
+    fn inspect<'a>(&'a self, shards: &'a [ShardId]) -> Pending<'a, Inspection> {
+        let mut shared = lock(&self.shared);
+        shared.now_ms = shared
+            .now_ms
+            .max(Environment::current().wall_nanos() / 1_000_000);
+        let (shards, now_ms) = (shards.to_vec(), shared.now_ms);
+        self.request(move |table| table.inspect(&shards, now_ms))
+    }
+
+    fn swap(&self, swap: Swap) -> Pending<'_, bool> {
+        self.request(move |table| table.swap(swap))
+    }
+
+    fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>> {
+        self.request(move |table| table.positions(&after, limit))
+    }
+
+    fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {
+        self.request(|table| Box::new(table.shards.clone()) as _)
     }
 }
 

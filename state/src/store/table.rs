@@ -9,11 +9,12 @@ use funk::ShardId;
 use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, Fence, StoreError};
+use super::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD, Snapshot, Swap};
+use super::{Batch, Change, Fence, Pending, StoreError};
 use crate::record::budgeted_bytes;
 
 /// What a row takes in memory beside its key and value.
-const ROW_OVERHEAD_BYTES: usize = 128;
+pub(super) const ROW_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct ShardRows {
@@ -45,6 +46,85 @@ pub(super) fn other_cluster(name: &str, shards: u32) -> StoreError {
     StoreError::NotApplied(format!(
         "the store belongs to the cluster {name:?} with {shards} shards; use these settings, or an empty store"
     ))
+}
+
+impl Shards {
+    fn rows_after<'a>(&'a self, (first, after): &'a Position) -> impl Iterator<Item = Row> + 'a {
+        self.0.range(first..).flat_map(move |(shard, rows)| {
+            let start = Bound::Excluded(if shard == first { &after[..] } else { &[] });
+            let rows = rows.rows.range::<[u8], _>((start, Bound::Unbounded));
+            rows.map(|(key, (value, due_ms))| {
+                (
+                    *shard,
+                    Change::new(key.clone(), Some(value.clone()), *due_ms),
+                )
+            })
+        })
+    }
+}
+
+impl Snapshot for Shards {
+    fn page(&self, after: Position, bytes: usize) -> Pending<'_, Vec<Row>> {
+        let rows = self
+            .rows_after(&after)
+            .take(MAX_PAGE_ROWS)
+            .scan(0, |total, row| {
+                let is_wanted = *total < bytes;
+                *total += row.1.bytes();
+                is_wanted.then_some(row)
+            });
+        Box::pin(std::future::ready(Ok(rows.collect())))
+    }
+}
+
+/// The methods of [`Control`](super::control::Control).
+impl Table {
+    pub(super) fn inspect(&self, shards: &[ShardId], now_ms: u64) -> Inspection {
+        let start = (SHARD, Bytes::new());
+        let rows = self
+            .shards
+            .rows_after(&start)
+            .filter_map(|(_, row)| Some((row.key, row.value?)))
+            .collect();
+        let fences = shards.iter().map(|shard| {
+            self.shards
+                .0
+                .get(shard)
+                .map(|rows| rows.fence)
+                .unwrap_or_default()
+        });
+        Inspection {
+            rows,
+            fences: fences.collect(),
+            now_ms,
+        }
+    }
+
+    pub(super) fn swap(&mut self, swap: Swap) -> bool {
+        if self.load(&[(SHARD, swap.key.clone())]) != [swap.old] {
+            return false;
+        }
+        for (shard, change) in swap
+            .rows
+            .into_iter()
+            .chain([(SHARD, Change::new(swap.key, Some(swap.new), None))])
+        {
+            let fence = self.shards.0.entry(shard).or_default().fence;
+            self.apply(&Batch::new(shard, fence, vec![change]));
+            Arc::make_mut(self.shards.0.entry(shard).or_default()).fence = fence;
+        }
+        true
+    }
+
+    pub(super) fn positions(&self, after: &Position, limit: usize) -> Vec<Position> {
+        let rows = self
+            .shards
+            .rows_after(after)
+            .take_while(|(shard, _)| *shard != SHARD);
+        rows.take(limit)
+            .map(|(shard, row)| (shard, row.key))
+            .collect()
+    }
 }
 
 impl Table {

@@ -4,7 +4,9 @@
     reason = "the tests watch from outside the nodes"
 )]
 
+mod backups;
 mod counter;
+mod custody;
 mod evolution;
 mod http;
 mod postgres;

@@ -181,6 +181,15 @@ impl World {
         }
     }
 
+    /// Another cluster with the same time of day, on a network of its own.
+    pub(crate) fn beside(&self) -> Self {
+        Self {
+            origin: self.origin,
+            starts: self.starts + 100,
+            ..Self::new(|_| None)
+        }
+    }
+
     pub(crate) async fn with(entities: impl Fn() -> EntitiesBuilder + 'static) -> Self {
         let mut world = Self::new(move |_| Some(entities()));
         world.start_all().await;

@@ -37,6 +37,8 @@ pub enum Drill {
     StoreRolledBack,
     /// The store is replaced by an empty one; no entity is served as new
     StoreReplaced,
+    /// The node that restores a backup dies; no part of it is served, and a repeat completes it
+    RestoreInterrupted,
     /// One wall clock steps an hour ahead; no repeated request runs twice
     ClockAhead,
 }
@@ -77,12 +79,13 @@ impl World {
                 let backup = store.backup();
                 self.await_changes()?;
                 store.restore(&backup);
-                self.run_for(REACTION_TIMEOUT)?;
+                self.run_for(Duration::from_secs(3))?;
                 let values = self.probe_shards(Probe::Read)?;
-                self.expect("E2", values.iter().all(|value| *value == 1), || {
+                self.expect("O3", values == replies, || {
                     format!("counters that the store has rolled back to 1 are served as {values:?}")
                 })
             }
+            Drill::RestoreInterrupted => self.interrupt_restore(),
             Drill::StoreReplaced => {
                 self.store_of(0)?.restore(&SimulatedStore::default());
                 let values = self.probe_shards(Probe::Add)?;

@@ -1,5 +1,6 @@
 //! Entities as a workload: typed and HTTP requests, repeats, nested calls and timers, on the log or on an external store.
 
+mod backups;
 mod callers;
 mod drills;
 mod handlers;
@@ -135,6 +136,7 @@ impl World {
     pub(super) fn recover_entities(&mut self) -> Result<(), Failure> {
         if let Some(plan) = self.plan.entities {
             self.ask_every_entity(plan, Action::Write)?;
+            self.restore_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 mod cancel;
 mod connect;
+mod control;
 pub(crate) mod files;
 mod pool;
 pub(crate) mod settings;
@@ -22,6 +23,7 @@ use funk::runtime::Environment;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::control::Control;
 use super::{Batch, Fence, Pending, Store, StoreError};
 use crate::error::Error;
 use connect::Connector;
@@ -85,7 +87,7 @@ pub struct PostgresStore {
     pool: Arc<Pool>,
     /// The parameter `schema`.
     configured_schema: Option<String>,
-    /// Where the tables were when the store was first opened. From then on they are neither looked up nor created.
+    /// Where the tables were when the store was first opened. From then on they are not looked up.
     opened_schema: OnceLock<String>,
 }
 
@@ -163,7 +165,7 @@ impl PostgresStore {
         let rows = tokio::select! {
             biased;
             rows = self.query(sql, &parameters) => rows?,
-            never = self.unblock() => match never {},
+            never = self.unblock("{schema}.funk_fence") => match never {},
         };
         let succeeded: BTreeSet<i32> = rows
             .iter()
@@ -175,10 +177,10 @@ impl PostgresStore {
             .collect())
     }
 
-    async fn unblock(&self) -> Infallible {
+    async fn unblock(&self, table: &str) -> Infallible {
         loop {
             Environment::current().sleep(UNBLOCK_INTERVAL).await;
-            let table = expand("{schema}.funk_fence", self.schema());
+            let table = expand(table, self.schema());
             if let Err(error) = self.query(UNBLOCK, &[(&table, Type::TEXT)]).await {
                 tracing::debug!(%error, "sessions that block a fence could not be ended");
             }
@@ -222,7 +224,11 @@ fn describe(error: &dyn std::error::Error) -> String {
 
 impl Store for PostgresStore {
     fn open<'a>(&'a self, cluster: &'a str, shards: u32) -> Pending<'a, ()> {
-        Box::pin(self.open_tables(cluster, shards))
+        Box::pin(self.open_tables(cluster, shards, self.opened_schema.get().is_none()))
+    }
+
+    fn control(&self) -> Option<&dyn Control> {
+        Some(self)
     }
 
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {

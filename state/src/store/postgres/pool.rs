@@ -48,10 +48,21 @@ struct Session {
 }
 
 /// A session in use.
-struct Checkout {
+pub(super) struct Checkout {
     pool: Arc<Pool>,
     held: Option<(Session, OwnedSemaphorePermit)>,
     is_reusable: bool,
+}
+
+impl Checkout {
+    pub(super) fn client(&self) -> &Client {
+        &self
+            .held
+            .as_ref()
+            .expect("it is held until the drop")
+            .0
+            .client
+    }
 }
 
 impl Drop for Checkout {
@@ -108,20 +119,25 @@ impl Pool {
         connecting.await.map_err(|error| error.to_string())?
     }
 
+    /// A connection that is closed after its use.
+    pub(super) async fn take(self: &Arc<Self>) -> Result<Checkout, StoreError> {
+        let mut checkout = self
+            .check_out()
+            .await
+            .map_err(|error| StoreError::NotApplied(format!("PostgreSQL: {error}")))?;
+        checkout.is_reusable = false;
+        Ok(checkout)
+    }
+
     /// Runs one transaction. A statement without parameters may be several, and returns no rows.
     pub(super) async fn query(
         self: &Arc<Self>,
         sql: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, StoreError> {
-        let mut checkout = self
-            .check_out()
-            .await
-            .map_err(|error| StoreError::NotApplied(format!("PostgreSQL: {error}")))?;
+        let mut checkout = self.take().await?;
+        let result = self.run(checkout.client(), sql, parameters).await;
         // After an error the server may have become a read-only replica, and a late cancel request could hit the next statement.
-        checkout.is_reusable = false;
-        let (session, _) = checkout.held.as_ref().expect("it is held until the drop");
-        let result = self.run(&session.client, sql, parameters).await;
         checkout.is_reusable = result.is_ok();
         result.map_err(|error| StoreError::Unknown(describe(&error)))
     }

@@ -41,13 +41,19 @@ const RECORD_CLUSTER: &str = "
 
 fn vanished(what: &str) -> StoreError {
     StoreError::NotApplied(format!(
-        "PostgreSQL: {what} has vanished; restore the database, or to start without any state, drop funk's tables and restart all nodes"
+        "PostgreSQL: {what} has vanished, or this is another database; correct the URL or restore the database. Or drop funk's other tables, and \
+         run `funk state restore`, or `funk state use-store` to start without state"
     ))
 }
 
 impl PostgresStore {
-    pub(super) async fn open_tables(&self, cluster: &str, shards: u32) -> Result<(), StoreError> {
-        let (was_open, wanted) = (self.opened_schema.get().is_some(), self.schema());
+    pub(super) async fn open_tables(
+        &self,
+        cluster: &str,
+        shards: u32,
+        may_create: bool,
+    ) -> Result<(), StoreError> {
+        let (was_open, wanted) = (!may_create, self.schema());
         let parameters: [Parameter<'_>; 3] = [
             (&wanted, Type::TEXT),
             (&TABLES.as_slice(), Type::TEXT_ARRAY),
@@ -72,7 +78,7 @@ impl PostgresStore {
         }
         self.check_cluster(schema, (cluster, shards as i32), was_open)
             .await?;
-        if self.opened_schema.set(schema.to_owned()).is_err() {
+        if self.opened_schema.set(schema.to_owned()).is_err() && !relations.is_empty() {
             return Ok(());
         }
         if is_later_in_path {

@@ -20,14 +20,14 @@ const CLIENTS: u64 = 16;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running example. Killed when dropped.
-struct Example {
+pub(super) struct Example {
     process: Running,
     url: String,
 }
 
 impl Example {
     /// `None`: the test is skipped.
-    fn start(interpreter: &str, file: &str, arguments: &[&str]) -> Option<Self> {
+    pub(super) fn start(interpreter: &str, file: &str, arguments: &[&str]) -> Option<Self> {
         let mut command = Command::new(interpreter);
         command.arg(format!("{}/../examples/{file}", env!("CARGO_MANIFEST_DIR")));
         command
@@ -51,7 +51,7 @@ impl Example {
     }
 
     /// The proxy in front of it, and that proxy's HTTP address. `way` is as in [`Scratch::start`].
-    fn proxy(&self, scratch: &Scratch, way: &[&str], arguments: &str) -> (Node, String) {
+    pub(super) fn proxy(&self, scratch: &Scratch, way: &[&str], arguments: &str) -> (Node, String) {
         let url = &self.url;
         let arguments =
             format!("proxy --json --http 127.0.0.1:0 --upstream {url} --key path:1 {arguments}");

@@ -2,6 +2,7 @@
 
 mod examples;
 mod leaving;
+mod operations;
 mod puppet;
 mod receipts;
 mod streams;

@@ -1,0 +1,230 @@
+//! What operators do to a real PostgreSQL and to the proxies that use it: rules O1 to O6 of `docs/backups.md`.
+
+use std::process::Command;
+
+use super::examples::Example;
+use super::postgres_server::{Postgres, find};
+use super::puppet::send;
+use crate::common::{Node, Ran, Scratch, until};
+
+struct Site {
+    scratch: Scratch,
+    program: Example,
+    postgres: Postgres,
+}
+
+/// A cluster of one node.
+struct Proxy(Node, String);
+
+impl Site {
+    fn new(name: &str) -> Option<Self> {
+        let mut postgres = Postgres::create()?;
+        postgres.start(&[]);
+        Some(Self {
+            scratch: Scratch::new(name),
+            program: Example::start("python3", "python/counters.py", &[])?,
+            postgres,
+        })
+    }
+
+    fn proxy(&self, name: &str, store_and_flags: &str) -> Proxy {
+        let arguments = format!(
+            "--name {name} --listen 127.0.0.1:0 --data-dir {} --state {store_and_flags}",
+            self.scratch.join(name)
+        );
+        let (node, http) = self.program.proxy(&self.scratch, &[], &arguments);
+        Proxy(node, http)
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> String {
+        let output = Command::new(find(program).unwrap())
+            .args(["-d", &self.postgres.url()])
+            .args(arguments)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn sql(&self, statement: &str) -> String {
+        self.run("psql", &["-XAtc", statement]).trim().to_owned()
+    }
+
+    fn state(&self, proxy: &Proxy, arguments: &[&str]) -> Ran {
+        self.scratch.funk(
+            &[
+                &["state"],
+                arguments,
+                &["--connect", &proxy.0.addr.to_string()],
+            ]
+            .concat(),
+        )
+    }
+}
+
+impl Proxy {
+    fn add(&self, id: &str) -> String {
+        let post = || {
+            send(
+                &self.1,
+                "POST /counters/ann",
+                &format!("Idempotency-Key: {id}\r\n"),
+                b"",
+            )
+            .read()
+        };
+        until(post, |response| response.status() == 200).text()
+    }
+
+    fn rejects(&mut self, reason: &str) {
+        self.0.logs(&[reason]);
+        assert_eq!(
+            send(&self.1, "POST /counters/ann", "", b"").read().status(),
+            503
+        );
+    }
+
+    fn stop(mut self) {
+        self.0.signal("TERM");
+        assert!(self.0.ended().success());
+    }
+}
+
+#[test]
+fn o1_a_wrong_state_creates_nothing_and_can_be_undone() {
+    let Some(site) = Site::new("wrong-state") else {
+        return;
+    };
+    let url = site.postgres.url();
+    site.sql("CREATE SCHEMA other");
+    assert_eq!(site.proxy("n1", &url).add("a"), "1");
+    site.proxy("n1", &format!("{url}?schema=other"))
+        .rejects("another database");
+    site.proxy("n1", "log")
+        .rejects("keeps its entities in a database");
+    assert_eq!(
+        site.sql("SELECT count(*) FROM pg_tables WHERE schemaname = 'other'"),
+        "0"
+    );
+    assert_eq!(site.proxy("n1", &url).add("b"), "2");
+
+    let mut proxy = site.proxy("n1", &format!("{url}?schema=other"));
+    proxy.rejects("use-store");
+    site.state(&proxy, &["use-store"]).succeeds();
+    assert_eq!(proxy.add("c"), "1");
+}
+
+#[test]
+fn o2_staging_is_rejected_until_production_has_stopped() {
+    let Some(site) = Site::new("second-cluster") else {
+        return;
+    };
+    let url = site.postgres.url();
+    site.sql("CREATE SCHEMA staging");
+    let production = site.proxy("production", &url);
+    assert_eq!(production.add("a"), "1");
+    let mut staging = site.proxy(
+        "staging",
+        &format!("{url}?options=-csearch_path%3Dstaging,public"),
+    );
+    staging.rejects("another cluster is using this database");
+    assert_eq!(production.add("b"), "2");
+    production.stop();
+    assert_eq!(staging.add("c"), "3");
+    staging.stop();
+    assert_eq!(
+        site.sql("SELECT count(*) FROM funk_state WHERE shard = 1048576 AND length(key) > 1"),
+        "0",
+        "leases are left"
+    );
+    assert_eq!(site.proxy("production", &url).add("d"), "4");
+}
+
+#[test]
+fn o3_a_dump_is_restored_under_a_running_cluster() {
+    let Some(site) = Site::new("pg-restore") else {
+        return;
+    };
+    let (mut proxy, dump) = (
+        site.proxy("n1", &site.postgres.url()),
+        site.scratch.join("dump"),
+    );
+    assert_eq!(proxy.add("a"), "1");
+    site.run("pg_dump", &["-Fc", "-f", &dump]);
+    assert_eq!([proxy.add("b"), proxy.add("c")], ["2", "3"]);
+    for table in ["state", "fence", "cluster"] {
+        site.sql(&format!("DROP TABLE funk_{table} CASCADE"));
+    }
+    proxy.0.logs(&["has vanished"]);
+    site.run("pg_restore", &["--clean", "--if-exists", &dump]);
+    proxy.0.logs(&["lost acknowledged changes"]);
+    assert_eq!(proxy.add("d"), "2");
+}
+
+#[test]
+fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
+    let Some(mut site) = Site::new("backups") else {
+        return;
+    };
+    let Some(url) = site.postgres.start_bouncer() else {
+        return;
+    };
+    let (proxy, file, cut) = (
+        site.proxy("n1", "log --shards 8"),
+        site.scratch.join("backup"),
+        site.scratch.join("cut"),
+    );
+    assert_eq!(proxy.add("a"), "1");
+    site.state(&proxy, &["suspend"]).succeeds();
+    assert_eq!(
+        send(&proxy.1, "POST /counters/ann", "", b"")
+            .read()
+            .status(),
+        503
+    );
+    let summary = site.state(&proxy, &["backup", &file, "--json"]).json();
+    assert!(
+        summary[0]["entities"] == 1
+            && summary[0]["records"] == 2
+            && summary[0]["suspended"] == true,
+        "{summary:?}"
+    );
+    proxy.stop();
+    assert_eq!(
+        site.scratch
+            .funk(&["state", "backup", &file, "--verify", "--json"])
+            .json(),
+        summary
+    );
+    assert!(
+        Command::new("gzip")
+            .args(["--test", &file])
+            .status()
+            .unwrap()
+            .success()
+    );
+
+    let mut proxy = site.proxy("n1", &format!("{url} --shards 8"));
+    proxy.rejects("keeps its entities in its log");
+    site.state(&proxy, &["restore", &file]).succeeds();
+    assert_eq!([proxy.add("a"), proxy.add("b")], ["1", "2"]);
+    std::fs::write(&cut, std::fs::read(&file).unwrap().split_last().unwrap().1).unwrap();
+    site.state(&proxy, &["restore", &cut, "--replace"])
+        .fails(1, &["truncated"]);
+    site.state(&proxy, &["restore", &file])
+        .fails(1, &["--replace"]);
+    site.state(&proxy, &["backup", &file]).succeeds();
+    assert_eq!([proxy.add("c"), proxy.add("d")], ["3", "4"]);
+    site.state(&proxy, &["restore", &file, "--replace"])
+        .succeeds();
+    assert_eq!(proxy.add("d"), "3");
+
+    let mut proxy = site.proxy("n2", "log --shards 3 --await-restore");
+    proxy.rejects("waits for `funk state restore`");
+    site.state(&proxy, &["restore", &file]).succeeds();
+    assert_eq!([proxy.add("b"), proxy.add("e")], ["2", "3"]);
+}

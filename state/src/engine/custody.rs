@@ -1,0 +1,311 @@
+//! Whether a node may use the store that it finds: rules O1 to O3 of `docs/backups.md`, and the records that they need.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::NodeId;
+use funk::mutants::{Mutant, mutated};
+use funk::time::Time;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// How long a lease in the store lasts after its renewal.
+const LEASE: Duration = Duration::from_secs(10);
+/// When the lease of a node that has crashed is deleted.
+const FORGET_LEASE_MS: u64 = 7 * 86_400_000;
+/// Room above the store's fences for claims of the former cluster that are still in flight.
+const EPOCH_MARGIN: u64 = 1 << 24;
+const FORMAT: u8 = 1;
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    postcard::to_extend(value, vec![FORMAT])
+        .expect("plain data always encodes")
+        .into()
+}
+
+/// Ignores trailing bytes, which later releases may add.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+}
+
+/// What a cluster remembers in its register. Stored by position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum StoreId {
+    Log,
+    /// With the id of its control record.
+    Database(u64),
+    /// The program's own. Two of these cannot be told apart.
+    Custom,
+}
+
+impl StoreId {
+    /// Why a node with another store than this one serves no entities.
+    pub(crate) fn mismatch(self, own: &str) -> String {
+        let remembered = match self {
+            Self::Log => "its log",
+            Self::Database(_) => "a database",
+            Self::Custom => "a custom store",
+        };
+        format!(
+            "the cluster keeps its entities in {remembered}, but this node's store is {own}; correct the setting (--state) and restart. To change the \
+             store, start all nodes with the new one, and run `funk state restore` or `funk state use-store`"
+        )
+    }
+}
+
+/// Stored by position.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) enum Mode {
+    #[default]
+    Active,
+    /// With a random number, which the backups of this suspension carry.
+    Suspended(u64),
+    /// A restore has begun, and has changed nothing yet.
+    Closing,
+    /// A restore deletes the old rows.
+    Clearing,
+    /// A restore writes the new rows.
+    Loading,
+}
+
+impl Mode {
+    pub(crate) fn is_restoring(self) -> bool {
+        matches!(self, Self::Closing | Self::Clearing | Self::Loading)
+    }
+}
+
+/// What a store knows about its use. The log has none until an operator first acts on it. Stored by position.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct ControlRecord {
+    /// Random, and never changed.
+    pub(crate) id: u64,
+    /// Counts the changes of this record.
+    pub(crate) revision: u64,
+    /// The id of the cluster that uses the store.
+    pub(crate) cluster: u128,
+    /// Counts the changes of `cluster`.
+    pub(crate) takeovers: u64,
+    /// What that cluster adds to its epochs in all fences.
+    pub(crate) epoch_offset: u64,
+    /// Random. When it changes, every node discards what it has cached.
+    pub(crate) generation: u64,
+    pub(crate) mode: Mode,
+    /// How often each running import has renewed its pause of the timers.
+    pub(crate) pauses: BTreeMap<u64, u64>,
+}
+
+impl ControlRecord {
+    /// `lowest_epoch` is that of the cluster's shard map, and `highest_fence` the highest epoch in the store.
+    pub(crate) fn take_over(
+        &mut self,
+        cluster: u128,
+        lowest_epoch: u64,
+        highest_fence: u64,
+        random: u64,
+    ) {
+        // Without an earlier record the fences are those of this cluster's older nodes, which know no offset.
+        let is_behind = self.takeovers > 0 && highest_fence >= lowest_epoch;
+        self.epoch_offset = match is_behind && !mutated(Mutant::TakeoverKeepsEpochs) {
+            true => highest_fence - lowest_epoch + EPOCH_MARGIN,
+            false => 0,
+        };
+        if self.takeovers == 0 {
+            self.id = random;
+        }
+        (self.cluster, self.takeovers, self.generation) = (cluster, self.takeovers + 1, random);
+    }
+}
+
+/// One run of one node. Stored by position, as the key of its lease.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    pub(crate) cluster: u128,
+    pub(crate) node: NodeId,
+    pub(crate) boot: u64,
+}
+
+/// What a node has read from a database.
+#[derive(Default)]
+pub(crate) struct Found {
+    pub(crate) record: Option<ControlRecord>,
+    /// When each was last renewed.
+    pub(crate) leases: BTreeMap<Holder, u64>,
+    /// By the database's clock, like the leases.
+    pub(crate) now_ms: u64,
+    /// Whether a fence is lower than after a commit that this node has seen acknowledged.
+    pub(crate) lacks_commit: bool,
+}
+
+impl Found {
+    fn holders(&self) -> impl Iterator<Item = &Holder> {
+        let leases = self.leases.iter();
+        let valid = leases
+            .filter(|(_, at)| u128::from(self.now_ms.saturating_sub(**at)) < LEASE.as_millis());
+        valid.map(|(holder, _)| holder)
+    }
+
+    /// The leases that a node deletes when it takes its own.
+    pub(crate) fn obsolete<'a>(&'a self, me: &'a Holder) -> impl Iterator<Item = &'a Holder> {
+        let obsolete = self.leases.iter().filter(move |(holder, at)| {
+            let is_old = self.now_ms.saturating_sub(**at) > FORGET_LEASE_MS;
+            *holder != me
+                && (is_old
+                    || holder.cluster != me.cluster
+                    || (holder.node == me.node && holder.boot < me.boot))
+        });
+        obsolete.map(|(holder, _)| holder)
+    }
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Decision {
+    Use,
+    /// It is new, or its cluster has gone.
+    TakeOver,
+    /// It has lost changes. Discard the caches, call [`Tenancy::forget_lease`], and decide again.
+    RolledBack,
+    Reject(String),
+}
+
+/// What a node remembers between two checks of a database.
+#[derive(Default)]
+pub(crate) struct Tenancy {
+    /// The record's id and takeovers, and the time that the last acknowledged renewal has written.
+    lease: Option<(u64, u64, u64)>,
+    failed_at: Option<Time>,
+}
+
+impl Tenancy {
+    pub(crate) fn renewed(&mut self, record: &ControlRecord, at_ms: u64) {
+        self.lease = Some((record.id, record.takeovers, at_ms));
+    }
+
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease.is_some_and(|(.., at_ms)| at_ms > 0)
+    }
+
+    pub(crate) fn forget_lease(&mut self) {
+        self.lease = self.lease.map(|(id, takeovers, _)| (id, takeovers, 0));
+    }
+
+    pub(crate) fn failed(&mut self, now: Time) {
+        self.failed_at = Some(now);
+    }
+
+    /// `expected` is the id of the cluster's database, and `peers` are the other nodes that say they are using it.
+    pub(crate) fn decide(
+        &self,
+        me: &Holder,
+        expected: Option<u64>,
+        peers: &[NodeId],
+        found: &Found,
+        now: Time,
+    ) -> Decision {
+        let id = found.record.as_ref().map(|record| record.id);
+        if let Some(expected) = expected.filter(|expected| Some(*expected) != id) {
+            return Decision::Reject(
+                StoreId::Database(expected).mismatch("another database, or has been emptied"),
+            );
+        }
+        let Some(record) = &found.record else {
+            return Decision::TakeOver;
+        };
+        let lease = self.lease.filter(|(id, ..)| *id == record.id);
+        if let Some((_, takeovers, at_ms)) = lease
+            && record.takeovers <= takeovers
+            && (found.lacks_commit || found.leases.get(me).copied().unwrap_or(0) < at_ms)
+            && !mutated(Mutant::StoreRollbackUnnoticed)
+        {
+            return Decision::RolledBack;
+        }
+        // Checked first, so that a node does not take over a copy either.
+        let is_alone = !found
+            .holders()
+            .any(|holder| holder.cluster == me.cluster && peers.contains(&holder.node));
+        if let Some(peer) = peers
+            .first()
+            .filter(|_| lease.is_none() && is_alone && !mutated(Mutant::CopyOfStoreAccepted))
+        {
+            return Decision::Reject(format!(
+                "this node's database is a copy of the one that {peer} uses; give all nodes the same one, or stop all before you switch to the copy"
+            ));
+        }
+        if record.cluster == me.cluster {
+            return Decision::Use;
+        }
+        // After an outage all leases have expired, and their holders get time to renew them.
+        let follows_outage = self.failed_at.is_some_and(|at| now.since(at) < LEASE);
+        let mut holders = found
+            .holders()
+            .chain(found.leases.keys().filter(|_| follows_outage));
+        match holders.find(|holder| holder.cluster == record.cluster) {
+            Some(holder) if !mutated(Mutant::StoreLeaseIgnored) => Decision::Reject(format!(
+                "another cluster is using this database (its node {}); join that cluster, or use another database or schema. If it has \
+                 crashed, this one takes over within {LEASE:?}",
+                holder.node
+            )),
+            _ => Decision::TakeOver,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holder(cluster: u128) -> Holder {
+        Holder {
+            cluster,
+            node: NodeId::new("n1").unwrap(),
+            boot: 2,
+        }
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let (mode, pauses) = (Mode::Suspended(8), [(9, 10)].into());
+        let record = ControlRecord {
+            id: 2,
+            revision: 3,
+            cluster: 4,
+            takeovers: 5,
+            epoch_offset: 6,
+            generation: 7,
+            mode,
+            pauses,
+        };
+        assert_eq!(encode(&record), [1, 2, 3, 4, 5, 6, 7, 1, 8, 1, 9, 10][..]);
+        assert_eq!(
+            encode(&[Mode::Active, Mode::Closing, Mode::Clearing, Mode::Loading]),
+            [1, 0, 2, 3, 4][..]
+        );
+        assert_eq!(
+            encode(&[StoreId::Log, StoreId::Database(7), StoreId::Custom]),
+            [1, 0, 1, 7, 2][..]
+        );
+        assert_eq!(encode(&holder(5)), b"\x01\x05\x02n1\x02"[..]);
+    }
+
+    #[test]
+    fn o2_an_outage_does_not_hand_the_database_to_a_waiting_cluster() {
+        let (mut record, mut tenancy, start) = (
+            ControlRecord::default(),
+            Tenancy::default(),
+            Time::default(),
+        );
+        record.take_over(1, 0, 0, 7);
+        let found = Found {
+            record: Some(record),
+            leases: [(holder(1), 0)].into(),
+            now_ms: 60_000,
+            lacks_commit: false,
+        };
+        let takes_over = |tenancy: &Tenancy, now| {
+            tenancy.decide(&holder(2), None, &[], &found, now) == Decision::TakeOver
+        };
+        assert!(takes_over(&tenancy, start));
+        tenancy.failed(start);
+        assert!(!takes_over(&tenancy, start + LEASE / 2) && takes_over(&tenancy, start + LEASE));
+    }
+}

@@ -1,0 +1,503 @@
+//! One check of the store, and changes of its control record. The decisions are those of [`Tenancy`].
+
+use std::mem::discriminant;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::health::Effect;
+use funk::mutants::{Mutant, mutated};
+use funk::time::Time;
+use funk::{Cluster, MemberState, NodeId, ShardId};
+
+use super::{CONDITION, Standing, TAG};
+use crate::engine::custody::{
+    ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
+};
+use crate::error::{Error, ErrorKind};
+use crate::lock;
+use crate::shell::Shell;
+use crate::store::control::{Control, KEY, SHARD, START, Swap};
+use crate::store::{Change, Fence, StoreError};
+use crate::wire::Mark;
+
+pub(super) const ROLLED_BACK: &str = "the store has lost acknowledged changes: it has gone back in time, and is now served as it is; \
+                                      unless you have restored it, use synchronous replication";
+const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; to start without state, run `funk state use-store`";
+/// Checks around claims come more often than the lease needs.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Checker {
+    tenancy: Tenancy,
+    /// Whether this node's copy of the register has been current at some time.
+    knows_register: bool,
+    /// Whether the store was opened, and has not failed since.
+    is_open: bool,
+    /// Whether the last check has failed or timed out.
+    has_failed: bool,
+    /// The store that this node has used.
+    used: Option<StoreId>,
+    renewed_at: Option<Time>,
+    has_released: bool,
+}
+
+fn failure(error: impl ToString) -> StoreError {
+    StoreError::NotApplied(error.to_string())
+}
+
+fn unreadable() -> StoreError {
+    failure("the record of which cluster uses which store has an unknown format; upgrade this node")
+}
+
+/// Only operators get this error, so it may quote the database.
+pub(super) fn for_operator(error: StoreError) -> Error {
+    Error::new(ErrorKind::Unavailable, error.to_string())
+}
+
+fn holder(cluster: &Cluster) -> Result<Holder, StoreError> {
+    let id = cluster
+        .cluster_id()
+        .ok_or_else(|| failure("the node has not joined a cluster"))?;
+    Ok(Holder {
+        cluster: id.0,
+        node: cluster.node_id().clone(),
+        boot: cluster.instance().boot.0,
+    })
+}
+
+fn lease(holder: &Holder, at_ms: Option<u64>) -> Change {
+    Change::new(
+        [KEY, encode(holder)].concat().into(),
+        at_ms.map(|at_ms| encode(&at_ms)),
+        None,
+    )
+}
+
+/// The other nodes that hold a lease, with the id of their database.
+fn peers(cluster: &Cluster) -> Vec<(NodeId, u64)> {
+    let members = cluster.members().into_iter();
+    let others = members
+        .filter(|member| member.state == MemberState::Alive && member.node != *cluster.node_id());
+    others
+        .filter_map(|member| Some((member.node.clone(), member.tags.get(TAG)?.parse().ok()?)))
+        .collect()
+}
+
+/// `committed` are fences that the store must have reached.
+pub(super) async fn read(
+    control: &dyn Control,
+    committed: &[(ShardId, Fence)],
+) -> Result<Found, StoreError> {
+    let shards: Vec<_> = committed.iter().map(|(shard, _)| *shard).collect();
+    let inspection = control.inspect(&shards).await?;
+    let lacks_commit = inspection
+        .fences
+        .iter()
+        .zip(committed)
+        .any(|(stored, (_, acknowledged))| stored < acknowledged);
+    let mut found = Found {
+        now_ms: inspection.now_ms,
+        lacks_commit,
+        ..Found::default()
+    };
+    for (key, value) in inspection.rows {
+        match key.strip_prefix(&KEY[..]) {
+            Some([]) => found.record = Some(decode(&value).ok_or_else(unreadable)?),
+            holder => found
+                .leases
+                .extend(holder.and_then(decode).zip(decode(&value))),
+        }
+    }
+    Ok(found)
+}
+
+/// Replaces the record if it is still the one that was found.
+pub(super) fn replacement(found: &Found, new: &mut ControlRecord) -> Swap {
+    new.revision += u64::from(found.record.as_ref() != Some(new));
+    Swap {
+        key: KEY,
+        old: found.record.as_ref().map(encode),
+        new: encode(new),
+        rows: Vec::new(),
+    }
+}
+
+impl Shell {
+    /// This node's store, if it has this record.
+    pub(super) fn store_id(&self, record: &ControlRecord) -> StoreId {
+        match (&self.log, self.store.control()) {
+            (Some(_), _) => StoreId::Log,
+            (None, Some(_)) => StoreId::Database(record.id),
+            (None, None) => StoreId::Custom,
+        }
+    }
+
+    /// The store that the cluster has recorded, or else has evidently used.
+    pub(super) async fn remembered(
+        &self,
+        cluster: &Cluster,
+    ) -> Result<Option<StoreId>, StoreError> {
+        match cluster
+            .register()
+            .filter(|register| !register.value.is_empty())
+        {
+            Some(register) => decode(&register.value).map(Some).ok_or_else(unreadable),
+            None => Ok(self
+                .replica
+                .positions(START, 1)
+                .await?
+                .pop()
+                .map(|_| StoreId::Log)),
+        }
+    }
+
+    /// Brings the node's [`Standing`] up to date. `reopens`: a request to the store has failed. Cancel safe.
+    pub(crate) async fn check(&self, reopens: bool) -> Result<(), StoreError> {
+        let mut checker = self.custody.checker.lock().await;
+        checker.is_open &= !reopens;
+        self.check_with(&mut checker).await
+    }
+
+    /// Checks, with a current copy of the log, unless the node has seen this change already. Returns whether it has seen it then.
+    pub(super) async fn catch_up(&self, mark: Mark) -> Result<bool, StoreError> {
+        let has_seen = || matches!(&*self.custody.standing.borrow(), Standing::Admitted(store, record) if *store == mark.store && record.revision >= mark.revision);
+        let mut checker = self.custody.checker.lock().await;
+        if !has_seen() {
+            checker.knows_register = false;
+            if self.log.is_some() {
+                self.store.claim(&[]).await?;
+            }
+            self.check_with(&mut checker).await?;
+        }
+        Ok(has_seen())
+    }
+
+    async fn check_with(&self, checker: &mut Checker) -> Result<(), StoreError> {
+        let cluster = self.cluster().map_err(failure)?;
+        if checker.has_released {
+            return Err(failure("the node has left"));
+        }
+        if !checker.knows_register {
+            cluster
+                .swap_register(0, Bytes::new())
+                .await
+                .map_err(failure)?;
+            checker.knows_register = true;
+        }
+        if std::mem::replace(&mut checker.has_failed, true) {
+            checker.tenancy.failed(cluster.environment().now());
+        }
+        // Each further round follows a change by this node or another.
+        let standing = loop {
+            let standing = self.examine(checker, &cluster).await?;
+            match (
+                standing,
+                cluster
+                    .register()
+                    .filter(|register| register.value.is_empty()),
+            ) {
+                (Some(Standing::Admitted(store, _)), Some(register)) => cluster
+                    .swap_register(register.revision, encode(&store))
+                    .await
+                    .map_err(failure)?,
+                (Some(standing), _) => break standing,
+                (None, _) => {}
+            }
+        };
+        checker.has_failed = false;
+        if let Standing::Admitted(store, _) = standing {
+            checker.used = Some(store);
+        }
+        self.publish(standing);
+        Ok(())
+    }
+
+    /// `None`: examine it again.
+    async fn examine(
+        &self,
+        checker: &mut Checker,
+        cluster: &Cluster,
+    ) -> Result<Option<Standing>, StoreError> {
+        // They matter only until this node has joined them.
+        let peers = if self.custody.standing.borrow().record().is_some() {
+            Vec::new()
+        } else {
+            peers(cluster)
+        };
+        let expected = self
+            .remembered(cluster)
+            .await?
+            .or(checker.used)
+            .or(peers.first().map(|(_, id)| StoreId::Database(*id)));
+        let expected = expected.filter(|_| !mutated(Mutant::StoreNotRemembered));
+        let own = self.store_id(&ControlRecord::default());
+        if let Some(expected) =
+            expected.filter(|expected| discriminant(expected) != discriminant(&own))
+        {
+            return Ok(Some(Standing::Rejected(expected.mismatch(
+                if own == StoreId::Log {
+                    "the log"
+                } else {
+                    "another"
+                },
+            ))));
+        }
+        if !checker.is_open {
+            let (name, shards) = (cluster.name().as_str(), cluster.shard_map().shards());
+            let opened = match self.store.control() {
+                Some(control) => control.prepare(name, shards, expected.is_none()).await,
+                None => self.store.open(name, shards).await,
+            };
+            if let (Err(error), StoreId::Log) = (&opened, own) {
+                // The log waits for a rollout, which must not wait for the log.
+                self.publish(Standing::Unchecked);
+                cluster.set_condition(CONDITION, Effect::Warning, Some(error.to_string()));
+            }
+            opened?;
+            if own == StoreId::Custom {
+                self.store.list(ShardId(0), b"", 1).await?;
+            }
+            checker.is_open = true;
+        }
+        let Some(control) = self.store.control() else {
+            return Ok(Some(Standing::Admitted(own, ControlRecord::default())));
+        };
+        let committed = Vec::from_iter(lock(&self.custody.committed).clone());
+        let found = read(control, &committed).await?;
+        if self.settings.awaits_restore
+            && expected.is_none()
+            && found.record.is_none()
+            && control.positions(START, 1).await?.is_empty()
+        {
+            return Ok(Some(Standing::Rejected(AWAITS_RESTORE.to_owned())));
+        }
+        let mut record = found.record.clone().unwrap_or_default();
+        let expected = match expected {
+            _ if own == StoreId::Log => return Ok(Some(Standing::Admitted(own, record))),
+            Some(StoreId::Database(id)) => Some(id),
+            _ => None,
+        };
+        let peers: Vec<_> = peers
+            .into_iter()
+            .filter(|(_, id)| Some(*id) == expected)
+            .map(|(node, _)| node)
+            .collect();
+        let (me, now) = (holder(cluster)?, cluster.environment().now());
+        match checker.tenancy.decide(&me, expected, &peers, &found, now) {
+            Decision::Reject(reason) => return Ok(Some(Standing::Rejected(reason))),
+            Decision::Use => {
+                let is_recent = checker
+                    .renewed_at
+                    .is_some_and(|at| now.since(at) < MIN_RENEWAL_INTERVAL);
+                if !(is_recent && checker.tenancy.has_lease()) {
+                    let Some(at_ms) = renew(control, &me, &found).await? else {
+                        return Ok(None);
+                    };
+                    checker.tenancy.renewed(&record, at_ms);
+                    checker.renewed_at = Some(now);
+                    lock(&self.custody.committed)
+                        .retain(|shard, fence| committed.binary_search(&(*shard, *fence)).is_err());
+                }
+                return Ok(Some(Standing::Admitted(
+                    StoreId::Database(record.id),
+                    record,
+                )));
+            }
+            Decision::TakeOver => drop(self.occupy(cluster, control, &found, record).await?),
+            Decision::RolledBack => {
+                tracing::error!(node = %me.node, "{ROLLED_BACK}");
+                *lock(&self.custody.rolled_back_at) = Some(now);
+                self.discard_caches();
+                // For nodes that have cached a lost change without having written it.
+                record.generation = cluster.environment().next_seed();
+                if control.swap(replacement(&found, &mut record)).await? {
+                    checker.tenancy.forget_lease();
+                    lock(&self.custody.committed).clear();
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stores `record`, and takes the database over unless this cluster has it. `None` if another change came first.
+    async fn occupy(
+        &self,
+        cluster: &Cluster,
+        control: &dyn Control,
+        found: &Found,
+        mut record: ControlRecord,
+    ) -> Result<Option<ControlRecord>, StoreError> {
+        let (me, mut rows) = (holder(cluster)?, Vec::new());
+        if self.log.is_none() && record.cluster != me.cluster {
+            let map = cluster.shard_map();
+            let shards: Vec<_> = (0..map.shards()).map(ShardId).collect();
+            let highest = control
+                .inspect(&shards)
+                .await?
+                .fences
+                .into_iter()
+                .max()
+                .unwrap_or_default();
+            let lowest = shards
+                .iter()
+                .map(|shard| map.epoch(*shard))
+                .min()
+                .unwrap_or_default();
+            record.take_over(
+                me.cluster,
+                lowest.0,
+                highest.epoch.0,
+                cluster.environment().next_seed(),
+            );
+            rows.push((SHARD, lease(&me, Some(found.now_ms))));
+        }
+        let follows_other = !rows.is_empty() && found.record.is_some();
+        let is_applied = control
+            .swap(Swap {
+                rows,
+                ..replacement(found, &mut record)
+            })
+            .await?;
+        if is_applied && follows_other {
+            tracing::warn!(node = %me.node, "took the database over from a cluster that has stopped using it");
+        }
+        Ok(is_applied.then_some(record))
+    }
+
+    /// Rule O1: makes this node's store the cluster's, with the control record that `edit` leaves. It must have been opened.
+    pub(super) async fn adopt(
+        &self,
+        edit: impl Fn(&mut ControlRecord),
+    ) -> Result<Mark, StoreError> {
+        let cluster = self.cluster().map_err(failure)?;
+        let (mut checker, mut record) =
+            (self.custody.checker.lock().await, ControlRecord::default());
+        if let Some(control) = self.store.control() {
+            let (found, now) = (read(control, &[]).await?, cluster.environment().now());
+            if let Decision::Reject(reason) =
+                Tenancy::default().decide(&holder(&cluster)?, None, &[], &found, now)
+            {
+                return Err(failure(reason));
+            }
+            record = found.record.clone().unwrap_or_default();
+            edit(&mut record);
+            let occupied = self.occupy(&cluster, control, &found, record).await?;
+            record = occupied
+                .ok_or_else(|| failure("another operation has changed the store meanwhile"))?;
+        }
+        let value = encode(&self.store_id(&record));
+        while let Some(register) = cluster
+            .register()
+            .filter(|register| register.value != value)
+        {
+            cluster
+                .swap_register(register.revision, value.clone())
+                .await
+                .map_err(failure)?;
+        }
+        self.check_with(&mut checker).await?;
+        Ok(self.mark(&cluster, &record))
+    }
+
+    /// Changes the control record of the store that this node has been admitted to.
+    pub(super) async fn amend(
+        &self,
+        edit: impl Fn(&mut ControlRecord) -> Result<(), Error>,
+    ) -> Result<Mark, Error> {
+        let (cluster, control) = (self.cluster()?, self.control()?);
+        loop {
+            let found = self.admitted_record().await?;
+            let mut record = found.record.clone().unwrap_or_default();
+            edit(&mut record)?;
+            if self
+                .request(control.swap(replacement(&found, &mut record)))
+                .await
+                .map_err(for_operator)?
+            {
+                return Ok(self.mark(&cluster, &record));
+            }
+        }
+    }
+
+    /// The current record, if the store is this cluster's.
+    pub(super) async fn admitted_record(&self) -> Result<Found, Error> {
+        let check = async {
+            if self.log.is_some() {
+                // Brings this node's copy up to date.
+                self.store.open("", 0).await?;
+                self.store.claim(&[]).await?;
+            }
+            self.check(false).await
+        };
+        self.request(check).await.map_err(for_operator)?;
+        let standing = self.custody.standing.borrow().clone();
+        match standing {
+            Standing::Admitted(_, record) => Ok(Found {
+                record: Some(record).filter(|record| record.revision > 0),
+                ..Found::default()
+            }),
+            _ => Err(Error::invalid(
+                standing.closure().unwrap_or("the store is not open yet"),
+            )),
+        }
+    }
+
+    fn mark(&self, cluster: &Cluster, record: &ControlRecord) -> Mark {
+        Mark {
+            store: self.store_id(record),
+            revision: record.revision,
+            generation: record.generation,
+            shards: cluster.shard_map().shards(),
+        }
+    }
+
+    /// Rule O2: once all nodes have done this, another cluster need not wait.
+    pub(super) async fn release_lease(&self, cluster: &Cluster) {
+        let mut checker = self.custody.checker.lock().await;
+        checker.has_released = true;
+        if let (true, Some(control), Ok(me)) = (
+            checker.tenancy.has_lease(),
+            self.store.control(),
+            holder(cluster),
+        ) && let Ok(found) = read(control, &[]).await
+            && let Some(mut record) = found.record.clone()
+        {
+            _ = control
+                .swap(Swap {
+                    rows: vec![(SHARD, lease(&me, None))],
+                    ..replacement(&found, &mut record)
+                })
+                .await;
+        }
+    }
+
+    /// Whether the control record that came with a load is that of the store which this node has checked.
+    pub(crate) fn is_checked_store(&self, value: Option<Bytes>) -> bool {
+        let identity = |record: &ControlRecord| (record.id, record.generation);
+        let loaded = value.and_then(|value| decode(&value));
+        loaded.is_some_and(|loaded| {
+            Some(identity(&loaded)) == self.custody.standing.borrow().record().map(identity)
+        })
+    }
+}
+
+/// Returns the time that it has written, unless the lease has changed meanwhile. The times of one lease always grow.
+async fn renew(
+    control: &dyn Control,
+    me: &Holder,
+    found: &Found,
+) -> Result<Option<u64>, StoreError> {
+    let old = found.leases.get(me);
+    let at_ms = found.now_ms.max(old.map_or(1, |old| old + 1));
+    let rows = found
+        .obsolete(me)
+        .map(|holder| (SHARD, lease(holder, None)))
+        .collect();
+    let swap = Swap {
+        key: lease(me, None).key,
+        old: old.map(encode),
+        new: encode(&at_ms),
+        rows,
+    };
+    Ok(control.swap(swap).await?.then_some(at_ms))
+}

@@ -1,0 +1,318 @@
+//! Keeps a node from serving state that is not the cluster's, and carries out operations on the whole store (`docs/backups.md`).
+//!
+//! | module | job |
+//! | --- | --- |
+//! | this one | the node's [`Standing`], and the task that keeps it current |
+//! | [`check`] | one check of the store, and changes of its control record |
+//! | [`operations`] | suspensions, backups and restores |
+
+mod check;
+mod operations;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use funk::health::Effect;
+use funk::mutants::{Mutant, mutated};
+use funk::time::Time;
+use funk::{Cluster, Role, ShardId};
+use tokio::sync::{self, watch};
+
+use super::Shell;
+use crate::engine::custody::{ControlRecord, Mode, StoreId};
+use crate::engine::schedule::Input;
+use crate::error::{Error, ErrorKind};
+use crate::lock;
+use crate::store::Fence;
+
+/// The name of the condition, which a node has from its start.
+pub(crate) const CONDITION: &str = "store";
+/// Names the database in which a node holds a lease.
+const TAG: &str = "funk.store";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+/// How long a node that stops tries to release its lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// When the timers resume after an import has stopped renewing its pause.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the status shows a rollback, and a commit that has failed.
+const ROLLBACK_WARNING: Duration = Duration::from_secs(3_600);
+const COMMIT_WARNING: Duration = Duration::from_secs(30);
+
+const RESTORING: &str =
+    "a backup is being restored; if `funk state restore` was interrupted, run it again";
+const SUSPENDED: &str = "an operator has suspended all changes, until `funk state resume`";
+const PAUSED: &str = "timers are paused while `funk state import` runs";
+
+/// The result of the last check that has reached the store.
+#[derive(Clone, PartialEq, Default)]
+pub(super) enum Standing {
+    #[default]
+    Unchecked,
+    Rejected(String),
+    Admitted(StoreId, ControlRecord),
+}
+
+impl Standing {
+    pub(super) fn record(&self) -> Option<&ControlRecord> {
+        match self {
+            Self::Admitted(_, record) => Some(record),
+            _ => None,
+        }
+    }
+
+    /// Why nothing is served.
+    pub(super) fn closure(&self) -> Option<&str> {
+        match self {
+            Self::Rejected(reason) => Some(reason),
+            Self::Admitted(_, record)
+                if record.mode.is_restoring() && !mutated(Mutant::ServesPartialRestore) =>
+            {
+                Some(RESTORING)
+            }
+            _ => None,
+        }
+    }
+
+    /// Why an operator has stopped the timers.
+    pub(super) fn pause(&self) -> Option<&'static str> {
+        let record = self.record()?;
+        match record.mode {
+            Mode::Active => {
+                (!record.pauses.is_empty() && !mutated(Mutant::TimersIgnorePause)).then_some(PAUSED)
+            }
+            Mode::Suspended(_) => Some(SUSPENDED),
+            _ => Some(RESTORING),
+        }
+    }
+
+    /// What is cached stays valid for as long as this does not change.
+    fn cache_key(&self) -> Option<(StoreId, u64)> {
+        match self {
+            Self::Admitted(store, record) if self.closure().is_none() => {
+                Some((*store, record.generation))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Custody {
+    pub(super) standing: watch::Sender<Standing>,
+    /// A copy for requests.
+    is_suspended: AtomicBool,
+    /// Held during a commit, and shared by running timers, so that an operation can wait for them (rule O4).
+    pub(super) committing: sync::Mutex<()>,
+    pub(super) firing: sync::RwLock<()>,
+    /// The fences after the commits since the last renewal of the lease (rule O3).
+    pub(super) committed: Mutex<BTreeMap<ShardId, Fence>>,
+    /// When the last commit has failed and why, unless one has succeeded since.
+    pub(super) commit_failure: Mutex<Option<(Time, String)>>,
+    checker: sync::Mutex<check::Checker>,
+    rolled_back_at: Mutex<Option<Time>>,
+    backups: Mutex<Vec<operations::Backup>>,
+}
+
+impl Custody {
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(SeqCst)
+    }
+
+    /// What the store adds to this cluster's epochs (rule O2).
+    pub(super) fn epoch_offset(&self) -> u64 {
+        self.standing
+            .borrow()
+            .record()
+            .map_or(0, |record| record.epoch_offset)
+    }
+
+    pub(super) async fn until(&self, condition: fn(&Standing) -> bool) {
+        drop(self.standing.subscribe().wait_for(condition).await);
+    }
+
+    /// The error for a request that an operator or a wrong store holds up.
+    pub(super) fn obstacle(&self) -> Option<Error> {
+        let standing = self.standing.borrow();
+        let reason = standing.closure().or(standing.pause())?;
+        Some(Error::new(
+            ErrorKind::Unavailable,
+            format!("retry later: {reason}"),
+        ))
+    }
+}
+
+impl Shell {
+    /// Only under the lock of the checker, so that no claim completes in between.
+    fn publish(&self, new: Standing) {
+        let (old, node) = (self.custody.standing.borrow().clone(), &self.node().name);
+        if old == new {
+            return;
+        }
+        let is_suspended = new
+            .record()
+            .is_some_and(|record| matches!(record.mode, Mode::Suspended(_)));
+        self.custody.is_suspended.store(is_suspended, SeqCst);
+        self.custody.standing.send_replace(new.clone());
+        if old != Standing::Unchecked && old.cache_key() != new.cache_key() {
+            self.discard_caches();
+        }
+        match (&new, old.closure().or(old.pause()), new.pause()) {
+            (Standing::Rejected(reason), ..) => {
+                tracing::error!(%node, "entities are not served: {reason}")
+            }
+            (_, before, Some(pause)) if before != Some(pause) => tracing::warn!(%node, "{pause}"),
+            (_, Some(_), None) => {
+                tracing::info!(%node, "entities and their timers are served");
+                self.schedule(Input::DueAt(0));
+            }
+            _ => {}
+        }
+        self.report_conditions();
+    }
+
+    fn discard_caches(&self) {
+        let now = self.now();
+        for shard in self.shards.matching(|shard| shard.epoch().is_some()) {
+            shard.step(|shard| {
+                if let Some(epoch) = shard.epoch() {
+                    shard.release();
+                    shard.acquire(epoch, Vec::new(), now);
+                }
+            });
+        }
+    }
+
+    fn report_conditions(&self) {
+        let Ok(cluster) = self.cluster() else { return };
+        let (standing, now) = (
+            self.custody.standing.borrow().clone(),
+            self.node().environment.now(),
+        );
+        // The log fails on all nodes alike, and the library has its own conditions for that.
+        let failure = |error: Option<&str>| {
+            Some(format!(
+                "the store of the entities is unavailable: {}",
+                error.filter(|_| self.log.is_none())?
+            ))
+        };
+        match &standing {
+            Standing::Rejected(reason) => {
+                cluster.set_condition(CONDITION, Effect::NotReady, Some(reason.clone()))
+            }
+            // Such a node still forwards requests, and serves those that need no state.
+            Standing::Admitted(..) => cluster.set_condition(
+                CONDITION,
+                Effect::NoShards,
+                failure(lock(&self.health).outage(now)),
+            ),
+            Standing::Unchecked => failure(lock(&self.health).reason()).is_some_and(|reason| {
+                cluster.set_condition(CONDITION, Effect::NotReady, Some(reason))
+            }),
+        };
+        cluster.set_condition(
+            "suspended",
+            Effect::Warning,
+            standing.pause().map(str::to_owned),
+        );
+        let rollback =
+            lock(&self.custody.rolled_back_at).filter(|at| now.since(*at) < ROLLBACK_WARNING);
+        cluster.set_condition(
+            "store-rolled-back",
+            Effect::Warning,
+            rollback.map(|_| check::ROLLED_BACK.to_owned()),
+        );
+        let commit = lock(&self.custody.commit_failure)
+            .clone()
+            .filter(|(at, _)| now.since(*at) < COMMIT_WARNING);
+        cluster.set_condition(
+            "commits",
+            Effect::Warning,
+            commit.map(|(_, error)| format!("the last commit of entities has failed: {error}")),
+        );
+    }
+
+    pub(super) async fn keep_custody(self: Arc<Self>) {
+        if let Ok(cluster) = self.cluster() {
+            cluster
+                .finish_before_stop(async {
+                    tokio::select! {
+                        biased;
+                        () = cluster.departed() => {}
+                        () = self.check_periodically(&cluster) => {}
+                    }
+                    cluster
+                        .environment()
+                        .timeout(RELEASE_TIMEOUT, self.release_lease(&cluster))
+                        .await;
+                })
+                .await;
+        }
+        // The node's stop ends this task.
+        std::future::pending().await
+    }
+
+    async fn check_periodically(&self, cluster: &Cluster) {
+        let environment = &self.node().environment;
+        let mut events = cluster.events();
+        while cluster.shard_map().shards() == 0 && cluster.role() != Role::NonMember {
+            if let Some(None) = environment.timeout(CHECK_INTERVAL, events.next()).await {
+                return;
+            }
+        }
+        drop(events);
+        if cluster.role() == Role::NonMember {
+            cluster.set_condition(CONDITION, Effect::NotReady, None);
+            return;
+        }
+        let (mut interval, mut tag, mut pauses) =
+            (MIN_BACKOFF, None, (BTreeMap::new(), environment.now()));
+        loop {
+            // Only a check that asks the store says anything about its health.
+            let is_healthy = lock(&self.health).reason().is_none()
+                && self.custody.standing.borrow().record().is_some();
+            let checked = match self.log.is_some() || (self.store.control().is_none() && is_healthy)
+            {
+                true => self.check(false).await,
+                false => self.request(self.check(!is_healthy)).await,
+            };
+            self.report_conditions();
+            self.expire_backups();
+            let (standing, now) = (self.custody.standing.borrow().clone(), environment.now());
+            let database = match standing {
+                Standing::Admitted(StoreId::Database(id), _)
+                    if lock(&self.health).outage(now).is_none() =>
+                {
+                    Some(id.to_string())
+                }
+                _ => None,
+            };
+            if database != tag && cluster.set_tag(TAG, database.as_deref()).await.is_ok() {
+                tag = database;
+            }
+            match standing.record() {
+                Some(record) if record.pauses != pauses.0 => pauses = (record.pauses.clone(), now),
+                Some(record)
+                    if !record.pauses.is_empty() && now.since(pauses.1) >= PAUSE_TIMEOUT =>
+                {
+                    let expire = |record: &mut ControlRecord| {
+                        record
+                            .pauses
+                            .retain(|import, renewals| pauses.0.get(import) != Some(renewals));
+                        Ok(())
+                    };
+                    _ = self.amend(expire).await;
+                }
+                _ => {}
+            }
+            interval = if checked.is_ok() && standing.record().is_some() {
+                CHECK_INTERVAL
+            } else {
+                (interval * 2).min(CHECK_INTERVAL)
+            };
+            environment.sleep(interval).await;
+        }
+    }
+}

@@ -1,0 +1,435 @@
+//! An owner's side of the operations on the whole store: rules O4 to O7. Each step can be repeated.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+use funk::time::Time;
+use funk::{Cluster, ShardId};
+
+use super::RESTORING;
+use super::check::{for_operator, read, replacement};
+use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
+use crate::error::{Error, ErrorKind};
+use crate::limits::MAX_COMMIT_BYTES;
+use crate::lock;
+use crate::record::shard_of;
+use crate::shell::Shell;
+use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
+use crate::store::{Change, StoreError};
+use crate::wire::{Mark, Operation, Origin, encode};
+
+/// Each holds a connection, or keeps replaced rows of the log in memory. A further one ends the one that was used longest ago.
+const MAX_BACKUPS: usize = 2;
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+/// So many of the longest keys fit one entry of the log.
+const KEYS_PER_DELETION: usize = 512;
+const DELETIONS_PER_CALL: usize = 32;
+
+pub(super) struct Backup {
+    id: u64,
+    snapshot: Arc<dyn Snapshot>,
+    used_at: Time,
+}
+
+fn needs_confirmation() -> Error {
+    Error::invalid(
+        "the cluster has state, which the restore would replace; back it up, and confirm with --replace",
+    )
+}
+
+fn superseded() -> Error {
+    Error::invalid("another operation has interrupted this restore; run it again")
+}
+
+impl Shell {
+    pub(super) fn control(&self) -> Result<&dyn Control, Error> {
+        let message = "a custom store cannot be suspended, backed up or restored by funk; use its own tools, or `funk state export`";
+        self.store.control().ok_or_else(|| Error::invalid(message))
+    }
+
+    async fn ask_store<T>(
+        &self,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, Error> {
+        self.request(request).await.map_err(for_operator)
+    }
+
+    pub(crate) async fn operate(
+        &self,
+        cluster: &Cluster,
+        shard: ShardId,
+        operation: Operation,
+    ) -> Result<Bytes, Error> {
+        if cluster.register().is_none()
+            && !matches!(
+                operation,
+                Operation::BeginBackup | Operation::ReadBackup { .. }
+            )
+        {
+            return Err(Error::invalid(
+                "some nodes run an older release, which would ignore this operation; finish the upgrade",
+            ));
+        }
+        let random = cluster.environment().next_seed();
+        let set_mode = |new: Mode| {
+            self.amend(move |record| {
+                record.mode = match (record.mode, new) {
+                    (old @ Mode::Suspended(_), Mode::Suspended(_)) => old,
+                    (Mode::Clearing | Mode::Loading, _) => return Err(Error::invalid(RESTORING)),
+                    _ => new,
+                };
+                Ok(())
+            })
+        };
+        let mark = match operation {
+            Operation::Await(mark) => return self.comply(shard, mark).await.map(|()| Bytes::new()),
+            Operation::Suspend => set_mode(Mode::Suspended(random)).await,
+            Operation::Resume => set_mode(Mode::Active).await,
+            Operation::PauseTimers { id, renewals } => {
+                self.amend(|record| match record.pauses.insert(id, renewals) {
+                    None if renewals > 0 => Err(Error::invalid(
+                        "the pause of the timers has expired, so some may have fired",
+                    )),
+                    _ => Ok(()),
+                })
+                .await
+            }
+            Operation::ResumeTimers { id } => {
+                self.amend(|record| {
+                    record.pauses.remove(&id);
+                    Ok(())
+                })
+                .await
+            }
+            Operation::UseStore => {
+                self.open_or_create(cluster).await?;
+                self.ask_store(self.adopt(|record| record.generation = random))
+                    .await
+            }
+            Operation::BeginBackup => {
+                return Ok(encode(&(random, self.begin_backup(cluster, random).await?)));
+            }
+            Operation::ReadBackup { id, after, bytes } => {
+                return Ok(encode(&self.read_backup(id, after, bytes).await?));
+            }
+            Operation::BeginRestore {
+                origin,
+                rows,
+                bytes,
+                replaces,
+            } => {
+                if let Some(log) = &self.log {
+                    log.check_room(rows, bytes)?;
+                }
+                self.begin_restore(cluster, &origin, replaces, random).await
+            }
+            Operation::Clear {
+                generation,
+                replaces,
+            } => return Ok(encode(&self.clear(generation, replaces).await?)),
+            Operation::Load { generation, rows } => {
+                return self
+                    .load_rows(cluster, generation, rows)
+                    .await
+                    .map(|()| Bytes::new());
+            }
+            Operation::FinishRestore { generation } => {
+                self.advance(generation, Mode::Loading, Mode::Active).await
+            }
+            Operation::FreeLog(origin) => {
+                let is_replaced = self.log.is_none() && self.admitted_record().await.is_ok();
+                return Ok(encode(
+                    &match self.log_of(&origin).await?.filter(|_| is_replaced) {
+                        Some(found) => self.delete_rows(&self.replica, &found).await?,
+                        None => 0,
+                    },
+                ));
+            }
+        };
+        Ok(encode(&mark?))
+    }
+
+    /// Rule O4: returns once nothing can happen in this shard that the marked change forbids.
+    async fn comply(&self, shard: ShardId, mark: Mark) -> Result<(), Error> {
+        if !self.ask_store(self.catch_up(mark)).await? {
+            let reason = self
+                .custody
+                .standing
+                .borrow()
+                .closure()
+                .unwrap_or("it has another store")
+                .to_owned();
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("{} does not follow: {reason}", self.node().name),
+            ));
+        }
+        if self.custody.standing.borrow().pause().is_none() {
+            return Ok(());
+        }
+        drop(self.custody.firing.write().await);
+        drop(self.custody.committing.lock().await);
+        // Settles the commits of former owners, and this node's own whose outcome is unknown. So has any claim that rejects this one.
+        if let Some(claim) = self.shards.get(shard)?.step(|shard| shard.pending_claim()) {
+            self.ask_store(
+                self.store
+                    .claim(&[(shard, claim.offset(self.custody.epoch_offset()))]),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn open_or_create(&self, cluster: &Cluster) -> Result<(), Error> {
+        let (name, shards) = (cluster.name().as_str(), cluster.shard_map().shards());
+        let open = self.store.control().map_or_else(
+            || self.store.open(name, shards),
+            |control| control.prepare(name, shards, true),
+        );
+        self.ask_store(open).await
+    }
+
+    async fn begin_backup(&self, cluster: &Cluster, id: u64) -> Result<Origin, Error> {
+        let (control, checked) = (
+            self.control()?,
+            self.admitted_record().await?.record.unwrap_or_default(),
+        );
+        let snapshot: Arc<dyn Snapshot> = self.ask_store(control.snapshot()).await?.into();
+        let first = self
+            .ask_store(snapshot.page((SHARD, Bytes::new()), 1))
+            .await?
+            .pop();
+        let record: ControlRecord = first
+            .and_then(|(_, row)| decode(&row.value?))
+            .unwrap_or_default();
+        if record.mode.is_restoring() {
+            return Err(Error::invalid(RESTORING));
+        }
+        if record.id != checked.id {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "the store has just been replaced",
+            ));
+        }
+        let mut backups = lock(&self.custody.backups);
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.used_at));
+        backups.truncate(MAX_BACKUPS - 1);
+        backups.push(Backup {
+            id,
+            snapshot,
+            used_at: cluster.environment().now(),
+        });
+        let suspension = match record.mode {
+            Mode::Suspended(suspension) => Some(suspension),
+            _ => None,
+        };
+        Ok(Origin {
+            cluster: cluster.name().to_string(),
+            shards: cluster.shard_map().shards(),
+            taken_ms: self.now_ms(),
+            suspension,
+        })
+    }
+
+    /// No rows: the backup is complete. Without a position it is closed.
+    async fn read_backup(
+        &self,
+        id: u64,
+        after: Option<Position>,
+        bytes: usize,
+    ) -> Result<Vec<Row>, Error> {
+        let Some(after) = after else {
+            lock(&self.custody.backups).retain(|backup| backup.id != id);
+            return Ok(Vec::new());
+        };
+        let snapshot = lock(&self.custody.backups)
+            .iter_mut()
+            .find(|backup| backup.id == id)
+            .map(|backup| {
+                backup.used_at = self.node().environment.now();
+                backup.snapshot.clone()
+            });
+        let lost = "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again";
+        let mut snapshot = snapshot.ok_or_else(|| Error::invalid(lost))?;
+        if mutated(Mutant::BackupWithoutSnapshot) {
+            snapshot = self.ask_store(self.control()?.snapshot()).await?.into();
+        }
+        let mut rows = self
+            .ask_store(snapshot.page(after, bytes.clamp(1, MAX_COMMIT_BYTES)))
+            .await?;
+        rows.retain(|(shard, _)| *shard != SHARD);
+        Ok(rows)
+    }
+
+    pub(super) fn expire_backups(&self) {
+        let now = self.node().environment.now();
+        lock(&self.custody.backups)
+            .retain(|backup| now.since(backup.used_at) < BACKUP_IDLE_TIMEOUT);
+    }
+
+    async fn has_rows(&self, control: &dyn Control) -> Result<bool, Error> {
+        Ok(!self
+            .ask_store(control.positions(START, 1))
+            .await?
+            .is_empty())
+    }
+
+    /// The log's control record, if the backup has everything that the log has: it was taken during the suspension that still lasts.
+    async fn log_of(&self, origin: &Origin) -> Result<Option<Found>, Error> {
+        let found = read(&self.replica, &[]).await.map_err(for_operator)?;
+        let is_same = found
+            .record
+            .as_ref()
+            .is_some_and(|record| Some(record.mode) == origin.suspension.map(Mode::Suspended));
+        Ok(is_same.then_some(found))
+    }
+
+    async fn begin_restore(
+        &self,
+        cluster: &Cluster,
+        origin: &Origin,
+        replaces: bool,
+        random: u64,
+    ) -> Result<Mark, Error> {
+        let control = self.control()?;
+        self.open_or_create(cluster).await?;
+        let record = self
+            .ask_store(read(control, &[]))
+            .await?
+            .record
+            .unwrap_or_default();
+        let remembered = self.remembered(cluster).await.map_err(for_operator)?;
+        let is_in_use = remembered == Some(self.store_id(&record));
+        let is_partial =
+            |record: &ControlRecord| matches!(record.mode, Mode::Clearing | Mode::Loading);
+        let abandons_state = match remembered.filter(|_| !is_in_use) {
+            None => false,
+            Some(StoreId::Log) => {
+                self.log_of(origin).await?.is_none() && self.has_rows(&self.replica).await?
+            }
+            Some(_) => true,
+        };
+        if !replaces && (abandons_state || (!is_partial(&record) && self.has_rows(control).await?))
+        {
+            return Err(needs_confirmation());
+        }
+        let close = |record: &mut ControlRecord| {
+            record.mode = if is_in_use && !is_partial(record) {
+                Mode::Closing
+            } else {
+                Mode::Clearing
+            };
+            record.generation = random;
+        };
+        self.ask_store(self.adopt(close)).await
+    }
+
+    async fn advance(&self, generation: u64, from: Mode, to: Mode) -> Result<Mark, Error> {
+        self.amend(|record| {
+            if record.generation != generation || ![from, to].contains(&record.mode) {
+                return Err(superseded());
+            }
+            record.mode = to;
+            Ok(())
+        })
+        .await
+    }
+
+    /// The mode and the record of a restore that is still the current one.
+    async fn restoring(&self, generation: u64) -> Result<(Mode, Found), Error> {
+        let found = self.admitted_record().await?;
+        let record = found
+            .record
+            .as_ref()
+            .filter(|record| record.generation == generation && record.mode.is_restoring());
+        Ok((record.ok_or_else(superseded)?.mode, found))
+    }
+
+    /// Returns how many rows it has deleted. After 0, the store is ready for the new ones.
+    async fn clear(&self, generation: u64, replaces: bool) -> Result<u64, Error> {
+        let control = self.control()?;
+        loop {
+            match self.restoring(generation).await? {
+                // Written between the first check and the owners' compliance.
+                (Mode::Closing, _) if !replaces && self.has_rows(control).await? => {
+                    self.advance(generation, Mode::Closing, Mode::Active)
+                        .await?;
+                    return Err(needs_confirmation());
+                }
+                (Mode::Closing, _) => {
+                    self.advance(generation, Mode::Closing, Mode::Clearing)
+                        .await?
+                }
+                (Mode::Clearing, found) => match self.delete_rows(control, &found).await? {
+                    0 => {
+                        self.advance(generation, Mode::Clearing, Mode::Loading)
+                            .await?
+                    }
+                    deleted => return Ok(deleted),
+                },
+                _ => return Ok(0),
+            };
+        }
+    }
+
+    async fn delete_rows(&self, control: &dyn Control, found: &Found) -> Result<u64, Error> {
+        let (mut after, mut deleted) = (START, 0);
+        for _ in 0..DELETIONS_PER_CALL {
+            let positions = self
+                .ask_store(control.positions(after, KEYS_PER_DELETION))
+                .await?;
+            let Some(last) = positions.last() else { break };
+            (after, deleted) = (last.clone(), deleted + positions.len() as u64);
+            let rows = positions
+                .into_iter()
+                .map(|(shard, key)| (shard, Change::new(key, None, None)));
+            self.write_rows(control, found, rows.collect()).await?;
+        }
+        Ok(deleted)
+    }
+
+    async fn load_rows(
+        &self,
+        cluster: &Cluster,
+        generation: u64,
+        rows: Vec<Change>,
+    ) -> Result<(), Error> {
+        let (Mode::Loading, found) = self.restoring(generation).await? else {
+            return Err(superseded());
+        };
+        let shards = cluster.shard_map().shards();
+        let rows = rows
+            .into_iter()
+            .map(|row| Some((shard_of(&row.key, shards)?, row)))
+            .collect::<Option<_>>();
+        let rows = rows.ok_or_else(|| {
+            Error::invalid("the backup has records of a newer release; upgrade the nodes")
+        })?;
+        self.write_rows(self.control()?, &found, rows).await
+    }
+
+    /// Conditional on the control record, so a write that arrives after its phase has no effect.
+    async fn write_rows(
+        &self,
+        control: &dyn Control,
+        found: &Found,
+        rows: Vec<Row>,
+    ) -> Result<(), Error> {
+        let swap = Swap {
+            rows,
+            ..replacement(found, &mut found.record.clone().unwrap_or_default())
+        };
+        let changed = || {
+            Error::new(
+                ErrorKind::Unavailable,
+                "another operation has changed the store meanwhile",
+            )
+        };
+        self.ask_store(control.swap(swap))
+            .await?
+            .then_some(())
+            .ok_or_else(changed)
+    }
+}
