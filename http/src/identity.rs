@@ -16,6 +16,38 @@ pub const CALL: HeaderName = HeaderName::from_static("funk-call");
 /// Takes a request's key and timeout. Returns the value of [`CALL`], and what to keep until the response begins.
 pub type Identify = dyn Fn(&[u8], Duration) -> (HeaderValue, Box<dyn Send>) + Send + Sync;
 
+/// Takes the response to a request with a key, on the node that has accepted it. Returns what the client gets.
+pub type Follow = dyn Fn(Follower, Response<Body>) -> Response<Body> + Send + Sync;
+
+/// What [`Follow`] needs to know about the request.
+pub struct Follower {
+    /// Its key.
+    pub key: bytes::Bytes,
+    /// Its `Last-Event-ID`.
+    pub last_event_id: Option<HeaderValue>,
+    /// Whether it is a GET that accepts only an event stream.
+    pub is_event_source: bool,
+    /// The `Origin` of such a request.
+    pub origin: Option<HeaderValue>,
+}
+
+impl Follower {
+    pub(crate) fn new(key: &bytes::Bytes, head: &http::request::Parts) -> Self {
+        const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+        let header = |name: HeaderName| head.headers.get(name);
+        let is_event_source = head.method == http::Method::GET
+            && header(http::header::ACCEPT).is_some_and(|types| types == "text/event-stream");
+        Self {
+            key: key.clone(),
+            last_event_id: header(LAST_EVENT_ID).cloned(),
+            is_event_source,
+            origin: is_event_source
+                .then(|| header(http::header::ORIGIN).cloned())
+                .flatten(),
+        }
+    }
+}
+
 /// The longest timeout of a request with an identity. Its owner must remember it for so long.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
 

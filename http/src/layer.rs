@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tower::{Layer, Service};
 use tracing::Instrument;
 
-use crate::identity::{CALL, Identify, MAX_TIMEOUT, mark_repeated};
+use crate::identity::{CALL, Follow, Follower, Identify, MAX_TIMEOUT, mark_repeated};
 use crate::key::Key;
 use crate::message::body::{Body, BoxError, Buffered, boxed, either};
 use crate::message::grpc::Flavor;
@@ -68,6 +68,7 @@ pub struct ShardLayer {
     name: Arc<str>,
     deadline: Duration,
     identify: Option<Arc<Identify>>,
+    follow: Option<Arc<Follow>>,
     tries_next_owner: bool,
     manages_streams: bool,
 }
@@ -87,6 +88,7 @@ impl ShardLayer {
             name: DEFAULT_NAME.into(),
             deadline: DEFAULT_DEADLINE,
             identify: None,
+            follow: None,
             tries_next_owner: false,
             manages_streams: false,
         }
@@ -122,6 +124,13 @@ impl ShardLayer {
     #[doc(hidden)]
     pub fn identify(mut self, identify: Arc<Identify>) -> Self {
         self.identify = Some(identify);
+        self
+    }
+
+    /// Lets the node that has accepted a request replace its response.
+    #[doc(hidden)]
+    pub fn follow(mut self, hook: impl FnOnce(&Cluster) -> Arc<Follow>) -> Self {
+        self.follow = Some(hook(&self.cluster));
         self
     }
 
@@ -181,6 +190,7 @@ impl ShardLayer {
             name: self.name.clone(),
             deadline: self.deadline,
             identify: self.identify.clone(),
+            follow: self.follow.clone(),
             exchanges,
             streams,
             tries_next_owner: self.tries_next_owner,
@@ -231,6 +241,7 @@ pub(crate) struct Shared {
     pub(crate) name: Arc<str>,
     deadline: Duration,
     identify: Option<Arc<Identify>>,
+    follow: Option<Arc<Follow>>,
     pub(crate) exchanges: Arc<Exchanges>,
     pub(crate) streams: Arc<Streams>,
     pub(crate) tries_next_owner: bool,
@@ -294,6 +305,8 @@ impl Shared {
         };
         let (environment, deadline) = (self.cluster.environment(), chosen.deadline);
         let expiry = Expiry::start(environment, &head.headers, &mut body, flavor, deadline, max);
+        let follow = self.follow.as_ref().zip(chosen.key.as_ref());
+        let follow = follow.map(|(follow, key)| (follow, Follower::new(key, head)));
         let answer = match chosen.key {
             None => {
                 let answer = self.application.answer(Lent::new(head, body, interim));
@@ -308,7 +321,11 @@ impl Shared {
                 self.answer(key, head, body, interim, expiry).await
             }
         };
-        flavor.finish(answer.unwrap_or_else(|failure| failure.response(flavor == Flavor::Grpc)))
+        let response = answer.unwrap_or_else(|failure| failure.response(flavor == Flavor::Grpc));
+        flavor.finish(match follow {
+            Some((follow, follower)) => follow(follower, response),
+            None => response,
+        })
     }
 
     /// Handles the request on this node, or forwards it to the owner of its shard.

@@ -14,15 +14,19 @@ use http::Response;
 use http::request::Parts;
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::collections::access::{self, Changes, Reader, Write as _, Writer};
+use crate::collections::{Readable, Writable};
+use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
 use crate::error::Context;
 pub use crate::http::{is_success, respond, statuses};
+use crate::kind::Schema;
 pub use crate::read_ahead::{Upload, Uploads};
 use crate::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact};
 use crate::replay::{Caller, record, replay};
 use crate::shell::Shell;
 use crate::shell::locking::{Held, Outcome};
-use crate::shell::registry::{Handled, Registered};
+use crate::shell::registry::{Handle, Handled, Handler, Registered};
 use crate::shell::transaction::Transaction;
 use crate::wire::Identity;
 use crate::{Entities, EntitiesBuilder, Error, ErrorKind};
@@ -37,7 +41,54 @@ pub type Gathered = Result<Buffered, Body>;
 pub type OnTimer =
     dyn Fn(Admission, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
+/// Gets a durable message. Its first commit consumes it, so it calls [`Admission::finish`] before it returns `Ok`, or the message stays.
+pub type OnMessage =
+    dyn Fn(Admission, Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// The name of the messages of [`KIND`]. Part of the stored format.
+const MESSAGE: &str = "funk.bytes";
+
+struct Inbox(Arc<OnMessage>);
+
+impl Handle for Inbox {
+    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async { Err(Error::invalid("only entities can send this message")) })
+    }
+
+    fn deliver<'a>(
+        &'a self,
+        _: &'a Schema,
+        message: State,
+    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async move {
+            let transaction = Transaction::required()?;
+            let Admitted::New(mut admission) = BlobRef::of(&transaction).admit(None, true).await?
+            else {
+                unreachable!("there is no idempotency key");
+            };
+            admission.duty = transaction.request.duty.clone();
+            Ok(self.0(admission, message.data)
+                .await
+                .map(|()| Bytes::new())
+                .map_err(Bytes::from))
+        })
+    }
+}
+
 impl EntitiesBuilder {
+    /// Lets entities of the kind [`KIND`] send each other messages.
+    #[doc(hidden)]
+    pub fn blob_inbox(mut self, on_message: Arc<OnMessage>) -> Self {
+        let handler = Handler {
+            kind: KIND.to_owned(),
+            can_be_sent: true,
+            schema: Schema::new(MESSAGE),
+            handle: Box::new(Inbox(on_message)),
+        };
+        self.kinds.handlers.insert(MESSAGE, handler);
+        self
+    }
+
     /// Adds the kind [`KIND`].
     #[doc(hidden)]
     pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {
@@ -45,11 +96,7 @@ impl EntitiesBuilder {
             let on_timer = on_timer.clone();
             Box::pin(async move {
                 let timer = Transaction::current().expect("timers fire in a transaction");
-                let entity = BlobRef {
-                    shell: timer.shell.clone(),
-                    owned: timer.request.owned,
-                    key: timer.request.key.clone(),
-                };
+                let entity = BlobRef::of(&timer);
                 let name = due.name.clone();
                 let handled = on_timer(
                     Admission {
@@ -129,6 +176,38 @@ impl BlobRef {
             },
             key: shard.key().clone(),
         }
+    }
+
+    /// The entity of a key outside any request. The guard must be that of the key's shard.
+    pub fn guarded(entities: &Entities, guard: &ShardGuard, key: Bytes) -> Self {
+        Self {
+            shell: entities.0.clone(),
+            owned: OwnedShard {
+                shard: guard.shard(),
+                epoch: guard.epoch(),
+            },
+            key,
+        }
+    }
+
+    fn of(transaction: &Transaction) -> Self {
+        Self {
+            shell: transaction.shell.clone(),
+            owned: transaction.request.owned,
+            key: transaction.request.key.clone(),
+        }
+    }
+
+    /// Reads the last durable content, without the lock (rule E16). The caller holds a guard.
+    pub async fn snapshot(&self) -> Result<BlobSnapshot, Error> {
+        let key = RecordKey::entity(KIND, &self.key)?;
+        let content = self.shell.snapshot(self.owned, &key).await?;
+        check(&key, &content)?;
+        Ok(BlobSnapshot {
+            entity: self.clone(),
+            key,
+            content,
+        })
     }
 
     /// The entity's key.
@@ -212,6 +291,7 @@ pub struct Admission {
     receipt: Option<(Held, Subject)>,
     arrival: Option<Arrival>,
     timer: Option<Due>,
+    duty: Option<Box<Duty>>,
 }
 
 impl From<BlobRef> for Admission {
@@ -221,6 +301,7 @@ impl From<BlobRef> for Admission {
             receipt: None,
             arrival: None,
             timer: None,
+            duty: None,
         }
     }
 }
@@ -231,7 +312,8 @@ impl Admission {
         self.receipt.is_some()
     }
 
-    /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program. Cancel safe.
+    /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
+    /// Cancel safe.
     pub async fn lock(&mut self) -> Result<Option<Blob>, Error> {
         let (shell, key) = (
             &self.entity.shell,
@@ -240,7 +322,9 @@ impl Admission {
         let (held, stored) = loop {
             let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
             // What another process reads has left the node, so it must be durable (rule E2).
-            if let Ok(view) = held.sync().await.and_then(|()| held.read()) {
+            if let Ok(view) = held.read(shell)
+                && held.sync().await.is_ok()
+            {
                 break (held, view?.content);
             }
         };
@@ -257,8 +341,11 @@ impl Admission {
         let is_current = self
             .timer
             .as_ref()
-            .is_none_or(|due| due.take_from(&mut content));
+            .is_none_or(|due| due.take_from(&mut content))
+            && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
         Ok(is_current.then_some(Blob {
+            entity: self.entity.clone(),
+            changes: Changes::default(),
             held,
             stored,
             content,
@@ -277,6 +364,10 @@ impl Admission {
         is_success: bool,
         response: Option<Bytes>,
     ) -> Result<(), Error> {
+        let blob = match blob {
+            None if is_success && self.duty.is_some() => Box::pin(self.lock()).await?,
+            blob => blob,
+        };
         let result = self.write(blob, is_success, response).await;
         self.receipt = None;
         result
@@ -290,25 +381,55 @@ impl Admission {
         response: Option<Bytes>,
     ) -> Result<(), Error> {
         let (shell, receipt) = (&self.entity.shell, self.receipt.as_ref());
-        let changed = blob.filter(|blob| blob.content != blob.stored);
-        let (entity, content) = changed.map(|blob| (blob.held, blob.content)).unzip();
+        let duty = self.duty.as_deref();
+        let changed = blob.filter(|blob| {
+            blob.content != blob.stored || !blob.changes.is_empty() || duty.is_some()
+        });
+        let (mut entity, mut content, mut edits) = (None, None, Default::default());
+        if let Some(mut blob) = changed {
+            if blob.content.head.is_some() || !blob.changes.is_empty() {
+                edits = Box::pin(blob.changes.settle(
+                    shell,
+                    self.entity.owned,
+                    &blob.held.hold,
+                    &mut blob.content,
+                    duty,
+                ))
+                .await?;
+            }
+            (entity, content) = (Some(blob.held), Some(blob.content));
+        }
         let Some(seen) = entity.as_ref().or(receipt.map(|(held, _)| held)) else {
             return Ok(());
         };
         let write = Write {
+            edits,
+            duty,
             content: content.map(|content| (&seen.hold, content, false)),
             receipt: receipt.map(|(held, subject)| {
                 shell.receipt(held, *subject, Duration::ZERO, is_success, response)
             }),
         };
         let committed = shell.commit(seen, write);
+        // The commit of a message does not wait by itself, but the program learns of its outcome.
+        let consumed = duty.map(|_| seen.sync_shard());
         drop(entity);
-        committed.await.map_err(|reset| shell.after_reset(reset))?
+        committed
+            .await
+            .map_err(|reset| shell.after_reset(reset))??;
+        match consumed {
+            Some(consumed) => consumed
+                .await
+                .map_err(|_| shell.unavailable().after_doubt()),
+            None => Ok(()),
+        }
     }
 }
 
 /// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
 pub struct Blob {
+    entity: BlobRef,
+    changes: Changes,
     held: Held,
     stored: Content,
     content: Content,
@@ -335,9 +456,39 @@ impl Blob {
         self.content.check_limits()
     }
 
-    /// Deletes the value and all timers.
+    /// Deletes the value, timers, collections and expiry.
     pub fn delete(&mut self) {
         self.content = Content::default();
+        self.changes.discard_rows();
+    }
+
+    /// Sends a durable message to another key.
+    pub fn send(&mut self, key: &[u8], data: Bytes, delay: Duration) {
+        self.writer().send(key, MESSAGE, delay, |_| {
+            Ok(State {
+                version: BYTES_VERSION,
+                data,
+            })
+        });
+    }
+
+    /// When the entity expires, as the time since 1970.
+    pub fn expiry(&self) -> Option<Duration> {
+        self.content.head().expires_ms.map(Duration::from_millis)
+    }
+
+    /// Sets or removes the [`expiry`](Self::expiry).
+    pub fn set_expiry(&mut self, at: Option<Duration>) {
+        self.content
+            .edit_head(|head| head.expires_ms = at.map(|at| crate::later(0, at)));
+    }
+
+    /// Fails if a change of a collection, a message or the expiry has made the transaction impossible to commit.
+    pub fn check(&self) -> Result<(), Error> {
+        self.entity.shell.check_rows()?;
+        self.changes
+            .check()
+            .and_then(|()| self.content.check_limits())
     }
 
     /// When a timer is due, as the time since 1970.
@@ -358,5 +509,57 @@ impl Blob {
     /// Cancels a timer, if it is set.
     pub fn cancel_timer(&mut self, name: &str) {
         self.content.timers.remove(name);
+    }
+}
+
+impl Readable for Blob {}
+
+impl access::Read for Blob {
+    fn reader(&self) -> Reader<'_> {
+        let (BlobRef { shell, owned, .. }, lock) = (&self.entity, &self.held.hold);
+        Reader {
+            locked: Some((lock, &self.changes)),
+            ..Reader::unlocked(shell, *owned, &lock.key, &self.content)
+        }
+    }
+}
+
+impl Writable for Blob {}
+
+impl access::Write for Blob {
+    fn writer(&mut self) -> Writer<'_> {
+        Writer {
+            shell: &self.entity.shell,
+            key: &self.held.hold.key,
+            content: &mut self.content,
+            changes: &mut self.changes,
+        }
+    }
+}
+
+/// The result of [`BlobRef::snapshot`].
+pub struct BlobSnapshot {
+    entity: BlobRef,
+    key: RecordKey,
+    content: Content,
+}
+
+impl BlobSnapshot {
+    /// The value.
+    pub fn value(&self) -> Option<Bytes> {
+        self.content.state.as_ref().map(|state| state.data.clone())
+    }
+}
+
+impl Readable for BlobSnapshot {}
+
+impl access::Read for BlobSnapshot {
+    fn reader(&self) -> Reader<'_> {
+        Reader::unlocked(
+            &self.entity.shell,
+            self.entity.owned,
+            &self.key,
+            &self.content,
+        )
     }
 }

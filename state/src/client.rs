@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +19,10 @@ use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_DEADLINE;
 use crate::record::{Fingerprint, RecordKey};
 use crate::shell::Shell;
+use crate::shell::publishing::NEWS_TIMEOUT;
 use crate::shell::transaction::Transaction;
-use crate::wire::{Call, Identity, SERVICE, decode_response};
+use crate::subscription::feed::Feeds;
+use crate::wire::{Call, FOLLOW_MESSAGE, Follow, Identity, SERVICE, decode_response, encode};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -36,6 +38,7 @@ pub struct EntityClient(Arc<Shared>);
 struct Shared {
     route: Route,
     call_ids: Arc<CallIds>,
+    feeds: OnceLock<Box<Feeds>>,
 }
 
 enum Route {
@@ -55,6 +58,7 @@ impl From<Cluster> for EntityClient {
         Self(Arc::new(Shared {
             call_ids: CallIds::new(cluster.environment()),
             route: Route::Cluster(cluster),
+            feeds: OnceLock::new(),
         }))
     }
 }
@@ -64,6 +68,7 @@ impl From<Client> for EntityClient {
         Self(Arc::new(Shared {
             call_ids: CallIds::new(&Environment::current()),
             route: Route::Client(client),
+            feeds: OnceLock::new(),
         }))
     }
 }
@@ -73,6 +78,7 @@ impl EntityClient {
         Self(Arc::new(Shared {
             route: Route::Shell(shell.clone()),
             call_ids: shell.node().call_ids.clone(),
+            feeds: OnceLock::new(),
         }))
     }
 
@@ -158,6 +164,52 @@ impl EntityClient {
             }
         };
         Err(Error::new(kind, error.to_string()))
+    }
+}
+
+/// What subscriptions need.
+impl EntityClient {
+    pub(crate) fn feeds(&self) -> &Feeds {
+        self.0.feeds.get_or_init(Box::default)
+    }
+
+    pub(crate) fn environment(&self) -> Environment {
+        match &self.0.route {
+            Route::Cluster(cluster) => cluster.environment().clone(),
+            _ => Environment::current(),
+        }
+    }
+
+    /// Completes when the client's own node has left or stopped.
+    pub(crate) async fn departed(&self) {
+        match &self.0.route {
+            Route::Cluster(cluster) => cluster.departed().await,
+            _ => std::future::pending().await,
+        }
+    }
+
+    pub(crate) async fn follow<T: serde::de::DeserializeOwned>(
+        &self,
+        key: &Bytes,
+        call: &Follow,
+    ) -> Result<T, Error> {
+        let body = match &self.0.route {
+            Route::Client(_) => encode(&Call::Ask {
+                name: FOLLOW_MESSAGE,
+                message: &encode(call),
+                identity: Identity::None,
+                chain: Vec::new(),
+            }),
+            _ => Call::Follow(call.clone()).encode(),
+        };
+        let request = Request::key(key.clone(), body)
+            .service(SERVICE)
+            .idempotent();
+        let response = self
+            .attempt(request.deadline(NEWS_TIMEOUT + DEFAULT_DEADLINE))
+            .await?;
+        postcard::from_bytes(&response)
+            .map_err(|_| Error::invalid("the owner's response cannot be read"))
     }
 }
 

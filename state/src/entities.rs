@@ -48,6 +48,7 @@ impl Entities {
                 memory_budget: 256 << 20,
                 keep_idempotency_keys: Duration::from_secs(600),
                 timer_concurrency: 2_048,
+                inbox_limit: 10_000,
             },
         }
     }
@@ -180,6 +181,17 @@ impl EntitiesBuilder {
     pub fn timer_concurrency(mut self, timers: usize) -> Self {
         assert!(timers > 0, "at least one timer must be able to run");
         self.settings.timer_concurrency = timers;
+        self
+    }
+
+    /// Sets from about how many waiting messages [sends](crate::Entity::send) to an entity fail with `Overloaded`: 10,000 by default.
+    ///
+    /// # Panics
+    ///
+    /// If it is 0.
+    pub fn inbox_limit(mut self, messages: u32) -> Self {
+        assert!(messages > 0, "an inbox must hold at least one message");
+        self.settings.inbox_limit = messages.into();
         self
     }
 

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use funk::typed::Message;
 
 use crate::client::{Ask, EntityClient};
-use crate::engine::{Due, View};
+use crate::collections::access::{Changes, Read, Reader, Write, Writer};
+use crate::collections::{Readable, Writable, to_json};
+use crate::engine::{Due, Hold, View};
 use crate::error::{Error, ErrorKind};
 use crate::json;
 use crate::kind::EntityState;
@@ -32,6 +34,8 @@ pub struct Entity<T: EntityState> {
     is_own: bool,
     is_state_changed: bool,
     is_changed: bool,
+    lock: Hold,
+    changes: Changes,
     transaction: Arc<Transaction>,
 }
 
@@ -57,25 +61,24 @@ impl<T: EntityState> Entity<T> {
     ///
     /// Dropping the future changes nothing, but the request cannot call this again.
     pub async fn current() -> Result<Self, Error> {
-        let outside = "this request has no key, or its handler is not behind `Entities::behind`";
-        let transaction = Transaction::current().ok_or_else(|| Error::invalid(outside))?;
+        let transaction = Transaction::required()?;
         let schema = transaction
             .shell
             .kinds
             .schema::<T>()
             .map_err(|error| transaction.fail(error))?;
-        let opened = transaction.open(&schema.name, |key, view| {
+        let opened = transaction.open(&schema.name, |lock, view| {
             let View {
                 content, is_own, ..
             } = view;
             let value = content
                 .state
                 .as_ref()
-                .map(|state| schema.decode(key, state))
+                .map(|state| schema.decode(&lock.key, state))
                 .transpose()?;
-            Ok((value.unwrap_or_default(), content, is_own))
+            Ok((value.unwrap_or_default(), content, is_own, lock.clone()))
         });
-        let (value, content, is_own) = opened.await?;
+        let (value, content, is_own, lock) = opened.await?;
         Ok(Self {
             value,
             content,
@@ -83,6 +86,8 @@ impl<T: EntityState> Entity<T> {
             is_own,
             is_state_changed: false,
             is_changed: false,
+            lock,
+            changes: Changes::default(),
             transaction,
         })
     }
@@ -97,9 +102,11 @@ impl<T: EntityState> Entity<T> {
         self.is_state_changed || self.content.state.is_some()
     }
 
-    /// Deletes the state and all timers. The entity then holds the default, and a further change creates it again.
+    /// Deletes the state, timers, collections, jobs and expiry, in constant time. The entity then holds the default, and a further change
+    /// creates it again. Messages from it and to it are still delivered.
     pub fn delete(&mut self) {
         (self.value, self.content) = Default::default();
+        self.changes.discard_rows();
         (self.is_state_changed, self.is_changed) = (false, true);
     }
 
@@ -170,12 +177,99 @@ impl<T: EntityState> Entity<T> {
     /// Sends a message to another entity. This one stays locked meanwhile.
     ///
     /// The other entity commits by itself. Its change stays if this handler fails afterwards, and is made again if this handler runs
-    /// again on a new owner. To change two entities exactly once, record the intent here and send it from a timer, with a number by
-    /// which the receiver recognises a repeat.
+    /// again on a new owner. To change two entities exactly once, use [`send`](Self::send).
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
         // The call may be awaited in another task, which does not know the transaction.
         self.transaction.mark_call();
         EntityClient::of_shell(&self.transaction.shell).ask(key, message)
+    }
+}
+
+/// These take effect with the handler's commit. If one exceeds a [limit](crate::limits), the request fails when its handler returns.
+impl<T: EntityState> Entity<T> {
+    /// Sends a durable message to the entity with this key, of the kind that [handles](crate::Kind::on) it.
+    ///
+    /// It takes effect there exactly once, after this entity's earlier messages to the same receiver. Its reply is discarded. If that
+    /// is an `Err`, the message is retried, and later ones to that receiver wait.
+    ///
+    /// The request fails with [`Overloaded`](ErrorKind::Overloaded) if [too many](crate::EntitiesBuilder::inbox_limit) wait already.
+    pub fn send<M: Message>(&mut self, key: impl AsRef<[u8]>, message: M) {
+        self.send_after(Duration::ZERO, key, message);
+    }
+
+    /// Sends a message as [`send`](Self::send) does, but it joins the receiver's inbox only after `delay`. It cannot be cancelled.
+    pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
+        self.writer()
+            .send(key.as_ref(), M::name(), delay, |version| {
+                to_json(&message, version)
+            });
+    }
+
+    /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
+    pub fn start_job(&mut self, name: &str) {
+        let id = self.transaction.shell.new_id();
+        self.writer()
+            .content
+            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+    }
+
+    /// Cancels a job, which can then commit nothing more. Returns whether there was one.
+    pub fn cancel_job(&mut self, name: &str) -> bool {
+        self.writer()
+            .content
+            .edit_head(|head| head.jobs.remove(name).is_some())
+    }
+
+    /// Whether a job of this name was started, and has neither ended nor been cancelled.
+    pub fn has_job(&self, name: &str) -> bool {
+        self.content.head().jobs.contains_key(name)
+    }
+
+    /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.
+    pub fn expire_after(&mut self, duration: Duration) {
+        let at = crate::later(self.transaction.shell.now_ms(), duration);
+        self.writer()
+            .content
+            .edit_head(|head| head.expires_ms = Some(at));
+    }
+
+    /// Keeps the entity until it is deleted.
+    pub fn cancel_expiry(&mut self) {
+        self.writer()
+            .content
+            .edit_head(|head| head.expires_ms = None);
+    }
+
+    /// When the entity expires, if it does.
+    pub fn expiry_time(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.head().expires_ms?))
+    }
+}
+
+impl<T: EntityState> Readable for Entity<T> {}
+
+impl<T: EntityState> Read for Entity<T> {
+    fn reader(&self) -> Reader<'_> {
+        let Transaction { shell, request, .. } = &*self.transaction;
+        Reader {
+            locked: Some((&self.lock, &self.changes)),
+            transaction: Some(&self.transaction),
+            ..Reader::unlocked(shell, request.owned, &self.lock.key, &self.content)
+        }
+    }
+}
+
+impl<T: EntityState> Writable for Entity<T> {}
+
+impl<T: EntityState> Write for Entity<T> {
+    fn writer(&mut self) -> Writer<'_> {
+        self.is_changed = true;
+        Writer {
+            shell: &self.transaction.shell,
+            key: &self.lock.key,
+            content: &mut self.content,
+            changes: &mut self.changes,
+        }
     }
 }
 
@@ -199,8 +293,10 @@ impl<T: EntityState> Drop for Entity<T> {
         let panicked = || Err(Error::new(ErrorKind::Panicked, "the handler panicked"));
         // Something between here and the transaction may catch the panic and report success.
         if std::thread::panicking() {
-            return self.transaction.give_back(Some(Box::new(panicked)));
+            return self.transaction.give_back(Some(Box::new(panicked)), None);
         }
+        let has_more = self.content.head.is_some() || !self.changes.is_empty();
+        let changes = has_more.then(|| Box::new(std::mem::take(&mut self.changes)));
         let draft = self.is_changed.then(|| -> Draft {
             let value = self
                 .is_state_changed
@@ -217,7 +313,7 @@ impl<T: EntityState> Drop for Entity<T> {
                 }
             })
         });
-        self.transaction.give_back(draft);
+        self.transaction.give_back(draft, changes);
     }
 }
 

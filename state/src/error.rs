@@ -30,13 +30,13 @@ pub(crate) enum Context {
 pub enum ErrorKind {
     /// The store is down, or no owner was reached in time. Retry later.
     Unavailable,
-    /// Too many requests are waiting. Retry later.
+    /// Too many requests or messages are waiting. Retry later.
     Overloaded,
     /// The outcome was still unknown at the deadline. A retry is safe only with an idempotency key.
     Ambiguous,
     /// The log store has reached its limit, and the request would enlarge it.
     Full,
-    /// A key, a state or a timer exceeds a [limit](crate::limits).
+    /// A key, a state, a timer, a row or a transaction exceeds a [limit](crate::limits).
     TooLarge,
     /// The idempotency key was used for a different request.
     KeyReused,
@@ -50,6 +50,10 @@ pub enum ErrorKind {
     Panicked,
     /// The program uses entities wrongly, or nodes disagree about a message.
     Invalid,
+    /// A subscription has missed entries, because its log was trimmed, cleared or deleted.
+    Trimmed,
+    /// The job was cancelled, or this attempt of it has ended.
+    Cancelled,
 }
 
 impl Error {
@@ -103,7 +107,8 @@ impl Error {
         match self.kind {
             // These come after the receipts were read.
             Ambiguous | Full | TooLarge | KeyReused | ReplyLost => self,
-            Unavailable | Overloaded | Cycle | Unreadable | Panicked | Invalid => Self::new(
+            Unavailable | Overloaded | Cycle | Unreadable | Panicked | Invalid | Trimmed
+            | Cancelled => Self::new(
                 Ambiguous,
                 format!("an attempt may have been committed; then: {self}"),
             ),

@@ -7,17 +7,19 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::{Request, ShardId};
-use futures_util::stream::{self, Stream, TryStreamExt};
+use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::client::EntityClient;
 use crate::error::{Error, ErrorKind};
+use crate::head::{Collection, Head};
+use crate::parts::ExportedPart;
 use crate::record::{BYTES_VERSION, Content, State, Timer};
-use crate::wire::{Call, FailingTimers, Page};
+use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, encode};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One entity, whatever its type. As JSON it is a line of `funk state export`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -47,12 +49,32 @@ pub struct Exported {
     /// When each timer is due, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub timers: BTreeMap<String, u64>,
+    /// When it expires, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+    /// The number of rows of each map. An import keeps the maps and logs that the line names, and deletes the others.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub maps: BTreeMap<String, u64>,
+    /// The indexes of each log's entries.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logs: BTreeMap<String, std::ops::Range<u64>>,
+    /// The names of its jobs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<String>,
+    /// In a further line for the entity, and in place of all its content: some of its rows or messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<ExportedPart>,
     /// Why its record cannot be read. Such a line cannot be imported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
 impl Exported {
+    /// Whether the line has only a kind and a key, so that importing it deletes its entity.
+    pub fn is_empty(&self) -> bool {
+        self.part.is_none() && self.content().is_ok_and(|content| content.is_empty())
+    }
+
     pub(crate) fn new(kind: &str, key: &[u8], content: Result<Content, String>) -> Self {
         let mut exported = Self {
             kind: kind.to_owned(),
@@ -65,6 +87,18 @@ impl Exported {
                 .for_each(|byte| write!(hex, "{byte:02x}").expect("a string takes anything"));
         }
         let filled = content.and_then(|content| {
+            let head = content.head().clone();
+            exported.maps = head
+                .maps
+                .into_iter()
+                .map(|(name, map)| (name, map.len()))
+                .collect();
+            exported.logs = head
+                .logs
+                .into_iter()
+                .map(|(name, log)| (name, log.first..log.next))
+                .collect();
+            (exported.jobs, exported.expires) = (head.jobs.into_keys().collect(), head.expires_ms);
             exported.timers = content
                 .timers
                 .into_iter()
@@ -135,6 +169,21 @@ impl Exported {
             due_ms: crate::later(due_ms, Duration::ZERO),
             failures: 0,
         };
+        let named = |name: &String, first, next| (name.clone(), Collection { id: 0, first, next });
+        let head = Head {
+            maps: self
+                .maps
+                .iter()
+                .map(|(name, rows)| named(name, 0, *rows))
+                .collect(),
+            logs: self
+                .logs
+                .iter()
+                .map(|(name, log)| named(name, log.start, log.end))
+                .collect(),
+            jobs: self.jobs.iter().map(|name| (name.clone(), 0)).collect(),
+            expires_ms: self.expires.map(|ms| crate::later(ms, Duration::ZERO)),
+        };
         Ok(Content {
             state: self.stored_state()?,
             timers: self
@@ -142,6 +191,7 @@ impl Exported {
                 .iter()
                 .map(|(name, due_ms)| (name.clone(), timer(*due_ms)))
                 .collect(),
+            head: (head != Head::default()).then(|| head.into()),
         })
     }
 }
@@ -168,23 +218,46 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
         .map_err(|_| Error::new(ErrorKind::Unreadable, "the owner's response cannot be read"))
 }
 
+/// The heads are `None` if the owner runs an earlier release.
+fn decode_with_heads<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<Heads>), Error> {
+    decode(bytes)
+        .map(|(response, heads)| (response, Some(heads)))
+        .or_else(|_| Ok((decode(bytes)?, None)))
+}
+
+type Heads = Vec<Option<Head>>;
+
 /// These work on entities of any type, without their handlers. Each may be cancelled and repeated.
 ///
 /// A [`Client`](funk::Client) needs an operator's certificate for them. Without one they fail with [`ErrorKind::Invalid`].
 impl EntityClient {
-    /// Reads one entity. Returns `None` if it has neither state nor timers.
+    /// Reads one entity, without its [rows](Self::export_rows). Returns `None` if it holds nothing.
     ///
     /// # Errors
     ///
     /// If the owner has neither the kind nor the entity, the record is corrupt, or the store is unavailable.
     pub async fn get(&self, kind: &str, key: impl Into<Bytes>) -> Result<Option<Exported>, Error> {
         let key = key.into();
-        let request = || Request::key(key.clone(), Call::Get(kind.to_owned()).encode());
-        let content: Content = decode(&self.send(request, TIMEOUT).await?)?;
+        let content = self.content(kind, &key).await?;
         Ok((!content.is_empty()).then(|| Exported::new(kind, &key, Ok(content))))
     }
 
-    /// Replaces the state and timers of an entity. One that has neither is deleted, even if the program no longer has its kind.
+    pub(crate) async fn content(&self, kind: &str, key: &Bytes) -> Result<Content, Error> {
+        let request = || {
+            Request::key(
+                key.clone(),
+                encode(&(Call::Get(kind.to_owned()), WITH_HEADS)),
+            )
+        };
+        let (content, heads) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+        Ok(Content {
+            head: heads.and_then(|mut heads| heads.pop()?).map(Into::into),
+            ..content
+        })
+    }
+
+    /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
+    /// deletes it, even if the program no longer has its kind.
     ///
     /// # Errors
     ///
@@ -193,7 +266,21 @@ impl EntityClient {
         let key = entity
             .key_bytes()
             .ok_or_else(|| Error::invalid("an entity needs either `key` or a valid `key_hex`"))?;
-        let call = Call::Put(entity.kind.clone(), entity.content()?);
+        let (kind, content) = (entity.kind.clone(), entity.content()?);
+        let call = match (&entity.part, content.head.as_deref().cloned()) {
+            (None, None) => Call::Put(kind, content),
+            (None, Some(head)) => {
+                Call::Inspect(Inspect::Import(kind, Import::Entity(content, head)))
+            }
+            (Some(part), _) if content.is_empty() => {
+                Call::Inspect(Inspect::Import(kind, part.import()?))
+            }
+            (Some(_), _) => {
+                return Err(Error::invalid(
+                    "a line with a `part` has only a kind and a key beside it",
+                ));
+            }
+        };
         self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
             .await
             .map(drop)
@@ -228,27 +315,55 @@ impl EntityClient {
     }
 
     /// Reads all entities of a shard, ordered by kind and key. It is no snapshot of a shard that is being changed.
+    ///
+    /// Each is followed by the [parts](Exported::part) of its collections. The messages that wait in the shard come last.
     pub fn export(
         &self,
         shard: ShardId,
+    ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        self.lines(shard, true)
+    }
+
+    /// The same without the parts.
+    pub fn list(&self, shard: ShardId) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        self.lines(shard, false)
+    }
+
+    fn lines(
+        &self,
+        shard: ShardId,
+        has_parts: bool,
     ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
         let pages = stream::try_unfold(Some(Bytes::new()), move |after| async move {
             let Some(after) = after else {
                 return Ok::<_, Error>(None);
             };
-            let page: Page = decode(
-                &self
-                    .send(
-                        || Request::shard(shard, Call::Page(after.clone()).encode()),
-                        TIMEOUT,
+            let request =
+                || Request::shard(shard, encode(&(Call::Page(after.clone()), WITH_HEADS)));
+            let (page, heads): (Page, _) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+            let messages = (has_parts && heads.is_some() && page.next.is_none())
+                .then(|| self.messages(shard).boxed());
+            let (mut heads, mut lines) = (heads.into_iter().flatten(), Vec::new());
+            for (record, content) in page.entities {
+                let head = heads.next().flatten().map(Into::into);
+                let content = content.map(|content| Content { head, ..content });
+                let parts = content
+                    .as_ref()
+                    .ok()
+                    .filter(|_| has_parts)
+                    .map(|content| self.collections(record.clone(), content).boxed());
+                lines.push(
+                    stream::iter(
+                        record
+                            .as_entity()
+                            .map(|(kind, key)| Ok(Exported::new(kind, &key, content))),
                     )
-                    .await?,
-            )?;
-            let entities = page.entities.into_iter().filter_map(|(key, content)| {
-                let (kind, key) = key.as_entity()?;
-                Some(Ok(Exported::new(kind, &key, content)))
-            });
-            Ok(Some((stream::iter(entities), page.next)))
+                    .boxed(),
+                );
+                lines.extend(parts);
+            }
+            lines.extend(messages);
+            Ok(Some((stream::iter(lines).flatten(), page.next)))
         });
         pages.try_flatten()
     }

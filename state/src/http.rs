@@ -27,7 +27,7 @@ use crate::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
 use crate::shell::locking::Outcome;
 use crate::shell::transaction::{self, Reply, Transaction};
 use crate::wire::Identity;
-use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind};
+use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind, Snapshot};
 
 /// What all HTTP requests of one node share.
 #[derive(Clone, Default)]
@@ -123,7 +123,7 @@ impl Entities {
                 Box::new(call),
             )
         }));
-        layer
+        self.serve_logs(layer)
             .try_next_owner()
             .layer(Transactional(Arc::new((self.clone(), application))))
     }
@@ -208,6 +208,7 @@ async fn serve(
         chain: Vec::new(),
         time_left,
         timer: None,
+        duty: None,
     };
     let mut body = body.map_err(Some);
     let outcome = shell.execute(request, move || {
@@ -303,6 +304,8 @@ pub fn statuses(error: &Error) -> (StatusCode, u16) {
         ErrorKind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 8),
         ErrorKind::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, 3),
         ErrorKind::ReplyLost => (StatusCode::CONFLICT, 6),
+        ErrorKind::Trimmed => (StatusCode::GONE, 11),
+        ErrorKind::Cancelled => (StatusCode::CONFLICT, 10),
         ErrorKind::Cycle => (StatusCode::INTERNAL_SERVER_ERROR, 10),
         ErrorKind::Unreadable => (StatusCode::INTERNAL_SERVER_ERROR, 15),
         ErrorKind::Panicked | ErrorKind::Invalid => (StatusCode::INTERNAL_SERVER_ERROR, 13),
@@ -343,6 +346,14 @@ impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Entity<T> {
         if let Some(upload) = parts.extensions.remove::<Upload>() {
             upload.read_ahead().await;
         }
+        Self::current().await
+    }
+}
+
+impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Snapshot<T> {
+    type Rejection = Error;
+
+    async fn from_request_parts(_: &mut Parts, _: &S) -> Result<Self, Error> {
         Self::current().await
     }
 }

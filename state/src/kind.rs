@@ -12,13 +12,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::collections::{Log, from_json};
 use crate::entity::Entity;
 use crate::error::{Error, ErrorKind};
+use crate::job::Job;
 use crate::json::{self, Problem};
 use crate::limits::MAX_KIND_BYTES;
 use crate::message::{UNSUPPORTED, encode_reply};
 use crate::record::{BYTES_VERSION, Content, RecordKey, State};
-use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry};
+use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, RunJob};
+use crate::snapshot::Snapshot;
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -30,7 +33,7 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for
 
 type Migrate = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync;
 
-/// How the state of a kind is read and written.
+/// How the state of a kind, or a durable message, is read and written.
 pub(crate) struct Schema {
     pub(crate) name: String,
     pub(crate) version: u32,
@@ -38,6 +41,14 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
+    pub(crate) fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            version: 1,
+            migrate: None,
+        }
+    }
+
     pub(crate) fn decode<T: EntityState>(
         &self,
         key: &RecordKey,
@@ -70,6 +81,8 @@ pub struct Kind<T> {
     schema: Schema,
     handlers: Vec<(&'static str, Handler)>,
     fire: Option<Box<Fire>>,
+    job: Option<Box<RunJob>>,
+    published: Vec<String>,
     state: PhantomData<fn() -> T>,
 }
 
@@ -94,13 +107,10 @@ impl<T: EntityState> Kind<T> {
             (1..=MAX_KIND_BYTES).contains(&name.len()),
             "the name of a kind has 1 to {MAX_KIND_BYTES} bytes: {name:?}"
         );
-        let schema = Schema {
-            name: name.to_owned(),
-            version: 1,
-            migrate: None,
-        };
         Self {
-            schema,
+            schema: Schema::new(name),
+            job: None,
+            published: Vec::new(),
             handlers: Vec::new(),
             fire: None,
             state: PhantomData,
@@ -156,13 +166,81 @@ impl<T: EntityState> Kind<T> {
         checked.map_err(|problem| Error::new(ErrorKind::Unreadable, format!("{problem:#}")))
     }
 
-    /// Handles a type of message, which an [`EntityClient`](crate::EntityClient) or [`Entity::ask`] sends.
+    /// Handles a type of message, which an [`EntityClient`](crate::EntityClient), [`Entity::ask`] or [`Entity::send`] sends.
     ///
     /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that the caller could not decode: messages
     /// and replies use postcard, which rules out `flatten`, `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value`.
     pub fn on<M: Message, F>(
-        mut self,
+        self,
         handler: impl Fn(Entity<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        self.handle(handler)
+    }
+
+    /// Handles a type of message that only reads. It gets a [`Snapshot`], so it does not wait for the entity's lock. It cannot be
+    /// [sent](Entity::send) durably.
+    pub fn on_read<M: Message, F>(
+        self,
+        handler: impl Fn(Snapshot<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        self.handle(handler)
+    }
+
+    /// Sets the version with which a message is [sent](Entity::send), as [`version`](Self::version) does for the state. A stored message of
+    /// an older version is migrated. One of a newer version waits until its owner has been upgraded.
+    ///
+    /// # Panics
+    ///
+    /// If `version` is 0, or the message has no handler yet.
+    pub fn message_version<M: Message>(
+        mut self,
+        version: u32,
+        migrate: impl Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        assert!(version != BYTES_VERSION, "versions start at 1");
+        let found = self
+            .handlers
+            .iter_mut()
+            .find(|(name, _)| *name == M::name());
+        let (_, handler) = found.expect("`message_version` follows the `on` of its message");
+        handler.schema.version = version;
+        handler.schema.migrate = Some(Box::new(migrate));
+        self
+    }
+
+    /// Lets any [`Client`](funk::Client) of the cluster [follow](crate::EntityClient::subscribe) this log of any entity. Nodes always may.
+    pub fn publish<E>(mut self, log: &Log<E>) -> Self {
+        self.published.push(log.name.to_string());
+        self
+    }
+
+    /// Runs the [jobs](Entity::start_job) of this kind. A job ends when the handler returns `Ok`. After an error or a panic it starts again,
+    /// with the backoff of a timer.
+    pub fn on_job<F>(mut self, handler: impl Fn(Job<T>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        self.job = Some(Box::new(move |shell, request, name| {
+            let attempt = handler(Job {
+                shell,
+                request,
+                name,
+                state: PhantomData,
+            });
+            Box::pin(async { attempt.await.map_err(|error| error.to_string()) })
+        }));
+        self
+    }
+
+    fn handle<A: Argument, M: Message, F>(
+        mut self,
+        handler: impl Fn(A, M) -> F + Send + Sync + 'static,
     ) -> Self
     where
         F: Future<Output = M::Reply> + Send + 'static,
@@ -177,6 +255,8 @@ impl<T: EntityState> Kind<T> {
             M::name(),
             Handler {
                 kind,
+                can_be_sent: A::IS_LOCKED,
+                schema: Schema::new(M::name()),
                 handle: Box::new(handle),
             },
         ));
@@ -218,15 +298,38 @@ fn is_result<R>() -> bool {
     path(type_name::<R>()) == path(type_name::<Result<(), ()>>())
 }
 
+/// How a handler gets its entity.
+trait Argument: Sized + Send + 'static {
+    const IS_LOCKED: bool;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send;
+}
+
+impl<T: EntityState> Argument for Entity<T> {
+    const IS_LOCKED: bool = true;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
+        Self::current()
+    }
+}
+
+impl<T: EntityState> Argument for Snapshot<T> {
+    const IS_LOCKED: bool = false;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
+        Self::current()
+    }
+}
+
 struct Typed<H, T, M> {
     handler: H,
     can_fail: bool,
     types: PhantomData<fn(T, M)>,
 }
 
-impl<H, T: EntityState, M: Message, F> Handle for Typed<H, T, M>
+impl<H, T: Argument, M: Message, F> Handle for Typed<H, T, M>
 where
-    H: Fn(Entity<T>, M) -> F + Send + Sync,
+    H: Fn(T, M) -> F + Send + Sync,
     F: Future<Output = M::Reply> + Send,
 {
     fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
@@ -237,8 +340,7 @@ where
                     M::name()
                 )));
             };
-            let reply =
-                encode_reply::<M>(&(self.handler)(Entity::current().await?, message).await)?;
+            let reply = encode_reply::<M>(&(self.handler)(T::get().await?, message).await)?;
             Error::check_size(
                 "the reply's size in bytes",
                 reply.len(),
@@ -247,6 +349,22 @@ where
             // Postcard starts an enum with the index of its variant.
             let has_failed = self.can_fail && reply.first() == Some(&1);
             Ok(if has_failed { Err(reply) } else { Ok(reply) })
+        })
+    }
+
+    fn deliver<'a>(
+        &'a self,
+        schema: &'a Schema,
+        message: State,
+    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async move {
+            let message = from_json::<M>(&message, schema.version, schema.migrate.as_ref())?;
+            let reply = (self.handler)(T::get().await?, message).await;
+            if self.can_fail && encode_reply::<M>(&reply)?.first() == Some(&1) {
+                let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
+                return Ok(Err(format!("its handler returned {reply}").into()));
+            }
+            Ok(Ok(Bytes::new()))
         })
     }
 }
@@ -270,6 +388,9 @@ impl Registry {
                 "two handlers take a message called {message:?}; give one type another `Message::name`"
             );
         }
+        self.jobs.extend(kind.job.map(|job| (name.clone(), job)));
+        self.published
+            .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
         let unhandled = |_| -> Handled {
             Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
         };

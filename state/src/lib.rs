@@ -44,6 +44,12 @@
 //! | act later | [`Entity::set_timer`], [`Kind::on_timer`] |
 //! | keep changes despite an error | [`Entity::keep_changes`] |
 //! | call another entity | [`Entity::ask`] |
+//! | change another entity exactly once | [`Entity::send`] |
+//! | keep more than one value | [`Map`], [`Log`] |
+//! | read without waiting for the lock | [`Snapshot`] |
+//! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
+//! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
+//! | delete an entity after a while | [`Entity::expire_after`] |
 //! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
 //! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
 //! | simulate a failing database | [`store::SimulatedStore`] |
@@ -59,6 +65,7 @@ pub mod backup;
 pub mod blob;
 mod call_ids;
 mod client;
+mod collections;
 mod engine;
 mod entities;
 mod entity;
@@ -66,31 +73,46 @@ mod error;
 mod export;
 #[doc(hidden)]
 pub mod fuzzing;
+mod head;
 #[cfg(feature = "http")]
 mod http;
+mod job;
 mod json;
+mod keys;
 mod kind;
 pub mod limits;
 mod message;
 mod operations;
+mod parts;
+mod position;
 #[cfg(feature = "http")]
 mod read_ahead;
 mod record;
 #[cfg(feature = "http")]
 mod replay;
 mod shell;
+mod snapshot;
 pub mod store;
+mod subscription;
 mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use client::{Ask, EntityClient};
+pub use collections::{Items, Log, Map, Readable, Writable};
 pub use entities::{Entities, EntitiesBuilder};
 pub use entity::Entity;
 pub use error::{Error, ErrorKind};
 pub use export::{Exported, FailingTimer};
+pub use job::Job;
 pub use kind::{BoxError, EntityState, Kind};
+pub use parts::{ExportedPart, ExportedRow, FailingMessage};
+pub use position::{Entry, Position, Start};
+pub use snapshot::Snapshot;
+pub use subscription::Subscription;
+#[cfg(feature = "http")]
+pub use subscription::events::Follow;
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

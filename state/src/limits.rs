@@ -36,3 +36,17 @@ pub const MAX_READ_AHEAD_BYTES: usize = 2 << 20;
 pub const MAX_READ_AHEAD_NODE_BYTES: usize = 128 << 20;
 /// After a pause of this length, a body without `Content-Length` counts as a two-way stream and is no longer read ahead.
 pub const READ_AHEAD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of the value of a map's row, of a log's entry and of a durable message, in bytes.
+pub const MAX_ROW_BYTES: usize = 512 << 10;
+/// Maximum length of the key of a map's row, in bytes.
+pub const MAX_ITEM_BYTES: usize = 1 << 10;
+/// Maximum number of maps and logs of one entity, together.
+pub const MAX_COLLECTIONS: usize = 128;
+/// Maximum length of the name of a map, a log or a job, in bytes.
+pub const MAX_NAME_BYTES: usize = 128;
+/// A read of a map or a log returns no further rows once it has this size, in bytes.
+pub const MAX_READ_BYTES: usize = 4 << 20;
+/// Maximum number of jobs of one entity.
+pub const MAX_JOBS: usize = 64;
+/// Maximum number of jobs that run on one node. Further ones wait.
+pub const MAX_RUNNING_JOBS: usize = 1_024;

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, ErrorKind};
+use crate::head::Head;
+use crate::keys::{GARBAGE, INBOX, JOB};
 use crate::limits::{
     MAX_KEY_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES, MAX_TIMER_NAME_BYTES,
     MAX_TIMERS,
@@ -24,7 +27,13 @@ pub(crate) const BYTES_VERSION: u32 = 0;
 /// The kind of `funk proxy --state`. Its keys may be credentials, such as session cookies.
 pub(crate) const PROXY_KIND: &str = "proxy";
 const FORMAT: u8 = 1;
-const ENTITY: u8 = 0;
+/// After a record of format 1: its [`Head`] follows. Earlier releases reject a record that continues, so they cannot damage it.
+const WITH_HEAD: u8 = 1;
+/// The same for a record that has only its state. The rest has a key of its own.
+const SPLIT: u8 = 2;
+/// A record with a head and a larger state is split, so that changes of its rows do not write the state again.
+const MAX_UNSPLIT_BYTES: usize = 1 << 10;
+pub(crate) const ENTITY: u8 = 0;
 const IDEMPOTENCY_KEY: u8 = 1;
 const REPLY: u8 = 2;
 
@@ -45,7 +54,7 @@ pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
         [ENTITY, ..] => 0,
         [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
         [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
-        _ => return None,
+        _ => return crate::keys::shard_of(key, shards),
     };
     let key = key.get(2 + usize::from(*key.get(1)?)..key.len().checked_sub(suffix)?)?;
     Some(funk::key::shard_of(key, shards))
@@ -96,7 +105,12 @@ impl fmt::Display for RecordKey {
         match self.as_entity() {
             Some((PROXY_KIND, key)) => write!(f, "{PROXY_KIND} {}", redact(&key)),
             Some((kind, key)) => write!(f, "{kind} {:?}", String::from_utf8_lossy(&key)),
-            None => f.write_str("a receipt"),
+            None => match (self.tag(), self.as_part()) {
+                (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),
+                (Some(JOB), Some((entity, _))) => write!(f, "a job of {entity}"),
+                (Some(GARBAGE), _) => f.write_str("a deleted collection"),
+                _ => f.write_str("a receipt"),
+            },
         }
     }
 }
@@ -121,6 +135,13 @@ pub(crate) struct Timer {
 }
 
 impl Timer {
+    pub(crate) fn at(due_ms: u64) -> Self {
+        Self {
+            due_ms,
+            failures: 0,
+        }
+    }
+
     /// Whether it runs before a request that arrives at this time (rule E10).
     pub(crate) fn precedes(&self, arrived_ms: u64) -> bool {
         self.failures == 0 && self.due_ms <= arrived_ms
@@ -132,11 +153,21 @@ impl Timer {
 pub(crate) struct Content {
     pub(crate) state: Option<State>,
     pub(crate) timers: BTreeMap<String, Timer>,
+    /// Never empty. Encoded apart, because earlier releases do not have it.
+    #[serde(skip)]
+    pub(crate) head: Option<Arc<Head>>,
 }
 
 impl Content {
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.is_none() && self.timers.is_empty()
+        self.state.is_none() && self.timers.is_empty() && self.head.is_none()
+    }
+
+    /// The state, if it is stored apart from the rest of the record.
+    pub(crate) fn split_state(&self) -> Option<&State> {
+        self.state
+            .as_ref()
+            .filter(|state| self.head.is_some() && state.data.len() > MAX_UNSPLIT_BYTES)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -144,12 +175,15 @@ impl Content {
             .timers
             .keys()
             .map(|name| name.len() + size_of::<Timer>());
-        self.state.as_ref().map_or(0, |state| state.data.len()) + timers.sum::<usize>()
+        self.state.as_ref().map_or(0, |state| state.data.len())
+            + timers.sum::<usize>()
+            + self.head.as_deref().map_or(0, Head::bytes)
     }
 
     pub(crate) fn check_limits(&self) -> Result<(), Error> {
         let state = self.state.as_ref().map_or(0, |state| state.data.len());
         let longest = self.timers.keys().map(String::len).max().unwrap_or(0);
+        self.head.as_deref().map_or(Ok(()), Head::check_limits)?;
         Error::check_size("the state's size in bytes", state, MAX_STATE_BYTES)?;
         Error::check_size("the number of timers", self.timers.len(), MAX_TIMERS)?;
         Error::check_size(
@@ -208,11 +242,24 @@ pub(crate) struct Record {
     pub(crate) receipts: Vec<Receipt>,
 }
 
+fn formatted(value: &impl Serialize) -> Bytes {
+    postcard::to_extend(value, vec![FORMAT])
+        .expect("plain data always encodes")
+        .into()
+}
+
 impl Record {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         match bytes {
-            [FORMAT, rest @ ..] => match postcard::take_from_bytes(rest) {
+            [FORMAT, rest @ ..] => match postcard::take_from_bytes::<Self>(rest) {
                 Ok((record, [])) => Ok(record),
+                Ok((mut record, [WITH_HEAD, head @ ..])) => match postcard::take_from_bytes(head) {
+                    Ok((stored, [])) => {
+                        record.content.edit_head(|head| *head = stored);
+                        Ok(record)
+                    }
+                    _ => Err("its record is corrupt".to_owned()),
+                },
                 _ => Err("its record is corrupt".to_owned()),
             },
             [format, ..] if *format > FORMAT => {
@@ -225,17 +272,51 @@ impl Record {
     /// `None` if nothing needs to be stored.
     pub(crate) fn encode(&self) -> Option<Bytes> {
         let is_empty = self.content.is_empty() && self.receipts.is_empty();
-        let encoded =
-            || postcard::to_extend(self, vec![FORMAT]).expect("plain data always encodes");
-        (!is_empty).then(|| encoded().into())
+        let encoded = || match self.content.head.as_deref() {
+            None => formatted(self),
+            Some(head) => formatted(&(self, WITH_HEAD, head)),
+        };
+        (!is_empty).then(encoded)
     }
 
-    /// When the record needs attention: its first timer, or the expiry of receipts that are all it holds or have large replies.
+    /// The first half of a split record. It has no timers and no receipts.
+    pub(crate) fn encode_split(state: &State) -> Bytes {
+        formatted(&(Some(state), [0, 0, SPLIT]))
+    }
+
+    /// The state, if this is the first half of a split record.
+    pub(crate) fn decode_split(bytes: &[u8]) -> Option<State> {
+        match postcard::take_from_bytes(
+            bytes
+                .strip_prefix(&[FORMAT])?
+                .strip_suffix(&[0, 0, SPLIT])?,
+        ) {
+            Ok((state, [])) => state,
+            _ => None,
+        }
+    }
+
+    /// Decodes the second half of a split record.
+    pub(crate) fn join(state: State, rest: &[u8]) -> Result<Self, String> {
+        let mut record = Self::decode(rest)?;
+        record.content.state = Some(state);
+        Ok(record)
+    }
+
+    /// An upper bound of the encoded size of its receipts.
+    pub(crate) fn receipt_bytes(&self) -> usize {
+        self.receipts.len() * RECEIPT_BYTES + self.reply_bytes()
+    }
+
+    /// When the record needs attention: its first timer, its expiry, or the expiry of receipts that are all it holds or have large replies.
     pub(crate) fn due_ms(&self) -> Option<u64> {
         let is_worth_removing = self.content.is_empty() || self.reply_bytes() > SMALL_REPLIES_BYTES;
         let expiry = self.receipts.iter().map(|receipt| receipt.expires_ms).max();
         let timers = self.content.timers.values().map(|timer| timer.due_ms);
-        timers.chain(expiry.filter(|_| is_worth_removing)).min()
+        timers
+            .chain(self.content.head().expires_ms)
+            .chain(expiry.filter(|_| is_worth_removing))
+            .min()
     }
 
     pub(crate) fn reply_bytes(&self) -> usize {
@@ -283,7 +364,7 @@ impl Record {
         receipt.reply.clone().map(Some).ok_or_else(lost)
     }
 
-    /// An estimate of its size on the heap. A map allocates room for eleven timers at a time.
+    /// An estimate of its size on the heap. A map allocates room for eleven items at a time.
     pub(crate) fn memory_bytes(&self) -> usize {
         let replies = self
             .receipts
@@ -293,6 +374,7 @@ impl Record {
         let timers = self.content.timers.len().div_ceil(6) * 500;
         self.content.bytes()
             + timers
+            + self.content.head.as_ref().map_or(0, |_| 1_000)
             + self.receipts.capacity() * size_of::<Receipt>()
             + replies.sum::<usize>()
     }
@@ -389,6 +471,7 @@ mod tests {
                     },
                 )]
                 .into(),
+                head: None,
             },
             receipts: vec![receipt(call, 10, b"ok"), receipt(request, 11, b"")],
         };

@@ -1,17 +1,25 @@
 //! What nodes and clients send each other about entities.
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, Bytes};
+use funk::ShardId;
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::engine::custody::StoreId;
+use crate::engine::durable::Seen;
 use crate::error::{Error, ErrorKind};
+use crate::head::{Collection, Head, StoredMessage};
 use crate::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::record::{CallId, Content, Fingerprint, RecordKey, Subject, Timer};
+use crate::position::Position;
+use crate::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
 use crate::store::batch::Change;
 
 /// The name of the service.
 pub(crate) const SERVICE: &str = "funk.entities";
+/// The name of the message in which a client sends a [`Follow`], since any other call needs an operator's certificate.
+pub(crate) const FOLLOW_MESSAGE: &str = "funk.follow";
 
 /// By what a repeat of a request is recognised.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,6 +85,9 @@ pub(crate) enum Call<'a> {
     Operate(Operation),
     /// Like `Page`, but the response is [`FailingTimers`].
     FailingTimers(Bytes),
+    Wake(Wake),
+    Follow(Follow),
+    Inspect(Inspect),
 }
 
 /// Each with its entity, its name and its last error, and where the next page starts.
@@ -148,6 +159,67 @@ pub(crate) struct Origin {
     pub(crate) shards: u32,
     pub(crate) taken_ms: u64,
     pub(crate) suspension: Option<u64>,
+}
+
+/// After a `Get` or a `Page`, where earlier releases ignore it: the caller knows heads. They then follow the response, one for each entity.
+pub(crate) const WITH_HEADS: u8 = 1;
+
+/// What operators do with rows and messages. The strings are kinds. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Inspect {
+    /// The first stored rows of a range, and the rest of the range.
+    Scan(std::ops::Range<Bytes>),
+    Retry(String),
+    Discard(String, Position),
+    Import(String, Import),
+}
+
+/// A line of an export. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Import {
+    /// The ids in the head mean nothing.
+    Entity(Content, Head),
+    Map {
+        name: String,
+        is_first: bool,
+        rows: Vec<(Bytes, State)>,
+    },
+    Log {
+        name: String,
+        is_first: bool,
+        entries: Vec<(u64, State)>,
+    },
+    /// Each with its id, and until when it is delayed.
+    Messages(Vec<(Bytes, Option<u64>, StoredMessage)>),
+}
+
+/// Messages were stored for a node's entities.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Wake {
+    pub(crate) arrivals: BTreeSet<(ShardId, RecordKey)>,
+    /// When the first delayed one is due.
+    pub(crate) due_ms: Option<u64>,
+}
+
+/// The calls of subscriptions. Encoded by position: append only.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Follow {
+    /// The [`Tail`] of a log.
+    Read {
+        kind: String,
+        log: String,
+        from: Option<Position>,
+    },
+    /// A newer [`Seen`], and the topics that have changed in the key's shard, or `None` if any may have.
+    News { seen: Seen, waits: bool },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Tail {
+    pub(crate) shard: ShardId,
+    pub(crate) log: Option<Collection>,
+    /// Consecutive entries with their indexes, if the position is one of this log.
+    pub(crate) entries: Vec<(u64, Bytes)>,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -32,24 +32,6 @@ struct Line {
 }
 
 impl Line {
-    fn deletes(&self) -> bool {
-        let Exported {
-            version,
-            state,
-            text,
-            base64,
-            timers,
-            error,
-            ..
-        } = &self.entity;
-        version.is_none()
-            && state.is_none()
-            && text.is_none()
-            && base64.is_none()
-            && timers.is_empty()
-            && error.is_none()
-    }
-
     /// Kind and key, whichever way the key is written.
     fn identity(&self) -> (String, Vec<u32>) {
         let Exported {
@@ -147,7 +129,7 @@ impl<R: BufRead> Batches<R> {
     fn next_batch(&mut self) -> Result<(Vec<Line>, bool), Failure> {
         let (mut batch, mut bytes) = (BTreeMap::new(), 0);
         while let Some(line) = self.next_line()? {
-            if line.deletes() && !self.allow_delete {
+            if line.entity.is_empty() && !self.allow_delete {
                 return Err(invalid(
                     line.number,
                     "it has neither state nor timers, so it would delete its entity, which needs --allow-delete",
@@ -235,7 +217,7 @@ async fn send_all(entities: EntityClient, mut batches: Batches<Input>) -> Result
         try_join_all(batch.iter().map(|line| send(entities, line))).await?;
         batches.adapt(&batch, environment.now().since(begun));
         bar.inc(batch.len() as u64);
-        deleted += batch.iter().filter(|line| line.deletes()).count() as u64;
+        deleted += batch.iter().filter(|line| line.entity.is_empty()).count() as u64;
         if !has_more {
             break;
         }

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use funk::ShardId;
 use funk::mutants::{Mutant, mutated};
 
 use crate::limits::MAX_COMMIT_BYTES;
-use crate::store::batch::{Change, Fence};
+use crate::store::batch::{Batch, Change, Fence};
 
 /// Further changes of a shard are rejected while so many batches wait.
 const MAX_UNSENT_BATCHES: usize = 8;
@@ -14,6 +15,7 @@ const MAX_UNSENT_BATCHES: usize = 8;
 #[derive(Default)]
 struct Unsent {
     changes: BTreeMap<Bytes, Change>,
+    deliveries: Vec<(ShardId, Change)>,
     bytes: usize,
 }
 
@@ -74,8 +76,16 @@ impl Batches {
     }
 
     /// Adds changes to one batch, and returns its number.
-    pub(super) fn append(&mut self, changes: Vec<Change>) -> u64 {
-        let added: usize = changes.iter().map(Change::bytes).sum();
+    pub(super) fn append(
+        &mut self,
+        changes: Vec<Change>,
+        deliveries: Vec<(ShardId, Change)>,
+    ) -> u64 {
+        let added: usize = changes
+            .iter()
+            .chain(deliveries.iter().map(|(_, change)| change))
+            .map(Change::bytes)
+            .sum();
         let fits = |batch: &Unsent| {
             let replaced = changes.iter().filter_map(|new| batch.changes.get(&new.key));
             batch.bytes + added - replaced.map(Change::bytes).sum::<usize>() <= MAX_COMMIT_BYTES
@@ -85,15 +95,21 @@ impl Batches {
         }
         let batch = self.unsent.back_mut().expect("there is one now");
         batch.bytes += added;
+        batch.deliveries.extend(deliveries);
         for change in changes {
             let replaced = batch.changes.insert(change.key.clone(), change);
             batch.bytes -= replaced.map_or(0, |old| old.bytes());
         }
+        self.last()
+    }
+
+    /// The number of the latest batch.
+    pub(super) fn last(&self) -> u64 {
         self.last_sent + self.unsent.len() as u64
     }
 
     /// Takes the next batch if it fits into `capacity`, which shrinks by its size.
-    pub(super) fn take(&mut self, capacity: &mut usize) -> Option<(Fence, Vec<Change>)> {
+    pub(super) fn take(&mut self, shard: ShardId, capacity: &mut usize) -> Option<Batch> {
         if !self.can_send() {
             return None;
         }
@@ -101,7 +117,12 @@ impl Batches {
         *capacity -= batch.bytes;
         let fence = Fence::new(self.claim.epoch, self.last_sent);
         self.last_sent += 1;
-        Some((fence, batch.changes.into_values().collect()))
+        Some(Batch {
+            shard,
+            fence,
+            changes: batch.changes.into_values().collect(),
+            deliveries: batch.deliveries,
+        })
     }
 }
 
@@ -117,10 +138,13 @@ mod tests {
     fn changes_of_one_request_share_a_batch_and_batches_leave_one_at_a_time() {
         let (mut batches, half) = (Batches::default(), MAX_COMMIT_BYTES / 2);
         batches.acknowledge();
-        assert_eq!(batches.append(vec![change("a", half)]), 1);
-        assert_eq!(batches.append(vec![change("a", half)]), 1);
-        assert_eq!(batches.append(vec![change("b", 1), change("c", half)]), 2);
-        let mut take = |mut capacity| Some(batches.take(&mut capacity)?.1.len());
+        assert_eq!(batches.append(vec![change("a", half)], vec![]), 1);
+        assert_eq!(batches.append(vec![change("a", half)], vec![]), 1);
+        assert_eq!(
+            batches.append(vec![change("b", 1), change("c", half)], vec![]),
+            2
+        );
+        let mut take = |mut capacity| Some(batches.take(ShardId(0), &mut capacity)?.changes.len());
         assert_eq!(
             [half, usize::MAX, usize::MAX].map(&mut take),
             [None, Some(1), None]

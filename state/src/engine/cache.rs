@@ -40,7 +40,7 @@ fn is_evictable(slot: &Slot, batches: &Batches) -> bool {
 impl Shard {
     /// The number of records in memory, and their size in bytes.
     pub(crate) fn memory(&self) -> (usize, usize) {
-        (self.slots.len(), self.bytes)
+        (self.slots.len(), self.bytes + self.unsaved.bytes)
     }
 
     /// The last use and the size of each record that may be evicted.
@@ -65,7 +65,11 @@ impl Shard {
         let is_current = |(key, slot): &(&RecordKey, &Slot)| {
             let is_saved = self.batches.is_durable(slot.batch) || mutated(Mutant::TransfersUnsaved);
             let is_readable = slot.is_loaded && slot.corrupt.is_none() && key.as_entity().is_some();
-            self.is_claimed() && is_saved && is_readable && !slot.is_in_use()
+            self.is_claimed()
+                && is_saved
+                && is_readable
+                && slot.split.is_none()
+                && !slot.is_in_use()
         };
         let slots = self.slots.iter().map(|(key, slot)| (key, &**slot));
         let mut slots: Vec<_> = slots.filter(is_current).collect();

@@ -10,6 +10,10 @@
 //! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
 //! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
 //! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
+//! | [`rows`] | the rows of collections, and their deletion: E14 |
+//! | [`durable`] | expiry, snapshots, and news for subscribers: E15, E16, E18 |
+//! | [`inbox`] | durable messages, and which attempt of a job may commit: E17, E19 |
+//! | [`window`] | a subscriber's cursor: E18 |
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
 //! | [`health`] | when the store counts as down |
@@ -18,13 +22,17 @@
 mod batches;
 pub(crate) mod cache;
 pub(crate) mod custody;
+pub(crate) mod durable;
 pub(crate) mod health;
+pub(crate) mod inbox;
+pub(crate) mod rows;
 pub(crate) mod schedule;
 mod shard;
 mod slot;
 #[cfg(test)]
 mod tests;
 mod timers;
+pub(crate) mod window;
 mod write;
 
 use funk::time::Time;
@@ -69,6 +77,8 @@ pub(crate) enum Access {
     LockAfterTimers,
     /// The sole right to fire the record's timers. Their handlers take the lock themselves.
     Timers,
+    /// Nothing. Nothing is held afterwards.
+    Read,
 }
 
 /// Why a caller has to wait for [`Output::Wake`].
@@ -129,6 +139,8 @@ pub(crate) enum Output {
     Fire(Hold),
     /// A wait has ended.
     Wake(Ticket, Result<(), Denied>),
+    /// Wake those who wait for [`Shard::news`].
+    News,
     /// Report that the store's fence has gone back.
     LostChanges,
 }

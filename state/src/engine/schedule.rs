@@ -32,6 +32,8 @@ pub(crate) type Id = (ShardId, RecordKey);
 pub(crate) enum Input {
     /// A record may be due at this time.
     DueAt(u64),
+    /// This record is probably due, so it need not wait for a scan.
+    Hint(Id),
     /// What a scan has found, earliest first. `None` if it failed.
     Scanned(Option<Vec<(u64, Id)>>),
     /// A [`Step`] has ended.
@@ -119,6 +121,12 @@ impl Schedule {
     pub(crate) fn handle_input(&mut self, input: Input, now: Now) {
         match input {
             Input::DueAt(due_ms) => self.scan_at(due_ms),
+            Input::Hint(id) => match (self.busy() < MAX_ACTIVE / 2, self.jobs.get_mut(&id)) {
+                (_, Some(job)) => job.was_skipped = true,
+                (true, None) => self.start(id, Step::Inspect, None, now),
+                // Scans take the oldest first, so hints cannot starve timers.
+                (false, None) => self.scan_at(0),
+            },
             Input::Scanned(Some(found)) => self.scanned(found, now),
             Input::Scanned(None) => {
                 (self.scanning, self.paused_until) = (None, now.lease + MIN_BACKOFF);

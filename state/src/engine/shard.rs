@@ -6,9 +6,11 @@ use bytes::Bytes;
 use funk::{Epoch, ShardId};
 
 use super::batches::Batches;
+use super::durable::{News, Unsaved};
 use super::slot::{Outputs, Slot};
 use super::{Access, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
 use crate::error::{Error, ErrorKind};
+use crate::keys::{ARRIVAL, ROW};
 use crate::limits::MAX_WAITING;
 use crate::record::{Content, Record, RecordKey};
 use crate::store::batch::{Batch, Change, Fence};
@@ -31,6 +33,10 @@ pub(crate) struct Shard {
     /// Invariant: the sum of the slots' sizes.
     pub(super) bytes: usize,
     pub(super) outputs: Outputs,
+    pub(super) unsaved: Unsaved,
+    pub(super) news: News,
+    /// Counts the messages that were sent, through all claims.
+    pub(super) sent: u64,
 }
 
 /// An entity as the holder of its lock finds it.
@@ -53,6 +59,9 @@ impl Shard {
             slots: BTreeMap::new(),
             bytes: 0,
             outputs: Outputs::default(),
+            unsaved: Unsaved::default(),
+            news: News::default(),
+            sent: 0,
         }
     }
 
@@ -101,6 +110,8 @@ impl Shard {
         let claim = Fence::new(epoch.unwrap_or_default(), self.batches.next_claim());
         self.batches = Batches::new(claim);
         self.outputs.generation += 1;
+        (self.unsaved, self.news) = Default::default();
+        self.outputs.push(Output::News);
         (self.is_owned, self.follows_rejection, self.bytes) = (epoch.is_some(), false, 0);
         if self.is_owned {
             self.outputs.push(Output::Claim);
@@ -133,8 +144,7 @@ impl Shard {
 
     /// Takes the next batch if it fits into `capacity`, which shrinks by its size.
     pub(crate) fn take_batch(&mut self, capacity: &mut usize) -> Option<Batch> {
-        let (fence, changes) = self.batches.take(capacity)?;
-        Some(Batch::new(self.id, fence, changes))
+        self.batches.take(self.id, capacity)
     }
 
     /// `fence` is that of the batch.
@@ -148,6 +158,7 @@ impl Shard {
             return;
         }
         self.batches.acknowledge();
+        self.retire(fence.next().sequence);
         for (_, ticket) in self
             .syncs
             .extract_if(.., |(batch, _)| self.batches.is_durable(*batch))
@@ -163,16 +174,13 @@ impl Shard {
     pub(crate) fn needs(&self, load: &Load) -> bool {
         let slot = self
             .slots
-            .get(&load.key)
+            .get(&load.key.clone().unit())
             .filter(|_| load.claim == self.batches.claim);
         slot.is_some_and(|slot| !slot.is_loaded && !slot.waiters.is_empty())
     }
 
     pub(crate) fn loaded(&mut self, load: &Load, value: Option<Bytes>) {
-        self.end_load(load, |slot, _| {
-            let decode = |value: Bytes| Record::decode(&value).map_err(|reason| (value, reason));
-            slot.fill(value.map_or(Ok(Record::default()), decode));
-        });
+        self.end_load(load, |slot, _| slot.load(value));
     }
 
     /// Requests the load again if a caller still waits for it, unless the store `is_down`.
@@ -183,7 +191,8 @@ impl Shard {
     }
 
     fn end_load(&mut self, load: &Load, apply: impl FnOnce(&mut Slot, &mut Outputs)) {
-        let slot = self.slots.get_mut(&load.key);
+        let key = load.key.clone().unit();
+        let slot = self.slots.get_mut(&key);
         let Some(slot) = slot.filter(|_| load.claim == self.batches.claim) else {
             return;
         };
@@ -191,9 +200,9 @@ impl Shard {
         // A reply is written without a load, and is then newer than what the load has read.
         if !slot.is_loaded {
             apply(slot, &mut self.outputs);
-            slot.account(&load.key, &mut self.bytes);
+            slot.account(&key, &mut self.bytes);
         }
-        advance(&load.key, slot, &self.batches, &mut self.outputs);
+        advance(&key, slot, &self.batches, &mut self.outputs);
     }
 }
 
@@ -224,7 +233,7 @@ impl Shard {
         }
         // A corrupt record is read again, in case it has been repaired.
         if slot.corrupt.is_some() && !slot.is_in_use() && self.batches.is_durable(slot.batch) {
-            slot.is_loaded = false;
+            (slot.is_loaded, slot.split) = (false, None);
         }
         slot.last_used = now.lease;
         let (hold, is_claimed) = (self.outputs.hold(key.clone()), self.batches.is_claimed());
@@ -270,8 +279,16 @@ impl Shard {
         self.held(hold).map(drop)
     }
 
-    pub(crate) fn read(&mut self, hold: &Hold) -> Result<Result<View, Error>, Reset> {
-        let slot = self.held(hold)?;
+    pub(crate) fn read(
+        &mut self,
+        hold: &Hold,
+        now_ms: impl FnOnce() -> u64,
+    ) -> Result<Result<View, Error>, Reset> {
+        let mut slot = self.held(hold)?;
+        if slot.record.content.head().expires_ms.is_some() {
+            self.expire(hold, now_ms());
+            slot = self.held(hold)?;
+        }
         let content = slot.record(&hold.key).map(|record| record.content.clone());
         let (is_own, batch) = (slot.is_own, slot.batch);
         let is_durable = self.batches.is_durable(batch);
@@ -291,32 +308,55 @@ impl Shard {
         for hold in holds {
             batch = batch.max(self.held(hold)?.batch);
         }
-        if self.batches.is_durable(batch) {
-            return Ok(None);
-        }
-        let ticket = self.outputs.ticket();
-        self.syncs.push((batch, ticket));
-        Ok(Some(ticket))
+        Ok((!self.batches.is_durable(batch)).then(|| self.sync_batch(batch)))
     }
 
-    /// Queues the changes of loaded records for one atomic commit.
-    pub(super) fn append(&mut self, changes: Vec<Change>) {
-        let keys: Vec<_> = changes
-            .iter()
-            .map(|change| RecordKey(change.key.clone()))
-            .collect();
+    /// The same for all changes that the shard has accepted.
+    pub(crate) fn sync_all(&mut self, hold: &Hold) -> Result<Option<Ticket>, Reset> {
+        self.held(hold)?.batch = self.batches.last();
+        self.sync([hold])
+    }
+
+    pub(super) fn sync_batch(&mut self, batch: u64) -> Ticket {
+        let ticket = self.outputs.ticket();
+        self.syncs.push((batch, ticket));
+        ticket
+    }
+
+    /// Queues changes for one atomic commit, and returns its batch. Each is of a row, a loaded record, or a record that is new.
+    pub(super) fn append(&mut self, changes: Vec<Change>) -> u64 {
+        self.append_with(changes, Vec::new())
+    }
+
+    pub(super) fn append_with(
+        &mut self,
+        changes: Vec<Change>,
+        deliveries: Vec<(ShardId, Change)>,
+    ) -> u64 {
+        let note = |change: &Change| {
+            let is_row = matches!(change.key[..], [ROW | ARRIVAL, ..]);
+            (change.key.clone(), is_row.then(|| change.value.clone()))
+        };
+        let notes: Vec<_> = changes.iter().map(note).collect();
         let had_batch = self.has_batch();
-        let batch = self.batches.append(changes);
+        let batch = self.batches.append(changes, deliveries);
         if !had_batch && self.has_batch() {
             self.outputs.push(Output::Commit);
         }
-        for key in keys {
-            let slot = self.slots.get_mut(&key).expect("the record is loaded");
-            slot.batch = batch;
-            slot.account(&key, &mut self.bytes);
-            slot.prune_timers(|_, _| false);
-            slot.advance(&key, &mut self.outputs);
+        for (key, row) in notes {
+            if let Some(value) = row {
+                self.unsaved.add_row(batch, key, value);
+                continue;
+            }
+            let key = RecordKey(key).unit();
+            if let Some(slot) = self.slots.get_mut(&key).filter(|slot| slot.is_loaded) {
+                slot.batch = batch;
+                slot.account(&key, &mut self.bytes);
+                slot.prune_timers(|_, _| false);
+                slot.advance(&key, &mut self.outputs);
+            }
         }
+        batch
     }
 
     /// Rule E8: records that the holder of a lock calls `target`.
@@ -353,7 +393,7 @@ fn advance(key: &RecordKey, slot: &mut Slot, batches: &Batches, outputs: &mut Ou
         slot.advance(key, outputs);
     } else if !slot.is_loading && !slot.waiters.is_empty() {
         slot.is_loading = true;
-        let (claim, key) = (batches.claim, key.clone());
+        let (claim, key) = (batches.claim, slot.stored_key(key));
         outputs.push(Output::Load(Load { claim, key }));
     }
 }

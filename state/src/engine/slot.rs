@@ -6,10 +6,13 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
+use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
 use crate::error::{Error, ErrorKind};
+use crate::keys::REST;
 use crate::limits::MAX_WAITING;
-use crate::record::{Record, RecordKey, Timer};
+use crate::record::{Record, RecordKey, State, Timer};
+use crate::store::batch::Change;
 
 /// What a slot takes in memory beside its key and record: itself, its entry in a map that may be half empty, and the headers and
 /// padding of about six allocations.
@@ -52,6 +55,10 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
+    fn needs_only_lock(&self) -> bool {
+        matches!(self.access, Access::Lock | Access::LockAfterTimers) && self.timers.is_empty()
+    }
+
     fn find_timers(&mut self, record: &Record) {
         if matches!(self.access, Access::AfterTimers | Access::LockAfterTimers)
             && !mutated(Mutant::RequestOvertakesTimer)
@@ -81,7 +88,13 @@ pub(super) struct Slot {
     pub(super) calls: Vec<RecordKey>,
     /// In order of arrival. Invariant: none of them could enter.
     pub(super) waiters: VecDeque<Waiter>,
+    /// Whether any of them may wait for more than the lock. If not, only the first matters, however long the queue is.
+    is_queue_mixed: bool,
+    /// The state in the first half, while the record is stored in two.
+    pub(super) split: Option<Box<State>>,
     locked_by: Option<Ticket>,
+    /// The entity has expired under the lock's holder (rule E15).
+    is_revoked: bool,
     fired_by: Option<Ticket>,
 }
 
@@ -105,6 +118,54 @@ impl Slot {
         for waiter in &mut self.waiters {
             waiter.find_timers(&self.record);
         }
+        self.is_queue_mixed = true;
+    }
+
+    /// Takes what the store has for [`stored_key`](Self::stored_key). After the first half of a record, the slot is not loaded yet.
+    pub(super) fn load(&mut self, value: Option<Bytes>) {
+        let record = match (self.split.as_deref(), value.as_deref()) {
+            (Some(state), rest) => Record::join(state.clone(), rest.unwrap_or_default()),
+            (None, None) => Ok(Record::default()),
+            (None, Some(value)) => match Record::decode_split(value) {
+                Some(state) => return self.split = Some(Box::new(state)),
+                None => Record::decode(value),
+            },
+        };
+        self.fill(record.map_err(|reason| (value.unwrap_or_default(), reason)));
+    }
+
+    /// Where the record's timers are stored.
+    pub(super) fn stored_key(&self, key: &RecordKey) -> RecordKey {
+        match self.split {
+            Some(_) => key.part(REST, b""),
+            None => key.clone(),
+        }
+    }
+
+    /// The changes that store the record. The first has the time when it is due.
+    pub(super) fn changes(&mut self, key: &RecordKey) -> Vec<Change> {
+        let state = self.record.content.split_state().cloned();
+        let old = std::mem::replace(&mut self.split, state.map(Box::new));
+        let Some(state) = &self.split else {
+            let mut changes = vec![change(key, &self.record)];
+            changes.extend(old.map(|_| Change::new(key.part(REST, b"").0, None, None)));
+            return changes;
+        };
+        let taken = self.record.content.state.take();
+        let mut changes = vec![change(&key.part(REST, b""), &self.record)];
+        self.record.content.state = taken;
+        if old != self.split {
+            changes.push(Change::new(
+                key.0.clone(),
+                Some(Record::encode_split(state)),
+                None,
+            ));
+        }
+        changes
+    }
+
+    pub(super) fn revoke_unless(&mut self, ticket: Ticket) {
+        self.is_revoked = self.locked_by.is_some_and(|holder| holder != ticket);
     }
 
     /// Brings the shard's `total` up to date with this slot's size.
@@ -114,7 +175,8 @@ impl Slot {
     }
 
     pub(super) fn is_held_by(&self, ticket: Ticket) -> bool {
-        [self.locked_by, self.fired_by].contains(&Some(ticket)) || mutated(Mutant::EntityUnlocked)
+        [self.locked_by.filter(|_| !self.is_revoked), self.fired_by].contains(&Some(ticket))
+            || mutated(Mutant::EntityUnlocked)
     }
 
     pub(super) fn is_in_use(&self) -> bool {
@@ -145,7 +207,10 @@ impl Slot {
         let can_enter = is_claimed && self.is_loaded && self.admits(&waiter);
         match can_enter {
             true => self.enter(&waiter),
-            false => self.waiters.push_back(waiter),
+            false => {
+                self.is_queue_mixed |= !waiter.needs_only_lock();
+                self.waiters.push_back(waiter);
+            }
         }
         can_enter
     }
@@ -156,7 +221,7 @@ impl Slot {
                 self.locked_by.is_none() || mutated(Mutant::EntityUnlocked)
             }
             Access::Timers => self.fired_by.is_none(),
-            Access::AfterTimers => true,
+            Access::AfterTimers | Access::Read => true,
         };
         is_free && waiter.timers.is_empty()
     }
@@ -165,17 +230,21 @@ impl Slot {
         match waiter.access {
             Access::Lock | Access::LockAfterTimers => self.locked_by = Some(waiter.ticket),
             Access::Timers => self.fired_by = Some(waiter.ticket),
-            Access::AfterTimers => {}
+            Access::AfterTimers | Access::Read => {}
         }
     }
 
     pub(super) fn leave(&mut self, ticket: Ticket, outputs: &mut Outputs) {
         if self.locked_by == Some(ticket) {
-            (self.locked_by, self.calls) = (None, Vec::new());
+            (self.locked_by, self.calls, self.is_revoked) = (None, Vec::new(), false);
         } else if self.fired_by == Some(ticket) {
             self.fired_by = None;
-        } else {
-            self.deny(Denied::Cancelled, outputs, |waiter| waiter.ticket == ticket);
+        } else if let Ok(at) = self
+            .waiters
+            .binary_search_by_key(&ticket, |waiter| waiter.ticket)
+        {
+            self.waiters.remove(at);
+            outputs.push(Output::Wake(ticket, Err(Denied::Cancelled)));
         }
     }
 
@@ -193,6 +262,9 @@ impl Slot {
 
     /// Stops waiting for timers that were removed, moved or postponed, and for those that `is_over`.
     pub(super) fn prune_timers(&mut self, is_over: impl Fn(&str, &Timer) -> bool) {
+        if !self.is_queue_mixed {
+            return;
+        }
         let timers = &self.record.content.timers;
         for waiter in &mut self.waiters {
             waiter.timers.retain(|name| {
@@ -205,16 +277,27 @@ impl Slot {
 
     /// Starts a timer that callers wait for, and wakes all who can enter. The shard is claimed, and the record loaded.
     pub(super) fn advance(&mut self, key: &RecordKey, outputs: &mut Outputs) {
-        if self.fired_by.is_none() && self.waiters.iter().any(|waiter| !waiter.timers.is_empty()) {
+        if self.is_queue_mixed
+            && self.fired_by.is_none()
+            && self.waiters.iter().any(|waiter| !waiter.timers.is_empty())
+        {
             let hold = outputs.hold(key.clone());
             self.fired_by = Some(hold.ticket);
             outputs.push(Output::Fire(hold));
         }
-        while let Some(at) = self.waiters.iter().position(|waiter| self.admits(waiter)) {
+        let candidates = if self.is_queue_mixed { usize::MAX } else { 1 };
+        while let Some(at) = self
+            .waiters
+            .iter()
+            .take(candidates)
+            .position(|waiter| self.admits(waiter))
+        {
             let waiter = self.waiters.remove(at).expect("it was just found");
             self.enter(&waiter);
             outputs.push(Output::Wake(waiter.ticket, Ok(())));
         }
+        self.is_queue_mixed =
+            self.is_queue_mixed && !self.waiters.iter().all(Waiter::needs_only_lock);
         if self.waiters.is_empty() {
             // The memory budget does not count the queue.
             self.waiters.shrink_to_fit();

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use funk::mutants::{Mutant, mutated};
 
-use super::write::change;
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
 use crate::later;
 use crate::record::{Content, Subject, Timer};
@@ -43,7 +42,7 @@ fn jitter(max: Duration, random: u64) -> Duration {
 }
 
 /// Handlers that have blocked each other until a timeout must miss each other next time, so the jitter grows with their duration.
-fn backoff(failures: u32, duration: Duration, random: u64) -> Duration {
+pub(super) fn backoff(failures: u32, duration: Duration, random: u64) -> Duration {
     let base = (MIN_BACKOFF * 2_u32.pow(failures.min(16))).min(MAX_BACKOFF);
     base + jitter((base / 4).max(duration / 8), random)
 }
@@ -51,6 +50,8 @@ fn backoff(failures: u32, duration: Duration, random: u64) -> Duration {
 impl Shard {
     /// The earliest timer that a request waits for, or else the earliest that is due.
     pub(crate) fn due_timer(&mut self, hold: &Hold, now: Now) -> Result<Option<Due>, Reset> {
+        self.check(hold)?;
+        self.expire(hold, now.wall_ms);
         // The clock may have stepped back since the requests arrived.
         self.stop_waiting(hold, |_, timer| timer.due_ms > now.wall_ms);
         let slot = self.held(hold)?;
@@ -107,15 +108,15 @@ impl Shard {
         random: u64,
         now: Now,
     ) -> Result<Option<u32>, Reset> {
-        let record = &mut self.held(lock)?.record;
-        let timer = record.content.timers.get_mut(&due.name);
+        let slot = self.held(lock)?;
+        let timer = slot.record.content.timers.get_mut(&due.name);
         let Some(timer) = timer.filter(|timer| **timer == due.timer) else {
             return Ok(None);
         };
         timer.due_ms = later(now.wall_ms, backoff(timer.failures, duration, random));
         timer.failures = timer.failures.saturating_add(1);
-        let (failures, change) = (timer.failures, change(&lock.key, record));
-        self.append(vec![change]);
+        let (failures, changes) = (timer.failures, slot.changes(&lock.key));
+        self.append(changes);
         Ok(Some(failures))
     }
 
@@ -123,15 +124,16 @@ impl Shard {
     pub(crate) fn defer(&mut self, hold: &Hold, random: u64, now: Now) -> Result<(), Reset> {
         let slot = self.held(hold)?;
         if slot.corrupt.is_none() {
+            let mut changes = slot.changes(&hold.key);
             let timers = slot.record.content.timers.values();
             let new = timers
                 .filter(|timer| timer.failures == 0)
                 .map(|timer| timer.due_ms);
-            let mut change = change(&hold.key, &slot.record);
-            change.due_ms = new
+            changes[0].due_ms = new
+                .chain(slot.record.content.head().expires_ms)
                 .chain([later(now.wall_ms, DEFERRAL + jitter(DEFERRAL, random))])
                 .min();
-            self.append(vec![change]);
+            self.append(changes);
         }
         Ok(())
     }
@@ -146,12 +148,8 @@ impl Shard {
     ) -> Result<Option<String>, Reset> {
         let slot = self.held(hold)?;
         if let Some((value, reason)) = slot.corrupt.as_deref().cloned() {
-            let due_ms = later(now.wall_ms, MAX_BACKOFF);
-            self.append(vec![Change::new(
-                hold.key.0.clone(),
-                Some(value),
-                Some(due_ms),
-            )]);
+            let (key, due_ms) = (slot.stored_key(&hold.key), later(now.wall_ms, MAX_BACKOFF));
+            self.append(vec![Change::new(key.0, Some(value), Some(due_ms))]);
             return Ok(Some(reason));
         }
         slot.record.drop_expired_receipts(now.wall_ms);
@@ -162,8 +160,8 @@ impl Shard {
                     .take_if(|reply| !ReplyBudget::Spent.admits(reply));
             }
         }
-        let change = change(&hold.key, &slot.record);
-        self.append(vec![change]);
+        let changes = slot.changes(&hold.key);
+        self.append(changes);
         Ok(None)
     }
 }

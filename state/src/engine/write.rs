@@ -5,6 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 
+use super::inbox::Duty;
+use super::rows::{Edits, check_commit_size, consequences};
 use super::{Hold, Now, Reset, Shard};
 use crate::error::{Error, ErrorKind};
 use crate::later;
@@ -14,6 +16,8 @@ use crate::store::batch::Change;
 
 /// How many bytes of replies an entity's own record takes, since each of its changes writes them again.
 const INLINE_REPLIES_BYTES: usize = 2 << 10;
+/// An upper bound of what the keys of a transaction's records and the record of an inbox add to a commit.
+const RECORD_KEYS_BYTES: usize = 8 << 10;
 /// How long a reply is kept while the budget is tight. Most retries come sooner.
 const TIGHT_RETENTION: Duration = Duration::from_secs(30);
 
@@ -71,6 +75,9 @@ pub(crate) struct Write<'a> {
     /// The entity's lock, its content, and whether the state has only fields that this program knows.
     pub(crate) content: Option<(&'a Hold, Content, bool)>,
     pub(crate) receipt: Option<NewReceipt<'a>>,
+    /// Only with `content`.
+    pub(crate) edits: Edits,
+    pub(crate) duty: Option<&'a Duty>,
 }
 
 pub(super) fn change(key: &RecordKey, record: &Record) -> Change {
@@ -99,11 +106,20 @@ impl Shard {
         capacity: Capacity,
         now: Now,
     ) -> Result<Result<bool, Error>, Reset> {
+        if let Some(Err(error)) = write.duty.map(|duty| self.check_duty(duty)) {
+            return Ok(Err(error));
+        }
         let mut growth = std::cmp::Ordering::Equal;
         if let Some((hold, new, _)) = &write.content {
             let slot = self.held(hold)?;
             growth = new.bytes().cmp(&slot.record.content.bytes());
-            if *new == slot.record.content && slot.corrupt.is_none() {
+            if write.edits.adds() {
+                growth = std::cmp::Ordering::Greater;
+            } else if new.head != slot.record.content.head {
+                // Rows were deleted, or the expiry has changed.
+                growth = growth.then(std::cmp::Ordering::Less);
+            }
+            if *new == slot.record.content && slot.corrupt.is_none() && write.edits.is_empty() {
                 write.content = None;
             }
         }
@@ -121,7 +137,7 @@ impl Shard {
             is_needed |= has_committed || receipt.is_success || mutated(Mutant::FailureGetsReceipt);
             grows |= growth.is_eq() && !has_committed;
         }
-        if !is_needed {
+        if !is_needed && !matches!(write.duty, Some(Duty::Message(..))) {
             return Ok(Ok(false));
         }
         if let Some(receipt) = &write.receipt {
@@ -137,9 +153,7 @@ impl Shard {
         capacity: Capacity,
         now: Now,
     ) -> Result<(), Error> {
-        if let Some((_, content, _)) = &write.content {
-            content.check_limits()?;
-        }
+        let mut changes = self.prepare(&write, now)?;
         if capacity.is_suspended {
             return Err(Error::suspended());
         }
@@ -150,18 +164,65 @@ impl Shard {
             let message = "the store cannot keep up with the changes; retry later";
             return Err(Error::new(ErrorKind::Overloaded, message));
         }
-        let mut changes = Vec::with_capacity(2);
         if let Some(receipt) = write.receipt {
             changes.extend(self.add_receipt(receipt, capacity.replies, now)?);
         }
-        if let Some((hold, content, is_own)) = write.content {
-            let slot = self.held(hold).expect("the hold was checked");
-            (slot.record.content, slot.is_own, slot.corrupt) = (content, is_own, None);
-            slot.record.drop_expired_receipts(now.wall_ms);
-            changes.push(change(&hold.key, &slot.record));
+        if let Some(Duty::Message(inbox, _)) = write.duty {
+            changes.extend(self.consume(inbox, now));
         }
-        self.append(changes);
+        let Some((hold, content, is_own)) = write.content else {
+            self.append(changes);
+            return Ok(());
+        };
+        let slot = self.held(hold).expect("the hold was checked");
+        let old = std::mem::replace(&mut slot.record.content, content);
+        (slot.is_own, slot.corrupt) = (is_own, None);
+        slot.record.drop_expired_receipts(now.wall_ms);
+        let (before, after) = (old.head(), slot.record.content.head());
+        let is_news = before.logs != after.logs || before.jobs != after.jobs;
+        let mut all = slot.changes(&hold.key);
+        all.extend(changes);
+        all.extend(
+            write
+                .edits
+                .rows
+                .into_iter()
+                .map(|(key, value)| Change::new(key, value, None)),
+        );
+        let deliveries = self.address(&hold.key, write.edits.sends, now);
+        let batch = self.append_with(all, deliveries);
+        self.unsaved.add_content(batch, &hold.key, old, is_news);
         Ok(())
+    }
+
+    /// Checks the limits, and returns the consequences of the new head. A transaction that no commit can hold would block its shard.
+    fn prepare(&mut self, write: &Write<'_>, now: Now) -> Result<Vec<Change>, Error> {
+        let Some((hold, content, _)) = &write.content else {
+            return Ok(Vec::new());
+        };
+        content.check_limits()?;
+        let slot = self.held(hold).expect("the hold was checked");
+        let old = &slot.record.content;
+        if old.head.is_none() && content.head.is_none() && write.edits.is_empty() {
+            return Ok(Vec::new());
+        }
+        let changes = consequences(&hold.key, old.head(), content.head(), now.wall_ms);
+        let unchanged = content
+            .split_state()
+            .filter(|state| slot.split.as_deref() == Some(state));
+        let reply = write
+            .receipt
+            .as_ref()
+            .and_then(|receipt| receipt.reply.as_ref());
+        let sizes = [
+            content.bytes() - unchanged.map_or(0, |state| state.data.len()),
+            slot.record.receipt_bytes(),
+            reply.map_or(0, |reply| reply.len().min(MAX_REPLY_BYTES)),
+            write.edits.bytes,
+            RECORD_KEYS_BYTES,
+        ];
+        check_commit_size(changes.iter().map(Change::bytes).chain(sizes).sum())?;
+        Ok(changes)
     }
 
     /// Returns the change of a record other than the entity's, if it takes one.

@@ -54,9 +54,31 @@ pub(crate) fn migrate<T: Serialize + DeserializeOwned + Default, E: std::fmt::Di
     json: &[u8],
     convert: impl FnOnce(Value) -> Result<Value, E>,
 ) -> Result<T, Problem> {
+    decode(&self::convert(json, convert)?)
+}
+
+/// Passes JSON through a migration.
+pub(crate) fn convert<E: std::fmt::Display>(
+    json: &[u8],
+    convert: impl FnOnce(Value) -> Result<Value, E>,
+) -> Result<Vec<u8>, Problem> {
     let old = serde_json::from_slice(json).map_err(<Problem as de::Error>::custom)?;
     let new = convert(old).map_err(|error| Problem::from(Reason::Migration).caused_by(error))?;
-    decode(&to_json(&new)?)
+    to_json(&new)
+}
+
+/// Decodes a row or a message. It has no default to take missing fields from.
+pub(crate) fn decode_plain<T: DeserializeOwned>(json: &[u8]) -> Result<T, Problem> {
+    serde_json::from_slice(json).map_err(|error| {
+        let located = Node::parse(json).and_then(|tree| read::<T>(&tree)).err();
+        located.unwrap_or_else(|| de::Error::custom(error))
+    })
+}
+
+/// Encodes a value that reads back as it is (rule J1).
+pub(crate) fn encode_plain<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Problem> {
+    let json = to_json(value)?;
+    check_reads_back(value, &json).map(|()| json)
 }
 
 /// Encodes a state (rule J1), with the fields of `stored` that `T` does not know (rule J4). Also returns whether it has none such.
@@ -64,8 +86,7 @@ pub(crate) fn encode<T>(state: &T, stored: Option<&[u8]>) -> Result<(Vec<u8>, bo
 where
     T: Serialize + DeserializeOwned + Default,
 {
-    let plain = to_json(state)?;
-    check_reads_back(state, &plain)?;
+    let plain = encode_plain(state)?;
     let merge = |known: &Node<'_>| {
         let mut new = Node::parse(&plain)?;
         new.describe(&state.serialize(Mode::Full)?);

@@ -10,6 +10,7 @@ use funk::mutants::{Mutant, mutated};
 use super::Shell;
 use super::shards::{SharedShard, State, Woken};
 use crate::engine::health::OUTAGE_TIMEOUT;
+use crate::engine::inbox::Duty;
 use crate::engine::{Access, Denied, Hold, NewReceipt, Reset, View, Wait, Write};
 use crate::error::{Error, ErrorKind};
 use crate::limits::MAX_DEADLINE;
@@ -35,8 +36,21 @@ impl Held {
         self.shard.step(|shard| inputs(shard, &self.hold))
     }
 
-    pub(crate) fn read(&self) -> Result<Result<View, Error>, Reset> {
-        self.step(|shard, hold| shard.read(hold))
+    pub(crate) fn read(&self, shell: &Shell) -> Result<Result<View, Error>, Reset> {
+        self.step(|shard, hold| shard.read(hold, || shell.now_ms()))
+    }
+
+    /// Whether a transaction for this duty could still commit.
+    #[cfg(feature = "http")]
+    pub(crate) fn allows(&self, duty: &Duty) -> bool {
+        self.step(|shard, _| shard.check_duty(duty).is_ok())
+    }
+
+    /// Waits until all changes that its shard has accepted are durable.
+    pub(crate) fn sync_shard(&self) -> impl Future<Output = Result<(), Reset>> + use<> {
+        let woken =
+            self.step(|shard, hold| Ok(shard.sync_all(hold)?.map(|ticket| shard.wait(ticket))));
+        async { durable(woken?).await }
     }
 
     /// Waits until the record is durable as it is now. The hold may end meanwhile.
@@ -210,9 +224,14 @@ impl Shell {
         let (capacity, now) = (self.capacity(), self.now());
         let queued = seen.step(|shard, seen| {
             let receipt = write.receipt.as_ref().map(|receipt| receipt.hold);
+            let is_message = matches!(write.duty, Some(Duty::Message(..)));
             // A receipt must not outlive a reset that has discarded what its request saw.
             shard.check(seen)?;
             let written = shard.write(write, capacity, now)?;
+            // A message has no response that could leave early.
+            if is_message {
+                return Ok((written, None));
+            }
             let ticket = shard.sync(
                 receipt
                     .filter(|_| written == Ok(true))

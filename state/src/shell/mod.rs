@@ -8,22 +8,30 @@
 //! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
+//! | [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
+//! | [`inspection`] | exports and imports of rows, and the repair of an inbox |
 //! | [`registry`] | the program's handlers, without their types |
 
 pub(crate) mod custody;
 mod cycles;
+mod inspection;
+mod jobs;
 pub(crate) mod locking;
 mod memory;
+mod messages;
 mod metrics;
 mod pipeline;
+pub(crate) mod publishing;
+pub(crate) mod reads;
 pub(crate) mod registry;
 pub(crate) mod service;
 mod shards;
 mod timer_errors;
 mod timers;
 pub(crate) mod transaction;
+mod work;
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -52,6 +60,7 @@ pub(crate) struct Settings {
     pub(crate) memory_budget: usize,
     pub(crate) keep_idempotency_keys: Duration,
     pub(crate) timer_concurrency: usize,
+    pub(crate) inbox_limit: u64,
 }
 
 /// What exists once the node has started.
@@ -63,6 +72,7 @@ pub(crate) struct Node {
     pub(crate) call_ids: Arc<CallIds>,
     metrics: Metrics,
     tasks: Arc<Tasks>,
+    work: work::Work,
 }
 
 /// Aligned, so that its reference count, which every request changes, has a cache line of its own.
@@ -144,6 +154,7 @@ impl Shell {
     pub(crate) fn attach(self: &Arc<Self>, cluster: &Cluster) {
         let (claims, commits) = (unbounded_channel(), unbounded_channel());
         let (loads, timers) = (unbounded_channel(), unbounded_channel());
+        let scans = unbounded_channel();
         let name = cluster.node_id();
         let node = Node {
             name: name.clone(),
@@ -151,11 +162,13 @@ impl Shell {
             environment: cluster.environment().clone(),
             call_ids: CallIds::new(cluster.environment()),
             metrics: Metrics::new(name),
+            work: work::Work::new(name),
             tasks: Arc::new(Tasks {
                 node: name.clone(),
                 claims: claims.0,
                 commits: commits.0,
                 loads: loads.0,
+                scans: scans.0,
                 timers: timers.0,
                 memory: Memory::new(self.settings.memory_budget),
             }),
@@ -175,6 +188,7 @@ impl Shell {
             Box::pin(self.clone().claim_shards(claims.1)),
             Box::pin(self.clone().commit_batches(commits.1)),
             Box::pin(self.clone().load_records(loads.1)),
+            Box::pin(self.clone().scan_ranges(scans.1)),
             Box::pin(self.clone().fire_timers(timers.1)),
             Box::pin(self.clone().evict()),
             Box::pin(self.clone().report()),

@@ -31,7 +31,11 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 const REJECTIONS_BEFORE_WARNING: u32 = 40;
 
 /// Fills `items` up to `limit` from the queue. Waits only if there would be none.
-async fn fill<T>(mut items: Vec<T>, queue: &mut UnboundedReceiver<T>, limit: usize) -> Vec<T> {
+pub(super) async fn fill<T>(
+    mut items: Vec<T>,
+    queue: &mut UnboundedReceiver<T>,
+    limit: usize,
+) -> Vec<T> {
     if items.is_empty() || !queue.is_empty() {
         let missing = limit - items.len();
         queue.recv_many(&mut items, missing).await;
@@ -255,6 +259,7 @@ impl Shell {
             }
             let begun = node.environment.now();
             let applied = self.send_commit(&mut batches).await;
+            self.wake_receivers(&batches);
             if applied.is_ok() {
                 let changes = || batches.iter().flat_map(|batch| &batch.changes);
                 node.metrics

@@ -1,29 +1,46 @@
 //! The kinds and handlers of a program, without their types.
 
 use std::any::{Any, TypeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 
+use super::Shell;
+use super::transaction::Request;
 use crate::engine::Due;
 use crate::error::Error;
-use crate::record::{Content, RecordKey};
+use crate::kind::Schema;
+use crate::record::{Content, RecordKey, State};
 
 /// The encoded reply, which is `Err` if the handler reported failure.
 pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
 pub(crate) type Fire = dyn Fn(Due) -> Handled + Send + Sync;
+/// Starts an attempt of the job with this name.
+pub(crate) type RunJob =
+    dyn Fn(Arc<Shell>, Request, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
 pub(crate) struct Handler {
     pub(crate) kind: String,
+    /// Only a handler that commits can consume a durable message.
+    pub(crate) can_be_sent: bool,
+    /// Of the message, when it is stored.
+    pub(crate) schema: Schema,
     pub(crate) handle: Box<dyn Handle>,
 }
 
 /// A handler of messages without its types. Unlike a closure's, its future can borrow it.
 pub(crate) trait Handle: Send + Sync {
     fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
+
+    /// The same for a durable message. In place of a reply there is the reason of a failure.
+    fn deliver<'a>(
+        &'a self,
+        schema: &'a Schema,
+        message: State,
+    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
 }
 
 /// A kind without its type.
@@ -41,6 +58,10 @@ pub(crate) struct Registry {
     /// How each type of state is read and written. Only the typed API looks inside.
     pub(crate) schemas: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
     pub(crate) handlers: BTreeMap<&'static str, Handler>,
+    /// By kind.
+    pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
+    /// The kinds and logs that clients may follow.
+    pub(crate) published: BTreeSet<(String, String)>,
 }
 
 impl Registry {

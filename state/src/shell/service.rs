@@ -12,9 +12,10 @@ use super::locking::Outcome;
 use super::transaction::Request;
 use crate::engine::{Access, Write};
 use crate::error::{Context, Error, ErrorKind};
+use crate::head::Head;
 use crate::limits::MAX_KIND_BYTES;
 use crate::record::{Content, Record, RecordKey};
-use crate::wire::{Call, HotRecords, Page, encode};
+use crate::wire::{Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, WITH_HEADS, encode};
 
 /// So many of the largest records fit in memory easily.
 const KEYS_PER_PAGE: usize = 64;
@@ -118,18 +119,39 @@ impl Shell {
         let unreadable = |_| {
             Error::invalid("the owner cannot read the call; do all nodes run the same release?")
         };
-        let message = postcard::from_bytes(&call.body).map_err(unreadable)?;
+        let (message, rest) = postcard::take_from_bytes(&call.body).map_err(unreadable)?;
+        let knows_heads = rest == [WITH_HEADS];
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
         if call.key.is_empty()
             && !matches!(
                 message,
-                Call::Page(_) | Call::Operate(_) | Call::FailingTimers(_)
+                Call::Page(_)
+                    | Call::Operate(_)
+                    | Call::FailingTimers(_)
+                    | Call::Wake(_)
+                    | Call::Inspect(Inspect::Scan(_))
             )
             && call.cluster.shard_of(b"") != Some(owned.shard)
         {
             return Err(Error::invalid("the call has no key"));
         }
         match message {
+            Call::Ask {
+                name: FOLLOW_MESSAGE,
+                message,
+                ..
+            } => {
+                let follow = postcard::from_bytes(message).map_err(unreadable)?;
+                Box::pin(self.publish(&call.guard, &call.key, follow, false)).await
+            }
+            Call::Follow(follow) => {
+                Box::pin(self.publish(&call.guard, &call.key, follow, true)).await
+            }
+            Call::Inspect(inspect) => Box::pin(self.inspect(owned, &call.key, inspect)).await,
+            Call::Wake(wake) => {
+                self.wake(wake);
+                Ok(Bytes::new())
+            }
             Call::Ask {
                 name,
                 message,
@@ -144,6 +166,7 @@ impl Shell {
                     chain,
                     time_left: call.time_left,
                     timer: None,
+                    duty: None,
                 };
                 let outcome = self
                     .execute(request, || Some(handler.handle.call(message)))
@@ -156,9 +179,22 @@ impl Shell {
                 Ok(encode(&shard.step(|shard| shard.calls_of(&entity))))
             }
             // Boxed, to keep the future of every call small.
-            Call::Get(kind) => Box::pin(self.replace(owned, &kind, &call.key, None)).await,
+            Call::Get(kind) => {
+                let content = Box::pin(self.replace(owned, &kind, &call.key, None)).await?;
+                with_heads(&content, vec![content.head.as_deref()], knows_heads)
+            }
             Call::Put(kind, content) => {
-                Box::pin(self.replace(owned, &kind, &call.key, Some(content))).await
+                Box::pin(self.replace(owned, &kind, &call.key, Some(content)))
+                    .await
+                    .map(|_| Bytes::new())
+            }
+            Call::Page(after) => {
+                let page = Box::pin(self.page(owned, after)).await?;
+                let heads = page
+                    .entities
+                    .iter()
+                    .map(|(_, content)| content.as_ref().ok()?.head.as_deref());
+                with_heads(&page, heads.collect(), knows_heads)
             }
             Call::Operate(operation) => {
                 Box::pin(self.operate(&call.cluster, owned.shard, operation)).await
@@ -168,7 +204,6 @@ impl Shell {
                     .timer_errors
                     .failing(Box::pin(self.page(owned, after)).await?),
             )),
-            Call::Page(after) => Ok(encode(&Box::pin(self.page(owned, after)).await?)),
         }
     }
 
@@ -179,7 +214,7 @@ impl Shell {
         kind: &str,
         key: &[u8],
         new: Option<Content>,
-    ) -> Result<Bytes, Error> {
+    ) -> Result<Content, Error> {
         Error::check_size(
             "the length of the kind's name in bytes",
             kind.len(),
@@ -192,21 +227,21 @@ impl Shell {
         }
         // Operators see an entity as it is, so they do not wait for its timers.
         let held = self.hold(owned, &key, Access::Lock).await?;
-        let old = held.read().map_err(|reset| self.after_reset(reset))?;
+        let old = held.read(self).map_err(|reset| self.after_reset(reset))?;
         // What a removed kind has left behind can be read and deleted. Otherwise its name is likely a typo.
         if new.is_none() && old.as_ref().is_ok_and(|old| old.content.is_empty()) {
             kind?;
         }
         let response = match new {
-            None => encode(&old?.content),
-            Some(_) => Bytes::new(),
+            None => old?.content,
+            Some(_) => Content::default(),
         };
         let content = new.map(|content| (&held.hold, content, false));
         let committed = self.commit(
             &held,
             Write {
                 content,
-                receipt: None,
+                ..Write::default()
             },
         );
         drop(held);
@@ -246,14 +281,33 @@ impl Shell {
             }
             page.next = Some(key.clone());
             bytes += value.as_ref().map_or(0, Bytes::len);
-            let content = value.map(|value| Record::decode(&value).map(|record| record.content));
-            if let Some(content) =
-                content.filter(|content| !content.as_ref().is_ok_and(Content::is_empty))
+            let (key, Some(value)) = (RecordKey(key), value) else {
+                continue;
+            };
+            let content = self.stored_content(owned, &key, &value).await?;
+            if !content
+                .as_ref()
+                .is_ok_and(|content| content.is_empty() || content.is_expired(self.now_ms()))
             {
-                page.entities.push((RecordKey(key), content));
+                page.entities.push((key, content));
             }
         }
         page.next.take_if(|_| is_last);
         Ok(page)
+    }
+}
+
+/// A caller that does not know heads would take an entity without its rows for all of it.
+fn with_heads(
+    response: &impl serde::Serialize,
+    heads: Vec<Option<&Head>>,
+    knows_heads: bool,
+) -> Result<Bytes, Error> {
+    match knows_heads {
+        true => Ok(encode(&(response, heads))),
+        false if heads.iter().all(Option::is_none) => Ok(encode(response)),
+        false => Err(Error::invalid(
+            "an entity has collections, jobs or an expiry; upgrade this client to read it",
+        )),
     }
 }

@@ -8,10 +8,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use funk::limits::MAX_SHARDS;
 use funk::{NodeId, ShardId};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::memory::Memory;
+use super::reads::Queued;
 use super::timers::Event;
+use crate::engine::durable::Seen;
 use crate::engine::{Denied, Load, Output, Shard, Ticket};
 use crate::error::Error;
 use crate::lock;
@@ -27,6 +29,7 @@ pub(super) struct Tasks {
     pub(super) claims: UnboundedSender<Arc<SharedShard>>,
     pub(super) commits: UnboundedSender<Arc<SharedShard>>,
     pub(super) loads: UnboundedSender<(Arc<SharedShard>, Load)>,
+    pub(super) scans: UnboundedSender<Queued>,
     pub(super) timers: UnboundedSender<Event>,
     pub(super) memory: Memory,
 }
@@ -74,6 +77,7 @@ impl Shards {
                 id,
                 state,
                 tasks: tasks.clone(),
+                news: Notify::new(),
             })
         })
     }
@@ -91,6 +95,7 @@ impl Shards {
 pub(super) struct SharedShard {
     pub(super) id: ShardId,
     state: Mutex<State>,
+    news: Notify,
     tasks: Arc<Tasks>,
 }
 
@@ -133,11 +138,24 @@ impl SharedShard {
         result
     }
 
+    /// Waits until there is [news](Shard::news). Cancel safe.
+    pub(super) async fn await_news(&self, seen: &mut Seen) -> Option<Vec<u16>> {
+        loop {
+            let notified = self.news.notified();
+            let topics = lock(&self.state).news(seen);
+            if !topics.as_ref().is_some_and(Vec::is_empty) {
+                return topics;
+            }
+            notified.await;
+        }
+    }
+
     /// A send fails only if the caller has left, or the node has stopped.
     fn drain(self: &Arc<Self>, state: &mut State) {
         let tasks = &self.tasks;
         while let Some(output) = state.poll_output() {
             match output {
+                Output::News => self.news.notify_waiters(),
                 Output::Claim => _ = tasks.claims.send(self.clone()),
                 Output::Commit => _ = tasks.commits.send(self.clone()),
                 Output::Load(load) => _ = tasks.loads.send((self.clone(), load)),

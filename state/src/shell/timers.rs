@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use funk::extension::Worked;
 use funk::{OwnedShard, ShardGuard, ShardId};
 use futures_util::stream::FuturesUnordered;
@@ -15,10 +16,13 @@ use super::shards::SharedShard;
 use super::transaction::Request;
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
 use crate::engine::{Access, Due, Hold, MIN_BACKOFF, Schedule, Shard};
+use crate::error::Error;
+use crate::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
 use crate::record::RecordKey;
-use crate::wire::Identity;
 
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Stands for no timeout.
+const JOB_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// How long a timer may delay a hand-over, which waits for all of the node's shards together. It then fires on the next owner.
 const DRAIN_GRACE: Duration = Duration::from_millis(250);
 
@@ -34,7 +38,7 @@ enum Work<'a> {
     Awaited(&'a Held),
 }
 
-fn owned(guard: &ShardGuard) -> OwnedShard {
+pub(super) fn owned(guard: &ShardGuard) -> OwnedShard {
     OwnedShard {
         shard: guard.shard(),
         epoch: guard.epoch(),
@@ -93,7 +97,7 @@ impl Shell {
         Some(
             found
                 .into_iter()
-                .map(|(due_ms, shard, key)| (due_ms, (shard, RecordKey(key))))
+                .map(|(due_ms, shard, key)| (due_ms, (shard, RecordKey(key).unit())))
                 .collect(),
         )
     }
@@ -120,6 +124,10 @@ impl Shell {
     /// `None`, here and below: the store or the shard was not available.
     async fn guarded(self: &Arc<Self>, shard: ShardId, work: Work<'_>) -> Option<Ended> {
         let cluster = self.cluster().ok()?;
+        let timeout = match work {
+            Work::Scheduled(key, _) if key.tag() == Some(JOB) => JOB_TIMEOUT,
+            _ => 2 * HANDLER_TIMEOUT,
+        };
         let begin = |guard: ShardGuard| async move {
             let _firing = self.custody.firing.read().await;
             let grace = guard
@@ -132,10 +140,7 @@ impl Shell {
                 () = grace => None,
             }
         };
-        match cluster
-            .work(cluster.guard(shard)?, 2 * HANDLER_TIMEOUT, begin)
-            .await
-        {
+        match cluster.work(cluster.guard(shard)?, timeout, begin).await {
             Worked::Done(ended) => ended,
             _ => None,
         }
@@ -145,16 +150,29 @@ impl Shell {
         let taken;
         let (held, step) = match work {
             Work::Awaited(held) => (held, Step::Fire),
+            Work::Scheduled(key, _) if key.tag() == Some(ARRIVAL) => {
+                return Box::pin(self.take_in(owned(guard), key))
+                    .await
+                    .map(|()| Ended::Done);
+            }
             Work::Scheduled(key, step) => {
                 taken = self.hold(owned(guard), key, Access::Timers).await.ok()?;
                 (&taken, step)
             }
         };
-        let (node, now) = (self.node(), self.now());
+        let (node, now, tag) = (self.node(), self.now(), held.hold.key.tag());
         match (
             held.step(|shard, hold| shard.due_timer(hold, now)).ok()?,
             step,
         ) {
+            // These two take no place of a timer.
+            (Some(due), _) if tag == Some(JOB) => Box::pin(self.run_job(guard, held, due)).await?,
+            (Some(_), _) if tag == Some(GARBAGE) => {
+                Box::pin(self.sweep_rows(owned(guard), held)).await?
+            }
+            (Some(_), Step::Fire) if tag == Some(INBOX) => {
+                Box::pin(self.deliver(guard, held)).await?
+            }
             (Some(Due { is_retry, .. }), Step::Inspect) => return Some(Ended::Ready { is_retry }),
             (Some(due), Step::Fire) => return Box::pin(self.fire(guard, held, due)).await,
             (Some(_), Step::Defer) => {
@@ -228,16 +246,17 @@ impl Shell {
             .kinds
             .by_name(kind)
             .map_err(|error| error.to_string())?;
-        let request = Request {
-            owned,
-            key,
-            identity: Identity::None,
-            chain: Vec::new(),
-            time_left: HANDLER_TIMEOUT,
-            timer: Some(due.clone()),
-        };
-        // One attempt: after a reset the timer is found again, under a new hold.
-        let mut handler = Some((kind.fire)(due.clone()));
+        let request = Request::background(owned, key, Some(due.clone()), None);
+        self.run_once(request, (kind.fire)(due.clone())).await
+    }
+
+    /// One attempt: after a reset the timer or message is found again, under a new hold.
+    pub(super) async fn run_once(
+        self: &Arc<Self>,
+        request: Request,
+        handler: impl Future<Output = Result<Result<Bytes, Bytes>, Error>>,
+    ) -> Result<(), String> {
+        let mut handler = Some(handler);
         let fired = self.execute(request, move || handler.take());
         let fired = self
             .node()

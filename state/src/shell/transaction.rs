@@ -15,7 +15,9 @@ use futures_util::FutureExt;
 use super::Shell;
 use super::cycles::Calling;
 use super::locking::{Held, Outcome};
-use crate::engine::{Access, Due, Reset, View, Write};
+use crate::collections::access::Changes;
+use crate::engine::inbox::Duty;
+use crate::engine::{Access, Due, Hold, Reset, View, Write};
 use crate::error::{Context, Error, ErrorKind};
 use crate::limits::MAX_CALL_DEPTH;
 use crate::lock;
@@ -40,6 +42,28 @@ pub(crate) struct Request {
     pub(crate) time_left: Duration,
     /// The timer that the request fires.
     pub(crate) timer: Option<Due>,
+    /// The message that it handles, or the job that makes it.
+    pub(crate) duty: Option<Box<Duty>>,
+}
+
+impl Request {
+    /// A request that no caller repeats.
+    pub(super) fn background(
+        owned: OwnedShard,
+        key: Bytes,
+        timer: Option<Due>,
+        duty: Option<Duty>,
+    ) -> Self {
+        Self {
+            owned,
+            key,
+            identity: Identity::None,
+            chain: Vec::new(),
+            time_left: Duration::ZERO,
+            timer,
+            duty: duty.map(Box::new),
+        }
+    }
 }
 
 /// What a handler returned.
@@ -82,6 +106,7 @@ struct State {
     is_lent: bool,
     keeps_changes: bool,
     draft: Option<Draft>,
+    changes: Option<Box<Changes>>,
     /// Why the handler did not get its entity. It overrides whatever the handler returns.
     verdict: Option<Result<Bytes, Error>>,
 }
@@ -176,12 +201,36 @@ impl Running {
             }
             return Ok(handled.map(Outcome::New));
         };
-        let mut write = Write::default();
-        let handled = handled.and_then(|reply| {
+        // A read of rows has failed because of a reset.
+        if handled.as_ref().is_err_and(Error::is_retryable) {
+            locks.entity.step(|shard, hold| shard.check(hold))?;
+        }
+        let (mut write, changes) = (Write::default(), state.changes.take());
+        let mut handled = handled.and_then(|reply| {
             write = self.0.effects(state, &locks, &reply)?;
             Ok(Outcome::New(reply))
         });
-        if write.content.is_none() && write.receipt.is_none() && locks.is_durable {
+        if let (Some((lock, content, _)), Some(changes)) = (&mut write.content, changes) {
+            let settled = changes.settle(
+                &self.0.shell,
+                self.0.request.owned,
+                lock,
+                content,
+                write.duty,
+            );
+            match Box::pin(settled).await {
+                Ok(edits) => write.edits = edits,
+                Err(error) => {
+                    locks.entity.step(|shard, hold| shard.check(hold))?;
+                    (write, handled) = (Write::default(), Err(error));
+                }
+            }
+        }
+        if write.content.is_none()
+            && write.receipt.is_none()
+            && write.duty.is_none()
+            && locks.is_durable
+        {
             return Ok(handled);
         }
         let committed = self.0.shell.commit(&locks.entity, write);
@@ -194,6 +243,11 @@ impl Transaction {
     /// The transaction of the running handler.
     pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
+    }
+
+    pub(crate) fn required() -> Result<Arc<Self>, Error> {
+        let outside = "this request has no key, or its handler is not behind `Entities::behind`";
+        Self::current().ok_or_else(|| Error::invalid(outside))
     }
 
     /// The transaction that a call from this task belongs to.
@@ -221,7 +275,7 @@ impl Transaction {
     pub(crate) async fn open<T>(
         &self,
         kind: &str,
-        read: impl FnOnce(&RecordKey, View) -> Result<T, Error>,
+        read: impl FnOnce(&Hold, View) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if std::mem::replace(&mut lock(&self.state).is_opened, true) {
             return Err(self.fail(Error::invalid(
@@ -238,7 +292,7 @@ impl Transaction {
                 ));
             }
         };
-        let opened = read(&locks.entity.hold.key, view).map_err(|error| self.fail(error));
+        let opened = read(&locks.entity.hold, view).map_err(|error| self.fail(error));
         let mut state = lock(&self.state);
         (state.locks, state.is_lent) = (Some(locks), opened.is_ok());
         opened
@@ -300,7 +354,14 @@ impl Transaction {
                 idempotency_key
                     .iter()
                     .try_for_each(|held| shard.check(&held.hold))?;
-                shard.read(hold)
+                let view = shard.read(hold, || self.shell.now_ms())?;
+                Ok::<_, Reset>(
+                    self.request
+                        .duty
+                        .iter()
+                        .try_for_each(|duty| shard.check_duty(duty))
+                        .and(view),
+                )
             });
             if let Ok(view) = view {
                 let view = view?;
@@ -319,14 +380,14 @@ impl Transaction {
     }
 
     /// The handler has dropped its `Entity`.
-    pub(crate) fn give_back(&self, draft: Option<Draft>) {
+    pub(crate) fn give_back(&self, draft: Option<Draft>, changes: Option<Box<Changes>>) {
         let mut state = lock(&self.state);
-        (state.is_lent, state.draft) = (false, draft);
+        (state.is_lent, state.draft, state.changes) = (false, draft, changes);
     }
 
     /// Rule E3: what a handler that has returned `reply` leaves behind.
     fn effects<'a>(
-        &self,
+        &'a self,
         state: State,
         locks: &'a Locks,
         reply: &impl Reply,
@@ -339,6 +400,7 @@ impl Transaction {
                     "the handler returned while its `Entity` still existed; clone the state for a task or stream",
                 ));
             }
+            write.duty = request.duty.as_deref();
             if let Some(draft) = state.draft {
                 let (mut content, is_own) = draft()?;
                 if let Some(failed) = request.timer.as_ref().filter(|_| !is_success) {

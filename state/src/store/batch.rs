@@ -44,6 +44,8 @@ pub struct Change {
 }
 
 impl Change {
+    pub(crate) const OVERHEAD_BYTES: usize = 64;
+
     /// Creates a change.
     pub fn new(key: Bytes, value: Option<Bytes>, due_ms: Option<u64>) -> Self {
         Self { key, value, due_ms }
@@ -51,7 +53,7 @@ impl Change {
 
     /// An upper bound of its encoded size.
     pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + 64
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + Self::OVERHEAD_BYTES
     }
 }
 
@@ -65,6 +67,12 @@ pub struct Batch {
     pub fence: Fence,
     /// The changes.
     pub changes: Vec<Change>,
+    /// New rows for any shards, whatever their fences. They are applied with the changes, or not at all. No other batch has their
+    /// keys. Empty unless the store [has rows](super::Store::has_rows).
+    ///
+    /// Serde skips this field, so that the encoding of a batch stays the same.
+    #[serde(skip)]
+    pub deliveries: Vec<(ShardId, Change)>,
 }
 
 impl Batch {
@@ -74,6 +82,19 @@ impl Batch {
             shard,
             fence,
             changes,
+            deliveries: Vec::new(),
         }
+    }
+
+    /// The changes and the deliveries, each with its shard.
+    pub fn writes(&self) -> impl Iterator<Item = (ShardId, &Change)> {
+        let deliveries = self
+            .deliveries
+            .iter()
+            .map(|(shard, change)| (*shard, change));
+        self.changes
+            .iter()
+            .map(|change| (self.shard, change))
+            .chain(deliveries)
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::control::{Control, Inspection, Position, Snapshot, Swap};
 use super::table::{ROW_OVERHEAD_BYTES, Table};
-use super::{Batch, Fence, Pending, Store, StoreError};
+use super::{Batch, Change, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::error::{Error, ErrorKind};
 use crate::lock;
 
@@ -35,6 +35,8 @@ enum Entry<'a> {
     Commit(Cow<'a, [Batch]>),
     /// Since protocol version 5.
     Swap(Swap),
+    /// Batches, and the deliveries of each.
+    Deliver(Cow<'a, [Batch]>, Vec<Cow<'a, [(ShardId, Change)]>>),
 }
 
 impl Entry<'_> {
@@ -174,11 +176,25 @@ impl Store for LogStore {
     }
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
-        Box::pin(self.propose(Entry::Commit(batches.into())))
+        if batches.iter().all(|batch| batch.deliveries.is_empty()) {
+            return Box::pin(self.propose(Entry::Commit(batches.into())));
+        }
+        let deliveries = batches
+            .iter()
+            .map(|batch| batch.deliveries.as_slice().into());
+        Box::pin(self.propose(Entry::Deliver(batches.into(), deliveries.collect())))
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
         Box::pin(ready(Ok(lock(&self.0.table).load(keys))))
+    }
+
+    fn has_rows(&self) -> bool {
+        true
+    }
+
+    fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        Box::pin(ready(Ok(lock(&self.0.table).scan(scans))))
     }
 
     fn due<'a>(
@@ -240,6 +256,12 @@ impl ReplicatedState for LogStore {
             Entry::Claim(claims) => table.claim(&claims),
             Entry::Commit(batches) => table.commit(&batches),
             Entry::Swap(swap) => vec![table.swap(swap)],
+            Entry::Deliver(mut batches, deliveries) => {
+                for (batch, deliveries) in batches.to_mut().iter_mut().zip(deliveries) {
+                    batch.deliveries = deliveries.into_owned();
+                }
+                table.commit(&batches)
+            }
         };
         self.publish_size(&table);
         results.into_iter().map(u8::from).collect()
@@ -288,7 +310,7 @@ mod tests {
     use funk::transport::memory::MemoryNetwork;
 
     use super::*;
-    use crate::store::{Change, conformance};
+    use crate::store::conformance;
 
     #[test]
     fn golden_bytes() {

@@ -9,6 +9,7 @@ pub(crate) mod control;
 pub(crate) mod log;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+pub(crate) mod scan;
 mod simulated;
 mod table;
 
@@ -19,6 +20,7 @@ pub use funk::transport::BoxFuture;
 pub use batch::{Batch, Change, Fence};
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;
+pub use scan::{Scan, Scanned};
 pub use simulated::{SimulatedStore, StoreFaults};
 
 /// What a method of [`Store`] returns.
@@ -39,7 +41,7 @@ pub enum StoreError {
 /// A durable home for entities, shared by all nodes.
 ///
 /// What a method has reported must survive any failure, and be visible to every later request from any node. A node calls the methods
-/// concurrently, and drops a future that takes longer than five seconds. Each slice names a shard at most once, except in `load`.
+/// concurrently, and drops a future that takes longer than five seconds. Each slice names a shard at most once, except in `load` and `scan`.
 pub trait Store: Send + Sync + 'static {
     /// Prepares the store. Each node calls it before anything else, and again after an error.
     ///
@@ -74,6 +76,21 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the first `limit` keys of a shard that are greater than `after`, in byte order.
     fn list<'a>(&'a self, shard: ShardId, after: &'a [u8], limit: usize)
     -> Pending<'a, Vec<Bytes>>;
+
+    /// Whether the store implements [`scan`](Self::scan) and applies [`Batch::deliveries`]. Collections, expiry, durable messages and
+    /// jobs need that. Not by default.
+    fn has_rows(&self) -> bool {
+        false
+    }
+
+    /// Returns the result of each scan. Its cost must not depend on the number of rows that it does not return.
+    fn scan<'a>(&'a self, _scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        Box::pin(async {
+            Err(StoreError::NotApplied(
+                "the store does not implement `scan`".to_owned(),
+            ))
+        })
+    }
 
     /// Whether changes that enlarge the state are to be rejected for now. Never by default.
     fn is_full(&self) -> bool {

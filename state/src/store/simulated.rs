@@ -11,7 +11,7 @@ use funk::runtime::Environment;
 
 use super::control::{Control, Inspection, Position, SHARD, Snapshot, Swap};
 use super::table::Table;
-use super::{Batch, Fence, Pending, Store, StoreError};
+use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::lock;
 
 /// How long a request to a store that cannot be reached takes to fail.
@@ -214,6 +214,15 @@ impl Store for SimulatedStore {
         lock(&self.shared).loads += keys.iter().filter(|(shard, _)| *shard != SHARD).count() as u64;
         let keys = keys.to_vec();
         self.request(move |table| table.load(&keys))
+    }
+
+    fn has_rows(&self) -> bool {
+        true
+    }
+
+    fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        let scans = scans.to_vec();
+        self.request(move |table| table.scan(&scans))
     }
 
     fn due<'a>(

@@ -10,7 +10,7 @@ use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD, Snapshot, Swap};
-use super::{Batch, Change, Fence, Pending, StoreError};
+use super::{Batch, Change, Fence, Pending, Scan, Scanned, StoreError};
 use crate::record::budgeted_bytes;
 
 /// What a row takes in memory beside its key and value.
@@ -173,33 +173,56 @@ impl Table {
         let Some(rows) = self.shards.0.get_mut(&batch.shard).map(Arc::make_mut) else {
             return false;
         };
+        let is_applied = rows.fence == batch.fence || mutated(Mutant::StoreIgnoresFence);
         if rows.fence == batch.fence {
             rows.fence = batch.fence.next();
-        } else if !mutated(Mutant::StoreIgnoresFence) {
-            return false;
         }
-        for change in &batch.changes {
+        if is_applied {
+            self.write(batch.shard, &batch.changes);
+        }
+        if is_applied || mutated(Mutant::SendsUnfenced) {
+            for (shard, change) in &batch.deliveries {
+                self.write(*shard, std::slice::from_ref(change));
+            }
+        }
+        is_applied
+    }
+
+    fn write(&mut self, shard: ShardId, changes: &[Change]) {
+        let rows = Arc::make_mut(self.shards.0.entry(shard).or_default());
+        for change in changes {
             let key = &change.key;
             if let Some((value, due_ms)) = rows.rows.remove(key) {
                 self.bytes -= row_bytes(key, &value);
                 self.reply_bytes -= budgeted_bytes(key, &value);
                 if let Some(due_ms) = due_ms {
-                    self.due.remove(&(due_ms, batch.shard, key.clone()));
+                    self.due.remove(&(due_ms, shard, key.clone()));
                 }
             }
             if let Some(value) = &change.value {
                 self.bytes += row_bytes(key, value);
                 self.reply_bytes += budgeted_bytes(key, value);
-                self.due.extend(
-                    change
-                        .due_ms
-                        .map(|due_ms| (due_ms, batch.shard, key.clone())),
-                );
+                self.due
+                    .extend(change.due_ms.map(|due_ms| (due_ms, shard, key.clone())));
                 rows.rows
                     .insert(key.clone(), (value.clone(), change.due_ms));
             }
         }
-        true
+    }
+
+    pub(super) fn scan(&self, scans: &[Scan]) -> Vec<Scanned> {
+        let read = |scan: &Scan| {
+            let shard = self.shards.0.get(&scan.shard)?;
+            let rows = shard
+                .rows
+                .range(scan.range.clone())
+                .map(|(key, (value, _))| (key.clone(), value.clone()));
+            Some(Scanned::new(shard.fence.epoch, scan.select(rows)))
+        };
+        scans
+            .iter()
+            .map(|scan| read(scan).unwrap_or_default())
+            .collect()
     }
 
     pub(super) fn load(&self, keys: &[(ShardId, Bytes)]) -> Vec<Option<Bytes>> {

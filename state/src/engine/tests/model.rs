@@ -208,7 +208,7 @@ impl World {
                 if let Some(hold) = self.stale.pop() {
                     let write = Write {
                         content: Some((&hold, Content::default(), false)),
-                        receipt: None,
+                        ..Write::default()
                     };
                     assert!(shard.write(write, Capacity::default(), now).is_err(), "E5");
                     shard.unlock(&hold);
@@ -260,6 +260,7 @@ impl World {
                     .extend(self.model.callers.drain(..).map(|caller| caller.lock));
                 self.must_claim = true;
             }
+            Output::News => {}
             Output::Commit => self.must_commit = true,
             Output::Load(load) => self
                 .loads
@@ -330,7 +331,7 @@ impl World {
     fn run(&mut self, shard: &mut Shard, caller: Caller, fails: bool) {
         let (lock, now) = (&caller.lock, at(self.now_ms));
         let content = self.model.contents.get_mut(&lock.key).unwrap();
-        assert_eq!(shard.read(lock).unwrap().unwrap().content, *content);
+        assert_eq!(shard.read(lock, || 0).unwrap().unwrap().content, *content);
         let (mut receipt, mut written) = (None, None);
         match &caller.task {
             &Task::Call { number, .. } => {
@@ -401,6 +402,7 @@ impl World {
         let write = Write {
             content: Some((lock, content.clone(), true)),
             receipt,
+            ..Write::default()
         };
         shard
             .write(write, Capacity::default(), now)

@@ -5,6 +5,7 @@ mod connect;
 mod control;
 pub(crate) mod files;
 mod pool;
+mod scan;
 pub(crate) mod settings;
 mod tables;
 mod tls;
@@ -24,7 +25,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::control::Control;
-use super::{Batch, Fence, Pending, Store, StoreError};
+use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::error::Error;
 use connect::Connector;
 use pool::{Parameter, Pool};
@@ -54,7 +55,9 @@ const COMMIT: &str = "
         SELECT shard FROM {schema}.funk_fence JOIN unnest($1, $2, $3) b(shard, epoch, sequence) USING (shard, epoch, sequence)
         WHERE {settings} ORDER BY shard FOR NO KEY UPDATE OF funk_fence),
     applied AS (UPDATE {schema}.funk_fence f SET sequence = sequence + 1 FROM locked WHERE f.shard = locked.shard RETURNING f.shard),
-    changes AS (SELECT * FROM unnest($4, $5, $6, $7) c(shard, key, value, due_ms) JOIN applied USING (shard)),
+    changes AS (
+        SELECT c.shard, key, value, due_ms FROM unnest($4, $5, $6, $7, $8) c(shard, key, value, due_ms, batch)
+        JOIN applied ON applied.shard = batch),
     written AS (
         INSERT INTO {schema}.funk_state SELECT * FROM changes WHERE value IS NOT NULL
         ON CONFLICT (shard, key) DO UPDATE SET value = excluded.value, due_ms = excluded.due_ms),
@@ -243,19 +246,22 @@ impl Store for PostgresStore {
                 .collect();
             let (mut shards, mut keys, mut values, mut due) =
                 (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+            let mut origins = Vec::new();
             for batch in batches {
-                for change in &batch.changes {
-                    shards.push(batch.shard.0 as i32);
+                for (shard, change) in batch.writes() {
+                    origins.push(batch.shard.0 as i32);
+                    shards.push(shard.0 as i32);
                     keys.push(&change.key[..]);
                     values.push(change.value.as_deref());
                     due.push(change.due_ms.map(signed));
                 }
             }
-            let changes: [Parameter<'_>; 4] = [
+            let changes: [Parameter<'_>; 5] = [
                 (&shards, Type::INT4_ARRAY),
                 (&keys, Type::BYTEA_ARRAY),
                 (&values, Type::BYTEA_ARRAY),
                 (&due, Type::INT8_ARRAY),
+                (&origins, Type::INT4_ARRAY),
             ];
             self.fenced(COMMIT, &fences, &changes).await
         })
@@ -276,6 +282,14 @@ impl Store for PostgresStore {
             let value = |row| Ok(column::<Option<&[u8]>>(row, 0)?.map(Bytes::copy_from_slice));
             rows.iter().map(value).collect()
         })
+    }
+
+    fn has_rows(&self) -> bool {
+        true
+    }
+
+    fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        Box::pin(self.scan_ranges(scans))
     }
 
     fn due<'a>(

@@ -1,0 +1,160 @@
+//! What is durable, for readers without a lock: expiry, snapshots, and news for subscribers (rules E15, E16 and E18).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+use serde::{Deserialize, Serialize};
+
+use super::rows::consequences;
+use super::{Hold, Output, Reset, Shard, Ticket};
+use crate::error::Error;
+use crate::record::{Content, RecordKey};
+use crate::store::batch::{Change, Fence};
+
+/// A watcher that has missed more changes of a shard reads all its logs again.
+const MAX_NEWS: usize = 256;
+
+/// What distinguishes a shard's accepted state from its durable state.
+#[derive(Default)]
+pub(super) struct Unsaved {
+    /// Each row with the batch of its last change.
+    pub(super) rows: BTreeMap<Bytes, (u64, Option<Bytes>)>,
+    /// The size of `rows`.
+    pub(super) bytes: usize,
+    /// An entity's content before a batch, and whether the batch changes its logs or jobs.
+    before: BTreeMap<(RecordKey, u64), (Content, bool)>,
+}
+
+fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
+    key.len() + value.map_or(0, Bytes::len) + 3 * size_of::<Change>()
+}
+
+impl Unsaved {
+    pub(super) fn add_row(&mut self, batch: u64, key: Bytes, value: Option<Bytes>) {
+        self.bytes += row_bytes(&key, value.as_ref());
+        if let Some((_, old)) = self.rows.insert(key.clone(), (batch, value)) {
+            self.bytes -= row_bytes(&key, old.as_ref());
+        }
+    }
+
+    pub(super) fn add_content(&mut self, batch: u64, key: &RecordKey, old: Content, is_news: bool) {
+        self.before
+            .entry((key.clone(), batch))
+            .or_insert((old, false))
+            .1 |= is_news;
+    }
+}
+
+/// The [topics](RecordKey::topic) of the entities whose logs or jobs have changed durably under this claim.
+#[derive(Default)]
+pub(super) struct News {
+    latest: VecDeque<u16>,
+    count: u64,
+}
+
+/// How much of a shard's news a watcher has seen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Seen {
+    claim: Fence,
+    count: u64,
+}
+
+pub(crate) enum Snapshot {
+    Ready(Result<Content, Error>),
+    /// Ask again after this wait.
+    After(Ticket),
+}
+
+impl Shard {
+    /// A batch has become durable.
+    pub(super) fn retire(&mut self, durable: u64) {
+        let (unsaved, news) = (&mut self.unsaved, &mut self.news);
+        for (key, (_, value)) in unsaved
+            .rows
+            .extract_if(.., |_, (batch, _)| *batch <= durable)
+        {
+            unsaved.bytes -= row_bytes(&key, value.as_ref());
+        }
+        let (saved, count) = (
+            unsaved
+                .before
+                .extract_if(.., |(_, batch), _| *batch <= durable),
+            news.count,
+        );
+        for ((key, _), _) in saved.filter(|(_, (_, is_news))| *is_news) {
+            if news.latest.len() == MAX_NEWS {
+                news.latest.pop_back();
+            }
+            news.latest.push_front(key.topic());
+            news.count += 1;
+        }
+        if news.count > count {
+            self.outputs.push(Output::News);
+        }
+    }
+
+    /// The topics that have changed since `seen`, which is brought up to date. `None`: any may have.
+    pub(crate) fn news(&self, seen: &mut Seen) -> Option<Vec<u16>> {
+        let (claim, count) = (self.batches.claim, self.news.count);
+        let old = std::mem::replace(seen, Seen { claim, count });
+        if old.claim != claim {
+            return (mutated(Mutant::SubscribersMissTakeover) && old != Seen::default())
+                .then(Vec::new);
+        }
+        let missed = usize::try_from(count.checked_sub(old.count)?).ok()?;
+        (missed <= self.news.latest.len())
+            .then(|| self.news.latest.range(..missed).copied().collect())
+    }
+
+    /// Deletes the entity if it has expired. If another request has its lock, that can no longer commit, and runs again.
+    pub(super) fn expire(&mut self, hold: &Hold, now_ms: u64) {
+        let slot = self
+            .slots
+            .get_mut(&hold.key)
+            .filter(|slot| slot.record.content.is_expired(now_ms));
+        let Some(slot) = slot.filter(|_| !mutated(Mutant::ServesExpired)) else {
+            return;
+        };
+        slot.revoke_unless(hold.ticket);
+        let old = std::mem::take(&mut slot.record.content);
+        let mut changes = slot.changes(&hold.key);
+        changes.extend(consequences(
+            &hold.key,
+            old.head(),
+            slot.record.content.head(),
+            now_ms,
+        ));
+        let batch = self.append(changes);
+        self.unsaved.add_content(batch, &hold.key, old, true);
+    }
+
+    /// An entity's last durable content. Takes a hold of [`Access::Read`](super::Access::Read), and fails if the record was evicted since.
+    pub(crate) fn snapshot(&mut self, hold: &Hold, now_ms: u64) -> Result<Snapshot, Reset> {
+        let key = &hold.key;
+        if hold.generation != self.outputs.generation
+            || !self.slots.get(key).is_some_and(|slot| slot.is_loaded)
+        {
+            return Err(Reset::default());
+        }
+        self.expire(hold, now_ms);
+        let slot = &self.slots[key];
+        let mut unsaved = self
+            .unsaved
+            .before
+            .range((key.clone(), 0)..=(key.clone(), u64::MAX));
+        Ok(
+            match unsaved
+                .next()
+                .filter(|_| !mutated(Mutant::SnapshotSeesUnsaved))
+            {
+                // Whether it is gone or renewed is not durable yet.
+                Some((&(_, batch), (content, _))) if content.is_expired(now_ms) => {
+                    Snapshot::After(self.sync_batch(batch))
+                }
+                Some((_, (content, _))) => Snapshot::Ready(Ok(content.clone())),
+                None => Snapshot::Ready(slot.record(key).map(|record| record.content.clone())),
+            },
+        )
+    }
+}

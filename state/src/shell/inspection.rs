@@ -1,0 +1,270 @@
+//! The owner's side of what operators do with collections and messages.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Shell;
+use super::locking::Outcome;
+use super::reads::Layers;
+use crate::collections::access::{Changes, Writer};
+use crate::engine::{Access, Write};
+use crate::error::Error;
+use crate::head::{Collection, Head};
+use crate::keys::{INBOX, REST};
+use crate::limits::MAX_KIND_BYTES;
+use crate::position::Position;
+use crate::record::{Content, Fingerprint, Record, RecordKey, Subject};
+use crate::store::Scan;
+use crate::wire::{Import, Inspect, encode};
+
+/// So many messages fit one transaction, whatever their receiver's key.
+const ROWS_PER_PAGE: usize = 128;
+/// Leaves room for appends.
+const MAX_IMPORTED_INDEX: u64 = i64::MAX as u64;
+
+fn entity(kind: &str, key: &[u8]) -> Result<RecordKey, Error> {
+    Error::check_size(
+        "the length of the kind's name in bytes",
+        kind.len(),
+        MAX_KIND_BYTES,
+    )?;
+    RecordKey::entity(kind, key)
+}
+
+impl Shell {
+    pub(super) async fn inspect(
+        &self,
+        owned: OwnedShard,
+        key: &[u8],
+        call: Inspect,
+    ) -> Result<Bytes, Error> {
+        match call {
+            Inspect::Scan(range) if range.is_empty() || !self.store.has_rows() => {
+                Ok(encode(&(Vec::<()>::new(), range)))
+            }
+            Inspect::Scan(range) => {
+                // Waits for the claim.
+                self.hold(owned, &entity("", b"")?, Access::Read).await?;
+                let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
+                let rows = self.read_step(owned, &mut scan, Layers::default()).await?;
+                Ok(encode(&(rows, scan.range)))
+            }
+            Inspect::Retry(kind) => self.unblock(owned, &entity(&kind, key)?, None).await,
+            Inspect::Discard(kind, message) => {
+                self.unblock(owned, &entity(&kind, key)?, Some(message))
+                    .await
+            }
+            Inspect::Import(kind, import) => {
+                let (key, kind) = (entity(&kind, key)?, self.kinds.by_name(&kind)?);
+                if let Import::Entity(content, _) = &import {
+                    (kind.check)(&key, content)?;
+                }
+                self.import(owned, &key, import)
+                    .await
+                    .map(|()| Bytes::new())
+            }
+        }
+    }
+
+    async fn unblock(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        discarded: Option<Position>,
+    ) -> Result<Bytes, Error> {
+        let (inbox, now) = (
+            self.hold(owned, &entity.part(INBOX, b""), Access::Lock)
+                .await?,
+            self.now(),
+        );
+        let failed = |reset| self.after_reset(reset);
+        let first = inbox.read(self).map_err(failed)??.content.first_message();
+        let is_found = inbox.step(|shard, hold| match (first, discarded) {
+            (None, _) => Ok(false),
+            (_, Some(message)) => shard.discard(hold, message, now),
+            (_, None) => shard.reschedule(hold, Some(now.wall_ms)).map(|()| true),
+        });
+        inbox.sync().await.map_err(failed)?;
+        if let (Ok(true), Some(position)) = (is_found, discarded) {
+            tracing::warn!(node = %self.node().name, %entity, %position, "an operator has discarded a message");
+        }
+        Ok(encode(&is_found.map_err(failed)?))
+    }
+
+    async fn import(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+        import: Import,
+    ) -> Result<(), Error> {
+        let (subject, mut receipt) = (
+            Subject::Request(Fingerprint {
+                head: 0,
+                body: None,
+            }),
+            None,
+        );
+        // Unlike rows, messages must not be written twice.
+        if let Import::Messages(messages) = &import {
+            let record = key.with_idempotency_key(&xxh3_128(&encode(messages)).to_be_bytes());
+            match self
+                .hold_once(owned, &record, Access::Lock, Some(subject))
+                .await?
+            {
+                Outcome::New(held) => receipt = Some(held),
+                Outcome::Replayed(_) => return Ok(()),
+            }
+        }
+        let held = self.hold(owned, key, Access::Lock).await?;
+        let mut content = match held.read(self).map_err(|reset| self.after_reset(reset))? {
+            Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
+            view => view?.content,
+        };
+        let mut changes = Changes::default();
+        apply(
+            import,
+            Writer {
+                shell: self,
+                key,
+                content: &mut content,
+                changes: &mut changes,
+            },
+        )?;
+        let write = Write {
+            edits: changes
+                .settle(self, owned, &held.hold, &mut content, None)
+                .await?,
+            content: Some((&held.hold, content, false)),
+            receipt: receipt
+                .as_ref()
+                .map(|held| self.receipt(held, subject, Duration::ZERO, true, Some(Bytes::new()))),
+            duty: None,
+        };
+        let committed = self.commit(&held, write);
+        drop((held, receipt));
+        committed.await.map_err(|reset| self.after_reset(reset))?
+    }
+
+    /// The content of a stored record, or why it cannot be read.
+    pub(super) async fn stored_content(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+        value: &[u8],
+    ) -> Result<Result<Content, String>, Error> {
+        if Record::decode_split(value).is_none() {
+            return Ok(Record::decode(value).map(|record| record.content));
+        }
+        // Both halves at once, since the record may have changed.
+        let keys = [key.clone(), key.part(REST, b"")].map(|key| (owned.shard, key.0));
+        let halves = self
+            .request(self.store.load(&keys))
+            .await
+            .map_err(|_| self.unavailable())?;
+        let [Some(value), rest] = &halves[..] else {
+            return Ok(Ok(Content::default()));
+        };
+        let record = match Record::decode_split(value) {
+            Some(state) => Record::join(state, rest.as_deref().unwrap_or_default()),
+            None => Record::decode(value),
+        };
+        Ok(record.map(|record| record.content))
+    }
+}
+
+fn empty_log(shell: &Shell, next: u64) -> Result<Collection, Error> {
+    let too_high = || Error::invalid(format!("an index is at most {MAX_IMPORTED_INDEX}"));
+    (next <= MAX_IMPORTED_INDEX)
+        .then(|| Collection {
+            id: shell.new_id(),
+            first: next,
+            next,
+        })
+        .ok_or_else(too_high)
+}
+
+/// Applying the same line again changes nothing more, except for messages.
+fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
+    let shell = writer.shell;
+    match import {
+        // What the line names is kept, so that editing a state does not lose its rows.
+        Import::Entity(mut content, named) => {
+            let old = writer.content.head();
+            let mut new = Head {
+                maps: old.maps.clone(),
+                expires_ms: named.expires_ms,
+                ..Head::default()
+            };
+            new.maps.retain(|name, _| named.maps.contains_key(name));
+            for (name, log) in named.logs {
+                let kept = old
+                    .logs
+                    .get(&name)
+                    .filter(|old| log.len() > 0 || old.len() == 0);
+                new.logs.insert(
+                    name,
+                    kept.copied()
+                        .map_or_else(|| empty_log(shell, log.next), Ok)?,
+                );
+            }
+            for name in named.jobs.into_keys() {
+                let id = old
+                    .jobs
+                    .get(&name)
+                    .copied()
+                    .unwrap_or_else(|| shell.new_id());
+                new.jobs.insert(name, id);
+            }
+            content.edit_head(|head| *head = new);
+            *writer.content = content;
+        }
+        Import::Map {
+            name,
+            is_first,
+            rows,
+        } => {
+            if is_first {
+                writer.clear(|head| head.maps.remove(&name));
+            }
+            rows.into_iter()
+                .for_each(|(item, value)| writer.put(&name, &item, Some(Ok(value))));
+        }
+        Import::Log {
+            name,
+            is_first,
+            entries,
+        } => {
+            if is_first {
+                let log = empty_log(shell, entries.first().map_or(0, |(index, _)| *index))?;
+                writer.clear(|head| head.logs.insert(name.clone(), log));
+            }
+            for (index, value) in entries {
+                let next = writer
+                    .content
+                    .head()
+                    .logs
+                    .get(&name)
+                    .map_or(0, |log| log.next);
+                if index > next {
+                    return Err(Error::invalid(format!(
+                        "the log {name:?} continues at index {next}, not {index}; import its lines in order"
+                    )));
+                } else if index == next {
+                    writer.append(&name, Ok(value));
+                }
+            }
+        }
+        Import::Messages(messages) => {
+            let key = writer.key.routing_key().unwrap_or_default();
+            for (_, due_ms, message) in messages {
+                let delay =
+                    Duration::from_millis(due_ms.unwrap_or(0).saturating_sub(shell.now_ms()));
+                writer.send(&key, &message.name, delay, |_| Ok(message.body));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! Reads of rows and of snapshots, and the sweep of deleted rows (rules E14 and E16).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::OwnedShard;
+use funk::mutants::{Mutant, mutated};
+use futures_util::StreamExt;
+use futures_util::stream::unfold;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
+
+use super::Shell;
+use super::locking::Held;
+use super::pipeline::{each, fill};
+use crate::engine::durable::Snapshot;
+use crate::engine::health::OUTAGE_TIMEOUT;
+use crate::engine::rows::{Layer, Read, Row};
+use crate::engine::{Access, Hold};
+use crate::error::{Error, ErrorKind};
+use crate::keys::successor;
+use crate::limits::MAX_READ_BYTES;
+use crate::record::{Content, RecordKey};
+use crate::store::{Scan, Scanned};
+
+/// The version of the protocol from which all nodes know rows.
+const ROWS_VERSION: u8 = 5;
+const REQUESTS_IN_FLIGHT: usize = 3;
+pub(crate) const SCANS_PER_REQUEST: usize = 64;
+const BACKOFF: Duration = Duration::from_millis(20);
+const ROWS_PER_SCAN: usize = 1_024;
+/// With the largest rows, a commit then frees 128 MiB.
+const DELETIONS_PER_COMMIT: usize = 256;
+
+/// A scan, and who waits for it. The sender is dropped if it fails.
+pub(super) type Queued = (Scan, oneshot::Sender<Scanned>);
+
+/// What a read sees beside the store.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Layers<'a> {
+    /// Under a hold, the shard's changes that are not durable yet.
+    pub(crate) hold: Option<&'a Hold>,
+    /// The transaction's own changes.
+    pub(crate) own: Option<&'a Layer>,
+    /// Whether the range has exactly as many possible keys as the scan's limit.
+    pub(crate) is_dense: bool,
+}
+
+impl<'a> Layers<'a> {
+    pub(super) fn under(held: &'a Held) -> Self {
+        Self {
+            hold: Some(&held.hold),
+            ..Self::default()
+        }
+    }
+}
+
+impl Shell {
+    /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.
+    pub(crate) fn check_rows(&self) -> Result<(), Error> {
+        let what = "collections, expiry, durable messages and jobs";
+        if !self.store.has_rows() {
+            return Err(Error::invalid(format!(
+                "{what} need a store that implements `Store::has_rows`"
+            )));
+        }
+        if self.cluster()?.cluster_version() < ROWS_VERSION {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("{what} are available once all nodes have been upgraded"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// An id for a collection or a job. The time keeps it new in a simulation that restarts a node with the same seed.
+    pub(crate) fn new_id(&self) -> u64 {
+        let environment = &self.node().environment;
+        environment.next_seed() ^ environment.wall_nanos()
+    }
+
+    pub(super) async fn scan_ranges(self: Arc<Self>, queue: UnboundedReceiver<Queued>) {
+        let next = |mut queue| async move {
+            Some((fill(Vec::new(), &mut queue, SCANS_PER_REQUEST).await, queue))
+        };
+        unfold(queue, next)
+            .for_each_concurrent(REQUESTS_IN_FLIGHT, |queued| self.send_scans(queued))
+            .await;
+    }
+
+    async fn send_scans(&self, mut queued: Vec<Queued>) {
+        queued.retain(|(_, reader)| !reader.is_closed());
+        let (scans, readers): (Vec<_>, Vec<_>) = queued.into_iter().unzip();
+        if !scans.is_empty()
+            && let Ok(results) = self
+                .request(each(scans.len(), self.store.scan(&scans)))
+                .await
+        {
+            for (reader, result) in readers.into_iter().zip(results) {
+                _ = reader.send(result);
+            }
+        }
+    }
+
+    /// Scans any shard, whoever owns it.
+    pub(super) async fn scan_unfenced(&self, scan: &Scan) -> Result<Scanned, Error> {
+        let node = self.node();
+        let begun = node.environment.now();
+        loop {
+            let (reader, result) = oneshot::channel();
+            _ = node.tasks.scans.send((scan.clone(), reader));
+            if let Ok(scanned) = result.await {
+                return Ok(scanned);
+            }
+            if self.outage().is_some() || node.environment.now().since(begun) >= OUTAGE_TIMEOUT {
+                return Err(self.unavailable());
+            }
+            node.environment.sleep(BACKOFF).await;
+        }
+    }
+
+    /// Reads the first rows of a range at one point in time, and leaves the rest in `scan`.
+    pub(super) async fn read_step(
+        &self,
+        owned: OwnedShard,
+        scan: &mut Scan,
+        layers: Layers<'_>,
+    ) -> Result<Vec<Row>, Error> {
+        let (shard, limit) = (self.shards.get(owned.shard)?, scan.limit.min(ROWS_PER_SCAN));
+        let mut read = Read::new(Scan {
+            limit,
+            ..scan.clone()
+        });
+        if let Some(hold) = layers.hold {
+            shard
+                .step(|shard| shard.cover(hold, &mut read))
+                .map_err(|_| self.unavailable())?;
+        }
+        if let Some(own) = layers.own {
+            read.cover(own.range(read.scan.range.clone()));
+        }
+        let mut stored = Vec::new();
+        if !(layers.is_dense && limit == scan.limit && read.is_covered()) {
+            let scanned = self.scan_unfenced(&read.scan).await?;
+            if !mutated(Mutant::RowsUnfenced) {
+                if scanned.epoch.0 != owned.epoch.0 + self.custody.epoch_offset() {
+                    return Err(Error::moving());
+                }
+                if let Some(hold) = layers.hold {
+                    shard
+                        .step(|shard| shard.check(hold))
+                        .map_err(|_| self.unavailable())?;
+                }
+            }
+            stored = scanned.rows;
+        }
+        let (rows, rest) = read.merge(stored);
+        (scan.range, scan.limit) = (rest, scan.limit - rows.len());
+        Ok(rows)
+    }
+
+    /// Reads up to the scan's limit, or until the rows have `max_bytes`.
+    pub(crate) async fn read_rows(
+        &self,
+        owned: OwnedShard,
+        mut scan: Scan,
+        layers: Layers<'_>,
+        max_bytes: usize,
+    ) -> Result<Vec<Row>, Error> {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        while scan.limit > 0 && !scan.range.is_empty() && bytes < max_bytes.min(MAX_READ_BYTES) {
+            for (key, value) in self.read_step(owned, &mut scan, layers).await? {
+                bytes += key.len() + value.len();
+                rows.push((key, value));
+            }
+        }
+        Ok(rows)
+    }
+
+    /// An entity's last durable content. It waits for neither its lock nor its timers.
+    pub(crate) async fn snapshot(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+    ) -> Result<Content, Error> {
+        loop {
+            let (held, now_ms) = (self.hold(owned, key, Access::Read).await?, self.now_ms());
+            let found = held.step(|shard, hold| {
+                shard.snapshot(hold, now_ms).map(|snapshot| match snapshot {
+                    Snapshot::Ready(content) => Ok(content),
+                    Snapshot::After(ticket) => Err(shard.wait(ticket)),
+                })
+            });
+            match found {
+                Ok(Ok(content)) => return content,
+                Ok(Err(woken)) => _ = woken.await,
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Deletes the rows that a garbage record names, one commit at a time, and then the record. If it is cut off, the record stays due.
+    pub(super) async fn sweep_rows(&self, owned: OwnedShard, held: &Held) -> Option<()> {
+        let mut range = held.hold.key.as_garbage().unwrap_or_default();
+        while !range.is_empty() {
+            let scan = Scan::new(owned.shard, range.clone(), DELETIONS_PER_COMMIT).keys_only();
+            let rows = self
+                .read_rows(owned, scan, Layers::under(held), usize::MAX)
+                .await
+                .ok()?;
+            let last = rows
+                .get(DELETIONS_PER_COMMIT - 1)
+                .map(|(key, _)| successor(key));
+            held.step(|shard, hold| shard.delete_garbage(hold, rows))
+                .ok()?;
+            let Some(last) = last else { break };
+            range.start = last;
+            held.sync().await.ok()?;
+        }
+        held.step(|shard, hold| shard.reschedule(hold, None)).ok()
+    }
+}

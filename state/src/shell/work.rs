@@ -1,0 +1,71 @@
+//! What a node's messages, jobs and subscriptions share: their limits and their metrics.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use funk::NodeId;
+use tokio::sync::Semaphore;
+
+use crate::limits::MAX_RUNNING_JOBS;
+use crate::record::RecordKey;
+
+#[derive(Clone, Copy)]
+pub(super) enum Count {
+    MessageHandled,
+    MessageFailed,
+    JobStarted,
+    JobFailed,
+    EntryPublished,
+}
+
+/// In the order of [`Count`].
+#[cfg(feature = "metrics")]
+const COUNTERS: [(&str, &str); 5] = [
+    (
+        "funk_entities_messages_total",
+        "Durable messages that were handled.",
+    ),
+    (
+        "funk_entities_message_failures_total",
+        "Failed attempts to handle a durable message.",
+    ),
+    (
+        "funk_entities_job_attempts_total",
+        "Attempts of jobs that were started.",
+    ),
+    (
+        "funk_entities_job_failures_total",
+        "Attempts of jobs that failed.",
+    ),
+    (
+        "funk_entities_published_total",
+        "Entries of logs that this owner has sent to subscribing nodes and clients.",
+    ),
+];
+
+pub(super) struct Work {
+    /// The receivers whose backlog was last found near its limit.
+    pub(super) full_inboxes: Mutex<BTreeSet<RecordKey>>,
+    pub(super) jobs: Semaphore,
+    #[cfg(feature = "metrics")]
+    counters: [metrics::Counter; COUNTERS.len()],
+}
+
+impl Work {
+    pub(super) fn new(_node: &NodeId) -> Self {
+        Self {
+            full_inboxes: Mutex::default(),
+            jobs: Semaphore::new(MAX_RUNNING_JOBS),
+            #[cfg(feature = "metrics")]
+            counters: COUNTERS.map(|(name, text)| {
+                metrics::describe_counter!(name, text);
+                metrics::counter!(name, "node" => _node.to_string())
+            }),
+        }
+    }
+
+    pub(super) fn count(&self, _what: Count) {
+        #[cfg(feature = "metrics")]
+        self.counters[_what as usize].increment(1);
+    }
+}
