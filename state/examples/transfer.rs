@@ -2,9 +2,7 @@
 //!
 //! `cargo run -p funk-state --example transfer 20` runs 20 seeds.
 //!
-//! No commit covers two entities. So the sender debits itself and records the payment in one commit, and a timer delivers it until the
-//! receiver has it. A timer's handler may run again after a fault, so the receiver recognises repeats by their number.
-use std::collections::{BTreeMap, VecDeque};
+//! The sender debits itself and sends the credit in one commit. The credit takes effect exactly once, whatever crashes.
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,35 +12,32 @@ use funk::typed::Message;
 use funk_sim::{Random, SimCluster, SimulationConfig};
 use funk_state::store::{SimulatedStore, StoreFaults};
 use funk_state::{BoxError, Entities, Entity, EntityClient, Kind};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 const ACCOUNTS: [&str; 4] = ["ann", "bob", "cat", "dan"];
 const OPENING_BALANCE: u64 = 100;
 const FAULTS_LAST: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Account {
     balance: u64,
-    /// Debited, and perhaps not credited yet. Delivered in order.
-    outgoing: VecDeque<Transfer>,
-    /// How many payments have been delivered.
-    sent: u64,
-    /// The number of the last payment from each sender.
-    received: BTreeMap<String, u64>,
+    /// The number of payments from it, and to it.
+    debits: u64,
+    credits: u64,
 }
 
 impl Default for Account {
     fn default() -> Self {
         Self {
             balance: OPENING_BALANCE,
-            outgoing: VecDeque::new(),
-            sent: 0,
-            received: BTreeMap::new(),
+            debits: 0,
+            credits: 0,
         }
     }
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Transfer {
     to: String,
     amount: u64,
@@ -53,54 +48,25 @@ impl Message for Transfer {
 }
 
 async fn transfer(mut account: Entity<Account>, transfer: Transfer) -> Result<(), String> {
-    if *account.key() == transfer.to {
-        return Err("an account cannot pay itself".to_owned());
-    }
     account.balance = account
         .balance
         .checked_sub(transfer.amount)
         .ok_or("the balance is too low")?;
-    account.outgoing.push_back(transfer);
-    account.set_timer("deliver", Duration::ZERO);
-    Ok(())
-}
-
-/// If two accounts deliver to each other at once, one or both fail with a cycle, and their timers fire again.
-async fn deliver(mut account: Entity<Account>, timer: String) -> Result<(), BoxError> {
-    if let Some(Transfer { to, amount }) = account.outgoing.pop_front() {
-        account.sent += 1;
-        let from = String::from_utf8(account.key().to_vec())?;
-        account
-            .ask(
-                to,
-                Credit {
-                    from,
-                    number: account.sent,
-                    amount,
-                },
-            )
-            .await?;
-        account.set_timer(&timer, Duration::ZERO);
-    }
+    account.debits += 1;
+    account.send(transfer.to, Credit(transfer.amount));
     Ok(())
 }
 
 #[derive(Serialize, Deserialize)]
-struct Credit {
-    from: String,
-    number: u64,
-    amount: u64,
-}
+struct Credit(u64);
 
 impl Message for Credit {
     type Reply = ();
 }
 
-async fn credit(mut account: Entity<Account>, credit: Credit) {
-    if account.received.get(&credit.from) < Some(&credit.number) {
-        account.received.insert(credit.from, credit.number);
-        account.balance += credit.amount;
-    }
+async fn credit(mut account: Entity<Account>, Credit(amount): Credit) {
+    account.balance += amount;
+    account.credits += 1;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -130,28 +96,28 @@ async fn trade(bank: EntityClient, mut random: Random) -> Vec<Account> {
             .await;
         pause().await;
     }
-    let mut accounts = Vec::new();
-    // The first round waits for all deliveries, and the second reads the final balances.
-    for name in ACCOUNTS.iter().chain(&ACCOUNTS) {
-        accounts.push(loop {
-            match bank.ask(*name, Read).await {
-                Ok(account) if account.outgoing.is_empty() => break account,
-                _ => pause().await,
+    // A transfer that has timed out may still be committed. Two equal rounds show that the accounts were at rest in between.
+    let mut previous = Vec::new();
+    loop {
+        let reads = ACCOUNTS.map(|name| bank.ask(name, Read).into_future());
+        if let Ok(accounts) = try_join_all(reads).await {
+            let sum = |count: fn(&Account) -> u64| accounts.iter().map(count).sum::<u64>();
+            if accounts == previous
+                && sum(|account| account.credits) >= sum(|account| account.debits)
+            {
+                return accounts;
             }
-        });
+            previous = accounts;
+        }
+        pause().await;
     }
-    accounts.split_off(ACCOUNTS.len())
 }
 
 fn simulate(seed: u64) -> Result<Vec<Account>, BoxError> {
     let store = SimulatedStore::new(StoreFaults::unreliable());
     let mut sim = SimCluster::new(&SimulationConfig::new(seed), move |builder, _| {
         let read = async |account: Entity<Account>, Read| account.clone();
-        let accounts = Kind::new("account")
-            .on(transfer)
-            .on(credit)
-            .on(read)
-            .on_timer(deliver);
+        let accounts = Kind::new("account").on(transfer).on(credit).on(read);
         let entities = Entities::builder()
             .kind(accounts)
             .store(store.clone())
@@ -180,7 +146,7 @@ fn main() -> Result<(), BoxError> {
         .map_or(Ok(5), |seeds| seeds.parse())?
     {
         let accounts = simulate(seed)?;
-        let payments: u64 = accounts.iter().map(|account| account.sent).sum();
+        let payments: u64 = accounts.iter().map(|account| account.debits).sum();
         let balances: Vec<_> = accounts.iter().map(|account| account.balance).collect();
         let total: u64 = balances.iter().sum();
         println!("seed {seed}: {payments} payments, balances {balances:?}, total {total}");

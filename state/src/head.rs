@@ -124,3 +124,60 @@ impl StoredMessage {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::Record;
+    use crate::wire::encode;
+
+    #[test]
+    fn golden_bytes() {
+        let mut record = Record::default();
+        record.content.edit_head(|head| {
+            head.maps.insert(
+                "m".to_owned(),
+                Collection {
+                    id: 2,
+                    first: 0,
+                    next: 3,
+                },
+            );
+            head.logs.insert(
+                "l".to_owned(),
+                Collection {
+                    id: 4,
+                    first: 5,
+                    next: 6,
+                },
+            );
+            head.jobs.insert("j".to_owned(), 7);
+            head.expires_ms = Some(8);
+        });
+        let golden =
+            &b"\x01\0\0\0\x01\x01\x01m\x02\0\x03\x01\x01l\x04\x05\x06\x01\x01j\x07\x01\x08"[..];
+        assert_eq!(
+            (record.encode().unwrap(), Record::decode(golden)),
+            (golden.into(), Ok(record))
+        );
+        let (body, golden) = (
+            State {
+                version: 3,
+                data: "{}".into(),
+            },
+            &b"\x01\x01\x03\x02{}\0\0\x02"[..],
+        );
+        assert_eq!(
+            (Record::encode_split(&body), Record::decode_split(golden)),
+            (golden.into(), Some(body.clone()))
+        );
+        assert_eq!(State::of_row(&"\x03\x02{}".into()), Ok(body.clone()));
+        assert_eq!(
+            encode(&StoredMessage {
+                name: "M".to_owned(),
+                body
+            }),
+            "\x01M\x03\x02{}"
+        );
+    }
+}

@@ -179,3 +179,40 @@ impl RecordKey {
         xxh3_64(&self.0) as u16
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_keys_are_placed_with_their_entity() {
+        let entity = RecordKey::entity("room", b"a").unwrap();
+        let (owner, [one, two, three]) = (Owner::of(&entity), [1, 2, 3].map(u64::to_be_bytes));
+        let (name, hash) = (b"\0\x06\x04rooma", b"\xe6\xc6\x32\xb6\x1e\x96\x4e\x1f");
+        let digest = b"\xb8\xe6\x12\xff\x4f\x00\x8b\x0f\xc8\xa7\x63\x8a\x5d\x52\x24\x19";
+        let keys: [(_, &[&[u8]]); _] = [
+            (entity.part(REST, b"").0, &[&[3], name]),
+            (
+                entity.arrival(1, (Epoch(2), 3), owner).0,
+                &[&[4], name, &one, &two, &three, digest],
+            ),
+            (entity.part(INBOX, b"").0, &[&[5], name]),
+            (entity.part(JOB, &one).0, &[&[6], name, &one]),
+            (owner.entry(1, 2), &[&[7], hash, digest, &one, &two]),
+            (
+                owner.garbage(1, Some(2..3)).0,
+                &[&[8], hash, digest, &one, &two, &three],
+            ),
+        ];
+        let in_inbox = Owner::of(&entity.part(INBOX, b"")).entry(1, 2);
+        for (key, golden) in keys {
+            assert_eq!(key, golden.concat());
+            for (key, shards) in [(&key, 7), (&key, 1 << 20), (&in_inbox, 1_024)] {
+                assert_eq!(
+                    crate::record::shard_of(key, shards),
+                    Some(funk::key::shard_of(b"a", shards))
+                );
+            }
+        }
+    }
+}

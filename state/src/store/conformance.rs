@@ -11,7 +11,7 @@ use bytes::Bytes;
 use funk::{Epoch, ShardId};
 use futures_util::future::{join, join_all};
 
-use super::{Batch, Change, Fence, Store};
+use super::{Batch, Change, Fence, Scan, Store};
 use crate::limits::MAX_COMMIT_BYTES;
 
 const CLUSTER: &str = "conformance";
@@ -49,6 +49,10 @@ pub(crate) async fn check_data(store: &dyn Store) {
     several_shards(store, [ShardId(3), ShardId(2)]).await;
     due(store, [ShardId(4), ShardId(5)]).await;
     races(Shard(store, ShardId(6))).await;
+    if store.has_rows() {
+        scans(Shard(store, ShardId(12))).await;
+        deliveries(Shard(store, ShardId(13)), Shard(store, ShardId(14))).await;
+    }
 }
 
 fn fence(epoch: u64, sequence: u64) -> Fence {
@@ -247,6 +251,84 @@ async fn due(store: &dyn Store, [a, b]: [ShardId; 2]) {
         Ok(left),
         "a change replaces the time"
     );
+}
+
+async fn scans(shard: Shard<'_>) {
+    let keys: [&[u8]; _] = [b"B", b"a", b"a\0", b"b", b"\xff"];
+    assert!(shard.claim(fence(1, 0)).await);
+    assert!(
+        shard
+            .commit(fence(1, 0), keys.map(|key| put(key, b"value")).into())
+            .await
+    );
+    assert!(shard.claim(fence(2, 0)).await);
+    // The direction, whether with values, the two limits, and the keys that are found.
+    let cases: [(_, _, _, _, &[usize]); _] = [
+        (false, true, 9, usize::MAX, &[1, 2, 3]),
+        (true, true, 9, 99, &[3, 2, 1]),
+        (false, true, 2, 99, &[1, 2]),
+        (true, true, 1, 99, &[3]),
+        (false, true, 9, 1, &[1]),
+        (false, true, 9, 6, &[1]),
+        (true, true, 9, 7, &[3, 2]),
+        (false, false, 9, 3, &[1, 2]),
+    ];
+    let all = Scan::new(shard.1, keys[1].into()..keys[4].into(), 9);
+    let mut scans = Vec::from(
+        cases.map(|(is_reverse, has_values, limit, max_bytes, _)| Scan {
+            is_reverse,
+            has_values,
+            limit,
+            max_bytes,
+            ..all.clone()
+        }),
+    );
+    scans.push(Scan::new(shard.1, "c".into().."d".into(), 9));
+    let results = shard.0.scan(&scans).await.expect("the scan fails");
+    assert_eq!(results.len(), scans.len());
+    let found = cases.iter().map(|case| case.4).chain([&[][..]]);
+    for ((scan, result), found) in scans.iter().zip(results).zip(found) {
+        let row = |at: &usize| {
+            (
+                Bytes::from(keys[*at]),
+                Bytes::from(if scan.has_values { "value" } else { "" }),
+            )
+        };
+        assert_eq!(
+            result.rows,
+            Vec::from_iter(found.iter().map(row)),
+            "{scan:?}"
+        );
+        assert_eq!(
+            result.epoch,
+            fence(2, 0).epoch,
+            "a scan returns the epoch of the fence"
+        );
+    }
+}
+
+async fn deliveries(sender: Shard<'_>, receiver: Shard<'_>) {
+    assert!(sender.claim(fence(2, 0)).await);
+    for (epoch, key) in [(1, "rejected"), (2, "applied")] {
+        let mut batch = Batch::new(sender.1, fence(epoch, 0), vec![put(b"k", b"v")]);
+        batch.deliveries = [sender.1, receiver.1]
+            .map(|shard| (shard, Change::new(key.into(), Some("m".into()), Some(5))))
+            .into();
+        assert_eq!(sender.0.commit(&[batch]).await, Ok(vec![epoch == 2]));
+    }
+    assert!(
+        receiver.claim(fence(1, 0)).await,
+        "a delivery sets no fence"
+    );
+    for shard in [sender, receiver] {
+        let due = shard.0.due(&[shard.1], 5, 9).await;
+        assert_eq!(
+            due,
+            Ok(vec![(5, shard.1, "applied".into())]),
+            "deliveries are applied exactly if their batch is"
+        );
+        assert_eq!(shard.load(b"applied").await, Some("m".into()));
+    }
 }
 
 async fn races(shard: Shard<'_>) {

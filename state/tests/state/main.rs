@@ -13,6 +13,7 @@ mod postgres;
 mod processes;
 mod receipts;
 mod released;
+mod rooms;
 mod rules;
 mod stores;
 mod timers;

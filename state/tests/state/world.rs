@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use funk::runtime::Environment;
 use funk::transport::memory::MemoryNetwork;
 use funk::{Builder, Client, Cluster, ShardId, Storage};
 use funk_sim::SimDisk;
-use funk_state::store::{Batch, Fence, Pending, SimulatedStore, Store};
+use funk_state::store::{Batch, Fence, Pending, Scan, Scanned, SimulatedStore, Store};
 use funk_state::{Entities, EntitiesBuilder, EntityClient, Error};
 use tokio::task::JoinHandle;
 
@@ -59,6 +59,10 @@ pub(crate) struct Tap {
     pub(crate) scanned: Arc<AtomicUsize>,
     /// The size of all values that were sent to the store.
     pub(crate) written: Arc<AtomicUsize>,
+    pub(crate) rows_read: Arc<AtomicUsize>,
+    /// Scans of ranges find nothing, so messages are not taken in.
+    pub(crate) hides_rows: Arc<AtomicBool>,
+    pub(crate) lacks_rows: bool,
     planned: Arc<Mutex<VecDeque<Mishap>>>,
     delayed: Arc<Mutex<Vec<Batch>>>,
 }
@@ -108,6 +112,22 @@ impl Store for Tap {
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
         self.store.load(keys)
+    }
+
+    fn has_rows(&self) -> bool {
+        !self.lacks_rows
+    }
+
+    fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        assert!(self.has_rows());
+        Box::pin(async move {
+            let mut results = self.store.scan(scans).await?;
+            for result in &mut results {
+                result.rows.retain(|_| !self.hides_rows.load(Relaxed));
+                self.rows_read.fetch_add(result.rows.len(), Relaxed);
+            }
+            Ok(results)
+        })
     }
 
     fn due<'a>(

@@ -1,6 +1,7 @@
 //! The engine without a runtime.
 
 mod model;
+mod rows;
 mod schedule;
 
 use std::time::Duration;
