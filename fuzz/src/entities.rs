@@ -11,6 +11,8 @@ const BACKUP: Bound = Bound::linear(4 << 20, 512);
 
 /// The first byte selects the decoder: `r` for a record, `c` for a call, `h` for a recorded HTTP response, `e` for a line of an
 /// export, `b` for a backup, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
+///
+/// For collections: `v` for a row's value, `m` for a durable message, `k` for a key in a store, and `i` for the id of an event.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -18,6 +20,10 @@ pub fn decoders(bytes: &[u8]) {
 fn accepts(bytes: &[u8]) -> bool {
     match bytes {
         [b'r', rest @ ..] => round_trip(fuzzing::reencode_record, rest).is_some(),
+        [b'v', rest @ ..] => round_trip(fuzzing::reencode_row, rest).is_some(),
+        [b'm', rest @ ..] => round_trip(fuzzing::reencode_message, rest).is_some(),
+        [b'k', rest @ ..] => round_trip(fuzzing::reencode_key, rest).is_some(),
+        [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
         [b'c', rest @ ..] => round_trip(fuzzing::reencode_call, rest).is_some(),
         [b'h', rest @ ..] => round_trip(fuzzing::reencode_response, rest).is_some(),
         [b'e', rest @ ..] => round_trip(fuzzing::reexport, rest)

@@ -4,14 +4,52 @@
 //! Not covered by semantic versioning.
 
 use crate::export::Exported;
-use crate::record::Record;
-use crate::wire::Call;
+use crate::head::StoredMessage;
+use crate::position::Position;
+use crate::record::{Record, RecordKey, State};
+use crate::wire::{Call, encode};
 
 /// A record's value in a store.
 pub fn reencode_record(bytes: &[u8]) -> Option<Vec<u8>> {
+    if let Some(state) = Record::decode_split(bytes) {
+        return Some(Record::encode_split(&state).into());
+    }
     let record = Record::decode(bytes).ok()?;
     std::hint::black_box((record.due_ms(), record.memory_bytes()));
     Some(record.encode()?.into())
+}
+
+/// The value of a row.
+pub fn reencode_row(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(encode(&State::of_row(&bytes.to_vec().into()).ok()?).into())
+}
+
+/// A durable message.
+pub fn reencode_message(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(encode(&StoredMessage::decode(bytes).ok()?).into())
+}
+
+/// A key in a store. Returns the one under which it is scheduled.
+pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (key, shard) = (RecordKey(bytes.to_vec().into()), |key: &[u8]| {
+        crate::record::shard_of(key, 7)
+    });
+    std::hint::black_box((key.to_string(), key.as_garbage(), key.delayed_until_ms()));
+    let unit = key.unit().0;
+    assert_eq!(Some(shard(bytes)?), shard(&unit));
+    Some(unit.into())
+}
+
+/// A `Last-Event-ID`.
+pub fn reencode_position(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(
+        str::from_utf8(bytes)
+            .ok()?
+            .parse::<Position>()
+            .ok()?
+            .to_string()
+            .into(),
+    )
 }
 
 /// A call to an owner.
@@ -37,6 +75,12 @@ pub fn reencode_response(bytes: &[u8]) -> Option<Vec<u8>> {
 /// A line of an export: it is imported, and exported again.
 pub fn reexport(line: &[u8]) -> Option<Vec<u8>> {
     let entity: Exported = serde_json::from_slice(line).ok()?;
+    entity
+        .part
+        .as_ref()
+        .map(|part| part.import())
+        .transpose()
+        .ok()?;
     let again = Exported::new(
         &entity.kind,
         &entity.key_bytes()?,

@@ -19,7 +19,7 @@ const CLIENTS: u64 = 16;
 /// After this long a client retries through another node.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn nodes(name: &'static str, store: &str) -> Nodes {
+pub(crate) fn nodes(name: &'static str, store: &str) -> Nodes {
     let store = store.to_owned();
     Nodes::new(name, move |n| {
         let mut command = example(name, n);
@@ -48,7 +48,7 @@ fn send(node: u16, request: &str, key: &str, body: &str) -> Option<(String, Stri
 }
 
 /// Retries through one node after another until the status is 200. Returns the owner and the body.
-fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, String) {
+pub(crate) fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, String) {
     let begun = Instant::now();
     for attempt in first.. {
         let response = send((attempt % 3 + 1) as u16, request, key, body);

@@ -4,6 +4,7 @@ mod collections;
 mod jobs;
 mod messages;
 mod operators;
+mod processes;
 mod subscriptions;
 
 use std::cell::RefCell;
