@@ -56,6 +56,10 @@ pub const RARELY: &[&str] = &["snapshots installed during a change"];
 pub const WITH_ENTITIES: &[&str] = &[
     "entity changes checked",
     "entity changes discarded and made again",
+    "entity collections compared with their model",
+    "entity entries received by subscribers",
+    "entity jobs resumed",
+    "entity messages handled",
     "entity cycles detected",
     "entity handlers that panicked",
     "entity replies dropped by the budget",

@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Empty};
 use tower::ServiceExt;
 
 use super::handlers::{EXECUTION, Handlers, Run};
+use super::rooms::Checks;
 use super::{Workload, now};
 use crate::invariants::entities::{Action, Attempt, Outcome, Request, RequestId, Route};
 use crate::stack::record::Shared;
@@ -26,7 +27,7 @@ const MAX_RECEIPTS: usize = 300;
 /// A repeat is of one of so many latest requests, which may still be in flight.
 const REPEAT_WINDOW: usize = 20;
 /// The load is this many times lighter after the faults, to save processor time.
-const CALM_DIVISOR: u32 = 3;
+pub(super) const CALM_DIVISOR: u32 = 3;
 
 impl Workload {
     /// Serves HTTP on a node, and sends requests of both kinds from it.
@@ -56,6 +57,13 @@ impl Workload {
         let (environment, deadline) = (Environment::current(), self.plan.deadline);
         let random = &mut Random::new(environment.next_seed());
         let (node, application) = host.unzip();
+        if self.plan.has_rooms {
+            environment.spawn(Checks(self.shared.clone()).call(
+                client.clone(),
+                node,
+                history.clone(),
+            ));
+        }
         let every = || {
             self.plan.every
                 * if self.shared.is_calm() {

@@ -6,6 +6,7 @@ mod drills;
 mod handlers;
 mod plan;
 mod probes;
+mod rooms;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
@@ -44,6 +45,7 @@ pub(super) struct EntityRecord {
     /// No request that is sent after this may fail.
     well_since: Option<Duration>,
     probe_timers: probes::Timers,
+    rooms: rooms::Observations,
 }
 
 /// What the callers and handlers of all nodes share.
@@ -81,6 +83,7 @@ impl Workload {
         let entities = Entities::builder()
             .kind(handlers.kind())
             .kind(probes::kind(self.shared.clone()))
+            .kind(rooms::Checks(self.shared.clone()).kind())
             .memory_budget(self.plan.memory_budget)
             .timer_concurrency(self.plan.timer_concurrency)
             .idle_timeout(self.plan.idle_timeout);
@@ -167,6 +170,9 @@ impl World {
                 break;
             }
             self.run_for(Duration::from_millis(200))?;
+        }
+        if plan.has_rooms {
+            self.judge_rooms()?;
         }
         let changes = self.shared.lock().entities.ledger.finish();
         let changes = changes.map_err(|violation| self.failure(violation))?;

@@ -88,12 +88,15 @@ pub struct EntityPlan {
     pub idle_timeout: Duration,
     /// See [`funk_state::EntitiesBuilder::timer_concurrency`].
     pub timer_concurrency: usize,
+    /// Whether further entities use collections, messages, subscriptions and jobs.
+    #[serde(default)]
+    pub has_rooms: bool,
     /// What ends the run.
     pub drill: Option<Drill>,
 }
 
 impl EntityPlan {
-    fn draw(drill: Option<Drill>, random: &mut Random) -> Self {
+    fn draw(seed: u64, drill: Option<Drill>, random: &mut Random) -> Self {
         let external = Store::External {
             latency: random.pick(&[ms(2), ms(8), ms(30)]),
             errors: random.pick(&[0.0, 0.01, 0.04]),
@@ -128,6 +131,8 @@ impl EntityPlan {
                 Some(Drill::TimerLimit) => random.pick(&[2, 8]),
                 _ => random.pick(&[2, DEFAULT_TIMER_CONCURRENCY]),
             },
+            // Their scans for due records would hide a missing scan for timers, so some runs have none.
+            has_rooms: store != Store::SmallLog && !seed.is_multiple_of(4),
             drill,
         }
     }
@@ -183,7 +188,7 @@ impl Plan {
                 deadline: ms(500),
                 carts: Carts::None,
             },
-            entities: Some(EntityPlan::draw(drill, random)),
+            entities: Some(EntityPlan::draw(seed, drill, random)),
             calm_at: FAULTS_LAST,
             timing,
             ..Self::quiet(seed, count)
