@@ -10,13 +10,13 @@ use bytes::Bytes;
 use funk::typed::Message;
 
 use crate::client::{Ask, EntityClient};
-use crate::collections::access::{Changes, Read, Reader, Write, Writer};
 use crate::collections::{Readable, Writable, to_json};
 use crate::engine::{Due, Hold, View};
 use crate::error::{Error, ErrorKind};
 use crate::json;
 use crate::kind::EntityState;
 use crate::record::{Content, State, Timer};
+use crate::shell::access::{Changes, Read, Reader, Write, Writer};
 use crate::shell::transaction::{Draft, Transaction};
 
 /// The state of the request's key, locked for this request. It dereferences to `T`.

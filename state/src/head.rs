@@ -129,7 +129,6 @@ impl StoredMessage {
 mod tests {
     use super::*;
     use crate::record::Record;
-    use crate::wire::encode;
 
     #[test]
     fn golden_bytes() {
@@ -173,11 +172,11 @@ mod tests {
         );
         assert_eq!(State::of_row(&"\x03\x02{}".into()), Ok(body.clone()));
         assert_eq!(
-            encode(&StoredMessage {
+            StoredMessage::decode(b"\x01M\x03\x02{}"),
+            Ok(StoredMessage {
                 name: "M".to_owned(),
                 body
-            }),
-            "\x01M\x03\x02{}"
+            })
         );
     }
 }

@@ -100,6 +100,18 @@ pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<ShardId> {
     Some(funk::key::shard_of(&key, shards))
 }
 
+/// The key under which a row of a backup is restored. Messages get the epoch 0 before their own, so they keep their order and precede
+/// all new ones, whatever the epochs of this cluster are.
+pub(crate) fn restored(key: Bytes) -> Bytes {
+    let key = RecordKey(key);
+    match key.as_part() {
+        Some((entity, order)) if key.tag() == Some(ARRIVAL) && key.delayed_until_ms().is_none() => {
+            entity.part(ARRIVAL, &[&[0; 8], order].concat()).0
+        }
+        _ => key.0,
+    }
+}
+
 impl RecordKey {
     pub(crate) fn tag(&self) -> Option<u8> {
         self.0.first().copied()
@@ -183,6 +195,23 @@ impl RecordKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_messages_keep_their_order_and_precede_new_ones() {
+        let entity = RecordKey::entity("room", b"a").unwrap();
+        let key = |epoch, counter| {
+            entity
+                .arrival(0, (Epoch(epoch), counter), Owner::of(&entity))
+                .0
+        };
+        let keys = [
+            restored(restored(key(9, 1))),
+            restored(key(5, 2)),
+            restored(key(6, 1)),
+            key(1, 1),
+        ];
+        assert!(keys.is_sorted() && keys.iter().all(|key| entity.arrivals(0).contains(key)));
+    }
 
     #[test]
     fn golden_keys_are_placed_with_their_entity() {

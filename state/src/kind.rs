@@ -20,7 +20,9 @@ use crate::json::{self, Problem};
 use crate::limits::MAX_KIND_BYTES;
 use crate::message::{UNSUPPORTED, encode_reply};
 use crate::record::{BYTES_VERSION, Content, RecordKey, State};
-use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, RunJob};
+use crate::shell::registry::{
+    Fire, Handle, Handled, Handler, Registered, Registry, RunJob, Schema,
+};
 use crate::snapshot::Snapshot;
 
 /// An error of any type.
@@ -30,15 +32,6 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub trait EntityState: Default + Serialize + DeserializeOwned + Send + 'static {}
 
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for T {}
-
-type Migrate = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync;
-
-/// How the state of a kind, or a durable message, is read and written.
-pub(crate) struct Schema {
-    pub(crate) name: String,
-    pub(crate) version: u32,
-    migrate: Option<Box<Migrate>>,
-}
 
 impl Schema {
     pub(crate) fn new(name: &str) -> Self {

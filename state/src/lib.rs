@@ -76,6 +76,7 @@ pub mod fuzzing;
 mod head;
 #[cfg(feature = "http")]
 mod http;
+mod items;
 mod job;
 mod json;
 mod keys;
@@ -100,11 +101,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use client::{Ask, EntityClient};
-pub use collections::{Items, Log, Map, Readable, Writable};
+pub use collections::{Log, Map, Readable, Writable};
 pub use entities::{Entities, EntitiesBuilder};
 pub use entity::Entity;
 pub use error::{Error, ErrorKind};
 pub use export::{Exported, FailingTimer};
+pub use items::Items;
 pub use job::Job;
 pub use kind::{BoxError, EntityState, Kind};
 pub use parts::{ExportedPart, ExportedRow, FailingMessage};

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use funk::OwnedShard;
 
 use crate::collections::Readable;
-use crate::collections::access::{Read, Reader};
 use crate::error::Error;
 use crate::kind::EntityState;
 use crate::record::{Content, RecordKey};
 use crate::shell::Shell;
+use crate::shell::access::{Read, Reader};
 use crate::shell::transaction::{Request, Transaction};
 
 /// The last durable state of the request's key, read without its lock. It dereferences to `T`.

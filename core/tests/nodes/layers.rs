@@ -44,7 +44,18 @@ const LAYERS: Layers = &[
     ),
 ];
 
-const STATE_VALUES: &[&str] = &["record", "store::batch", "error", "limits", "later"];
+const STATE_VALUES: &[&str] = &[
+    "record",
+    "head",
+    "keys",
+    "items",
+    "position",
+    "store::batch",
+    "store::scan",
+    "error",
+    "limits",
+    "later",
+];
 const BELOW_SHELL: &[&str] = &["engine", "store", "wire", "call_ids", "lock"];
 
 /// The same for `funk-state`. `later` and `lock` are functions at its root. The empty name stands for all other modules.
@@ -54,7 +65,12 @@ const STATE_LAYERS: Layers = &[
     ("limits", &[]),
     ("error", &[]),
     ("record", &[STATE_VALUES]),
+    ("head", &[STATE_VALUES]),
+    ("keys", &[STATE_VALUES]),
+    ("items", &[STATE_VALUES]),
+    ("position", &[STATE_VALUES]),
     ("store::batch", &[]),
+    ("store::scan", &[]),
     ("engine", &[STATE_VALUES]),
     ("wire", &[STATE_VALUES, &["engine"]]),
     ("call_ids", &[STATE_VALUES, &["lock"]]),

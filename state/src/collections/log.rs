@@ -8,10 +8,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::access::Span;
 use super::{Codec, Migrate, Readable, Writable};
 use crate::error::Error;
 use crate::position::{Entry, Position};
+use crate::shell::access::Span;
 
 /// Names an append-only log that each entity can have. Its entries are stored as JSON, one row each, and are numbered from 0.
 ///

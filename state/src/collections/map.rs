@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::ops::Range;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,7 +9,8 @@ use serde::de::DeserializeOwned;
 
 use super::{Codec, Migrate, Readable, Writable};
 use crate::error::Error;
-use crate::keys::{Owner, prefixed, successor};
+use crate::items::Items;
+use crate::keys::successor;
 
 /// Names an ordered map that each entity can have. Its keys are bytes, and its values are stored as JSON, one row each.
 ///
@@ -133,65 +133,5 @@ impl<T> Map<T> {
     /// Deletes all rows, in constant time. Their space is freed in the background.
     pub fn clear(&self, entity: &mut impl Writable) {
         entity.writer().clear(|head| head.maps.remove(&*self.name));
-    }
-}
-
-/// Selects rows of a [`Map`] by their keys, in byte order.
-#[derive(Clone, Debug, Default)]
-#[must_use]
-pub struct Items {
-    prefix: Vec<u8>,
-    start: Vec<u8>,
-    end: Option<Vec<u8>>,
-    pub(super) is_reverse: bool,
-}
-
-impl Items {
-    /// All rows.
-    pub fn all() -> Self {
-        Self::default()
-    }
-
-    /// The rows whose keys start with these bytes.
-    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        Self {
-            prefix: prefix.as_ref().into(),
-            ..Self::default()
-        }
-    }
-
-    /// Sets the lower bound to this key, inclusive.
-    pub fn from(self, item: impl AsRef<[u8]>) -> Self {
-        Self {
-            start: item.as_ref().into(),
-            ..self
-        }
-    }
-
-    /// Sets the lower bound to this key, exclusive.
-    pub fn after(self, item: impl AsRef<[u8]>) -> Self {
-        self.from(successor(item.as_ref()))
-    }
-
-    /// Sets the upper bound to this key, exclusive.
-    pub fn before(self, item: impl AsRef<[u8]>) -> Self {
-        Self {
-            end: Some(item.as_ref().into()),
-            ..self
-        }
-    }
-
-    /// Begins with the greatest key.
-    pub fn reverse(self) -> Self {
-        Self {
-            is_reverse: true,
-            ..self
-        }
-    }
-
-    pub(super) fn keys(&self, owner: Owner, map: u64) -> Range<Bytes> {
-        let Range { start, end } = prefixed(owner.row(map, &self.prefix));
-        let ends = self.end.iter().map(|end| owner.row(map, end));
-        start.max(owner.row(map, &self.start))..ends.fold(end, Ord::min)
     }
 }

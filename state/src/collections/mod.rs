@@ -2,7 +2,6 @@
 //!
 //! The methods belong to the collection and take the entity, because methods of [`Entity`](crate::Entity) would hide those of its state.
 
-pub(crate) mod access;
 mod log;
 mod map;
 
@@ -14,10 +13,10 @@ use serde_json::Value;
 use crate::error::{Error, ErrorKind};
 use crate::json;
 use crate::kind::BoxError;
-use crate::limits::MAX_ROW_BYTES;
 use crate::record::{BYTES_VERSION, State};
+use crate::shell::access;
 pub use log::Log;
-pub use map::{Items, Map};
+pub use map::Map;
 
 /// What collections are read from: an [`Entity`](crate::Entity) or a [`Snapshot`](crate::Snapshot). Sealed.
 #[allow(private_bounds)]
@@ -85,14 +84,6 @@ impl<T> Codec<T> {
     pub(crate) fn decode(&self, row: &Bytes) -> Result<T, Error> {
         (self.read)(self, State::of_row(row)?)
     }
-}
-
-pub(crate) fn check_row(value: &State) -> Result<(), Error> {
-    Error::check_size(
-        "the size in bytes of a row or message",
-        value.data.len(),
-        MAX_ROW_BYTES,
-    )
 }
 
 pub(crate) fn to_json<T: Serialize + DeserializeOwned>(

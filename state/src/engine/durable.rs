@@ -7,7 +7,7 @@ use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::rows::consequences;
-use super::{Hold, Output, Reset, Shard, Ticket};
+use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
 use crate::error::Error;
 use crate::record::{Content, RecordKey};
 use crate::store::batch::{Change, Fence};
@@ -129,15 +129,36 @@ impl Shard {
         self.unsaved.add_content(batch, &hold.key, old, true);
     }
 
+    /// A suspended store cannot make the deletion durable, and the failed commit would reset the whole shard.
+    pub(super) fn expire_for_read(
+        &mut self,
+        hold: &Hold,
+        capacity: Capacity,
+        now: Now,
+    ) -> Result<(), Error> {
+        if capacity.is_suspended && self.slots[&hold.key].record.content.is_expired(now.wall_ms) {
+            return Err(Error::suspended());
+        }
+        self.expire(hold, now.wall_ms);
+        Ok(())
+    }
+
     /// An entity's last durable content. Takes a hold of [`Access::Read`](super::Access::Read), and fails if the record was evicted since.
-    pub(crate) fn snapshot(&mut self, hold: &Hold, now_ms: u64) -> Result<Snapshot, Reset> {
+    pub(crate) fn snapshot(
+        &mut self,
+        hold: &Hold,
+        capacity: Capacity,
+        now: Now,
+    ) -> Result<Snapshot, Reset> {
         let key = &hold.key;
         if hold.generation != self.outputs.generation
             || !self.slots.get(key).is_some_and(|slot| slot.is_loaded)
         {
             return Err(Reset::default());
         }
-        self.expire(hold, now_ms);
+        if let Err(error) = self.expire_for_read(hold, capacity, now) {
+            return Ok(Snapshot::Ready(Err(error)));
+        }
         let slot = &self.slots[key];
         let mut unsaved = self
             .unsaved
@@ -149,7 +170,7 @@ impl Shard {
                 .filter(|_| !mutated(Mutant::SnapshotSeesUnsaved))
             {
                 // Whether it is gone or renewed is not durable yet.
-                Some((&(_, batch), (content, _))) if content.is_expired(now_ms) => {
+                Some((&(_, batch), (content, _))) if content.is_expired(now.wall_ms) => {
                     Snapshot::After(self.sync_batch(batch))
                 }
                 Some((_, (content, _))) => Snapshot::Ready(Ok(content.clone())),

@@ -65,7 +65,7 @@ impl Shard {
             let delay = outgoing.delayed_until_ms;
             let key = outgoing.receiver.arrival(
                 delay.unwrap_or(0),
-                (epoch, self.sent),
+                (Epoch(epoch.0 + outgoing.epoch_offset), self.sent),
                 Owner::of(sender),
             );
             (

@@ -33,6 +33,8 @@ pub(crate) struct Outgoing {
     pub(crate) receiver: RecordKey,
     pub(crate) delayed_until_ms: Option<u64>,
     pub(crate) message: Bytes,
+    /// What the store adds to this cluster's epochs (rule O2), so that the messages of an earlier cluster come first.
+    pub(crate) epoch_offset: u64,
 }
 
 /// What a transaction changes outside its entity's record.

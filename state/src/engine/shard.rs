@@ -8,7 +8,7 @@ use funk::{Epoch, ShardId};
 use super::batches::Batches;
 use super::durable::{News, Unsaved};
 use super::slot::{Outputs, Slot};
-use super::{Access, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
+use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
 use crate::error::{Error, ErrorKind};
 use crate::keys::{ARRIVAL, ROW};
 use crate::limits::MAX_WAITING;
@@ -279,14 +279,18 @@ impl Shard {
         self.held(hold).map(drop)
     }
 
+    /// `conditions` are needed only if the entity can expire.
     pub(crate) fn read(
         &mut self,
         hold: &Hold,
-        now_ms: impl FnOnce() -> u64,
+        conditions: impl FnOnce() -> (Capacity, Now),
     ) -> Result<Result<View, Error>, Reset> {
         let mut slot = self.held(hold)?;
         if slot.record.content.head().expires_ms.is_some() {
-            self.expire(hold, now_ms());
+            let (capacity, now) = conditions();
+            if let Err(error) = self.expire_for_read(hold, capacity, now) {
+                return Ok(Err(error));
+            }
             slot = self.held(hold)?;
         }
         let content = slot.record(&hold.key).map(|record| record.content.clone());

@@ -9,7 +9,6 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Shell;
 use super::locking::Outcome;
 use super::reads::Layers;
-use crate::collections::access::{Changes, Writer};
 use crate::engine::{Access, Write};
 use crate::error::Error;
 use crate::head::{Collection, Head};
@@ -17,6 +16,7 @@ use crate::keys::{INBOX, REST};
 use crate::limits::MAX_KIND_BYTES;
 use crate::position::Position;
 use crate::record::{Content, Fingerprint, Record, RecordKey, Subject};
+use crate::shell::access::{Changes, Writer};
 use crate::store::Scan;
 use crate::wire::{Import, Inspect, encode};
 
@@ -75,6 +75,9 @@ impl Shell {
         entity: &RecordKey,
         discarded: Option<Position>,
     ) -> Result<Bytes, Error> {
+        if self.custody.is_suspended() {
+            return Err(Error::suspended());
+        }
         let (inbox, now) = (
             self.hold(owned, &entity.part(INBOX, b""), Access::Lock)
                 .await?,

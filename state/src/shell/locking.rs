@@ -37,7 +37,7 @@ impl Held {
     }
 
     pub(crate) fn read(&self, shell: &Shell) -> Result<Result<View, Error>, Reset> {
-        self.step(|shard, hold| shard.read(hold, || shell.now_ms()))
+        self.step(|shard, hold| shard.read(hold, || (shell.capacity(), shell.now())))
     }
 
     /// Whether a transaction for this duty could still commit.

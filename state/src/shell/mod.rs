@@ -8,12 +8,13 @@
 //! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
-//! | [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
+//! | [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
 //! | [`inspection`] | exports and imports of rows, and the repair of an inbox |
 //! | [`registry`] | the program's handlers, without their types |
 
+pub(crate) mod access;
 pub(crate) mod custody;
 mod cycles;
 mod inspection;

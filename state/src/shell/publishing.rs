@@ -8,9 +8,9 @@ use funk::ShardGuard;
 use super::Shell;
 use super::timers::owned;
 use super::work::Count;
-use crate::collections::access::{Reader, Span};
 use crate::error::Error;
 use crate::record::RecordKey;
+use crate::shell::access::{Reader, Span};
 use crate::wire::{Follow, Tail, encode};
 
 /// How long a call waits for news. A node that leaves waits for its open calls.
@@ -19,7 +19,7 @@ const ENTRIES_PER_TAIL: usize = 512;
 
 impl Shell {
     /// A caller that is not a node may read only what the program has published.
-    pub(super) async fn publish(
+    pub(super) async fn serve_subscriber(
         &self,
         guard: &ShardGuard,
         key: &[u8],

@@ -184,12 +184,15 @@ impl Shell {
         key: &RecordKey,
     ) -> Result<Content, Error> {
         loop {
-            let (held, now_ms) = (self.hold(owned, key, Access::Read).await?, self.now_ms());
+            let held = self.hold(owned, key, Access::Read).await?;
+            let (capacity, now) = (self.capacity(), self.now());
             let found = held.step(|shard, hold| {
-                shard.snapshot(hold, now_ms).map(|snapshot| match snapshot {
-                    Snapshot::Ready(content) => Ok(content),
-                    Snapshot::After(ticket) => Err(shard.wait(ticket)),
-                })
+                shard
+                    .snapshot(hold, capacity, now)
+                    .map(|snapshot| match snapshot {
+                        Snapshot::Ready(content) => Ok(content),
+                        Snapshot::After(ticket) => Err(shard.wait(ticket)),
+                    })
             });
             match found {
                 Ok(Ok(content)) => return content,

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::transport::BoxFuture;
+use serde_json::Value;
 
 use super::Shell;
 use super::transaction::Request;
 use crate::engine::Due;
 use crate::error::Error;
-use crate::kind::Schema;
 use crate::record::{Content, RecordKey, State};
 
 /// The encoded reply, which is `Err` if the handler reported failure.
@@ -21,6 +21,16 @@ pub(crate) type Fire = dyn Fn(Due) -> Handled + Send + Sync;
 pub(crate) type RunJob =
     dyn Fn(Arc<Shell>, Request, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
+
+type Migrate =
+    dyn Fn(u32, Value) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
+
+/// How the state of a kind, or a durable message, is read and written.
+pub(crate) struct Schema {
+    pub(crate) name: String,
+    pub(crate) version: u32,
+    pub(crate) migrate: Option<Box<Migrate>>,
+}
 
 pub(crate) struct Handler {
     pub(crate) kind: String,

@@ -142,10 +142,10 @@ impl Shell {
                 ..
             } => {
                 let follow = postcard::from_bytes(message).map_err(unreadable)?;
-                Box::pin(self.publish(&call.guard, &call.key, follow, false)).await
+                Box::pin(self.serve_subscriber(&call.guard, &call.key, follow, false)).await
             }
             Call::Follow(follow) => {
-                Box::pin(self.publish(&call.guard, &call.key, follow, true)).await
+                Box::pin(self.serve_subscriber(&call.guard, &call.key, follow, true)).await
             }
             Call::Inspect(inspect) => Box::pin(self.inspect(owned, &call.key, inspect)).await,
             Call::Wake(wake) => {

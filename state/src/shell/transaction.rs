@@ -15,13 +15,13 @@ use futures_util::FutureExt;
 use super::Shell;
 use super::cycles::Calling;
 use super::locking::{Held, Outcome};
-use crate::collections::access::Changes;
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Hold, Reset, View, Write};
 use crate::error::{Context, Error, ErrorKind};
 use crate::limits::MAX_CALL_DEPTH;
 use crate::lock;
 use crate::record::{Content, RecordKey};
+use crate::shell::access::Changes;
 use crate::wire::Identity;
 
 /// How often a request runs on one owner while commits fail.
@@ -354,7 +354,7 @@ impl Transaction {
                 idempotency_key
                     .iter()
                     .try_for_each(|held| shard.check(&held.hold))?;
-                let view = shard.read(hold, || self.shell.now_ms())?;
+                let view = shard.read(hold, || (self.shell.capacity(), self.shell.now()))?;
                 Ok::<_, Reset>(
                     self.request
                         .duty

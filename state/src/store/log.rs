@@ -366,6 +366,19 @@ mod tests {
         assert!(restored.restore(b"\x02\x00"[..].into()).is_err());
     }
 
+    #[test]
+    fn golden_bytes_of_deliveries() {
+        let batch = Batch::new(ShardId(3), Fence::new(Epoch(5), 7), vec![]);
+        let deliveries = vec![(
+            ShardId(4),
+            Change::new("k".into(), Some("v".into()), Some(9)),
+        )];
+        assert_eq!(
+            Entry::Deliver(vec![batch].into(), vec![deliveries.into()]).encode(),
+            b"\x01\x03\x01\x03\x05\x07\0\x01\x01\x04\x01k\x01\x01v\x01\x09"
+        );
+    }
+
     #[tokio::test(start_paused = true)]
     async fn the_log_store_conforms() {
         let environment = funk::runtime::Environment::simulated(1, 1.0, Duration::ZERO);

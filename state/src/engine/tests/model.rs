@@ -331,7 +331,10 @@ impl World {
     fn run(&mut self, shard: &mut Shard, caller: Caller, fails: bool) {
         let (lock, now) = (&caller.lock, at(self.now_ms));
         let content = self.model.contents.get_mut(&lock.key).unwrap();
-        assert_eq!(shard.read(lock, || 0).unwrap().unwrap().content, *content);
+        assert_eq!(
+            shard.read(lock, Default::default).unwrap().unwrap().content,
+            *content
+        );
         let (mut receipt, mut written) = (None, None);
         match &caller.task {
             &Task::Call { number, .. } => {

@@ -402,6 +402,7 @@ impl Shell {
         let shards = cluster.shard_map().shards();
         let rows = rows
             .into_iter()
+            .map(|row| Change::new(crate::keys::restored(row.key), row.value, row.due_ms))
             .map(|row| Some((shard_of(&row.key, shards)?, row)))
             .collect::<Option<_>>();
         let rows = rows.ok_or_else(|| {

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use funk::versions::VersionRange;
 use funk_state::limits::{MAX_COLLECTIONS, MAX_ITEM_BYTES, MAX_ROW_BYTES};
 use funk_state::store::{Fence, Store};
 use funk_state::{ErrorKind, Items};
@@ -52,14 +53,14 @@ fn e14_a_handler_reads_its_own_writes_as_it_does_after_a_restart() {
     on_both_stores(async |mut world| {
         world.post("a", 0..5).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 for (item, score) in ["", "b/1", "b/2", "b/4", "c"].into_iter().zip(0..) {
                     SCORES.put(&mut room, item, &score);
                 }
             })
             .await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 SCORES.delete(&mut room, "b/1");
                 SCORES.delete(&mut room, "absent");
                 SCORES.put(&mut room, "b/2", &9);
@@ -71,7 +72,7 @@ fn e14_a_handler_reads_its_own_writes_as_it_does_after_a_restart() {
             .await;
         world.stop_all().await;
         world.start_all().await;
-        world.on("a", check).await;
+        world.change("a", check).await;
     });
 }
 
@@ -82,9 +83,9 @@ fn e14_a_handler_reads_rows_that_are_not_durable_yet() {
             let score = SCORES.get(&room, "ann").await.unwrap().unwrap_or(0);
             SCORES.put(&mut room, "ann", &(score + 1));
         };
-        join_all((0..20).map(|_| world.on("a", increment))).await;
+        join_all((0..20).map(|_| world.change("a", increment))).await;
         world
-            .on("a", async |room| {
+            .change("a", async |room| {
                 assert_eq!(
                     (SCORES.get(&room, "ann").await, SCORES.len(&room).await),
                     (Ok(Some(20)), Ok(1))
@@ -117,7 +118,7 @@ fn e14_the_cost_of_a_change_does_not_depend_on_the_size_of_the_entity() {
     simulate(async {
         let (mut world, tap) = tapped().await;
         world
-            .on("a", async |mut room| room.text = "x".repeat(100_000))
+            .change("a", async |mut room| room.text = "x".repeat(100_000))
             .await;
         world.post("a", 0..1_500).await;
         world.stop(world.owner("a")).await;
@@ -125,10 +126,10 @@ fn e14_the_cost_of_a_change_does_not_depend_on_the_size_of_the_entity() {
         let written = tap.written.load(Relaxed);
         world.post("a", 0..1).await;
         world
-            .on("a", async |mut room| POSTS.trim(&mut room, 700))
+            .change("a", async |mut room| POSTS.trim(&mut room, 700))
             .await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 assert_eq!(room.text.len(), 100_000);
                 room.delete();
             })
@@ -143,10 +144,10 @@ fn e14_a_cleared_map_has_none_of_its_old_rows_and_frees_a_full_store() {
     simulate(async {
         let world = World::with(|| rooms().log_limit(50_000)).await;
         world
-            .on("a", async |mut room| SCORES.put(&mut room, "old", &1))
+            .change("a", async |mut room| SCORES.put(&mut room, "old", &1))
             .await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 SCORES.clear(&mut room);
                 SCORES.put(&mut room, "new", &2);
                 assert_eq!(scores(&room, Items::all(), 9).await, [2]);
@@ -157,10 +158,12 @@ fn e14_a_cleared_map_has_none_of_its_old_rows_and_frees_a_full_store() {
             world.client.ask("a", Post(1)).await.unwrap_err().kind(),
             ErrorKind::Full
         );
-        world.on("a", async |mut room| FILES.clear(&mut room)).await;
+        world
+            .change("a", async |mut room| FILES.clear(&mut room))
+            .await;
         until(async || world.client.ask("a", Post(1)).await.is_ok()).await;
         world
-            .on("a", async |room| {
+            .change("a", async |room| {
                 assert_eq!(scores(&room, Items::all(), 9).await, [2])
             })
             .await;
@@ -201,7 +204,7 @@ fn a_transaction_beyond_a_limit_changes_nothing() {
             );
         }
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 file(&mut room, &"a".repeat(MAX_ITEM_BYTES), MAX_ROW_BYTES)
             })
             .await;
@@ -215,7 +218,7 @@ fn rows_are_migrated_when_they_are_read() {
     simulate(async {
         let world = World::with(rooms).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 SCORES.put(&mut room, "old", &1);
                 NEW.put(&mut room, "new", &[2]);
                 assert_eq!(NEW.get(&room, "old").await, Ok(Some([1])));
@@ -234,7 +237,7 @@ fn a_store_without_rows_keeps_values() {
         let mut tap = Tap::default();
         tap.lacks_rows = true;
         let world = World::with(move || rooms().store(tap.clone())).await;
-        world.on("a", async |mut room| room.value = 1).await;
+        world.change("a", async |mut room| room.value = 1).await;
         let error = world.client.ask("a", Post(1)).await.unwrap_err();
         assert!(error.to_string().contains("Store::has_rows"), "{error}");
         assert_eq!(world.peek("a").await, (1, vec![]));
@@ -247,7 +250,7 @@ fn e15_an_entity_that_has_expired_is_not_served_or_renewed() {
     on_both_stores(async |world| {
         world.post("a", 0..3).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 room.value = 7;
                 room.expire_after(Duration::from_secs(1));
             })
@@ -271,7 +274,7 @@ fn e15_an_entity_expires_without_a_request() {
         let (mut world, tap) = tapped().await;
         world.post("a", 0..100).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 room.text = "x".repeat(5_000);
                 room.expire_after(Duration::from_secs(1));
             })
@@ -286,7 +289,7 @@ fn e16_a_snapshot_waits_for_no_lock_and_has_only_what_is_durable() {
     static IS_LOCKED: AtomicBool = AtomicBool::new(false);
     simulate(async {
         let (world, tap) = tapped().await;
-        world.on("a", async |mut room| room.value = 1).await;
+        world.change("a", async |mut room| room.value = 1).await;
         tap.plan(Mishap::Delayed);
         let _unsaved = world.begin("a", async |mut room| room.value = 2);
         tap.has_struck().await;
@@ -297,5 +300,34 @@ fn e16_a_snapshot_waits_for_no_lock_and_has_only_what_is_durable() {
         until(async || IS_LOCKED.load(Relaxed)).await;
         assert_eq!(world.peek("a").await.0, 1);
         assert!(!holder.is_finished());
+    });
+}
+
+#[test]
+fn rows_wait_until_all_nodes_know_them() {
+    simulate(async {
+        let mut world = World::new(|_| Some(rooms()));
+        let old = VersionRange {
+            newest: 4,
+            ..VersionRange::SPOKEN
+        };
+        world.describe = Box::new(move |n, builder| {
+            if n == 3 {
+                builder.versions(old)
+            } else {
+                builder
+            }
+        });
+        world.start_all().await;
+        world.change("a", async |mut room| room.value = 1).await;
+        let error = world.client.ask("a", Post(1)).await.unwrap_err();
+        assert!(
+            error.is_retryable() && error.to_string().contains("upgraded"),
+            "{error}"
+        );
+        world.describe = Box::new(|_, builder| builder);
+        world.stop(3).await;
+        world.start(3).await;
+        until(async || world.client.ask("a", Post(1)).await.is_ok()).await;
     });
 }

@@ -59,7 +59,9 @@ async fn await_end(world: &World) {
 #[test]
 fn e19_a_job_resumes_after_a_crash_and_delays_no_hand_over() {
     on_both_stores(async |mut world| {
-        world.on("a", async |mut room| room.start_job("2000")).await;
+        world
+            .change("a", async |mut room| room.start_job("2000"))
+            .await;
         world.await_posts("a", 1).await;
         let owner = world.owner("a");
         world.stop(owner).await;
@@ -79,13 +81,15 @@ fn e19_a_job_is_retried_after_a_failure_and_has_no_timeout() {
     simulate(async {
         let world = World::with(rooms).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 room.is_closed = true;
                 room.start_job("16000");
             })
             .await;
         attempt(1).await;
-        world.on("a", async |mut room| room.is_closed = false).await;
+        world
+            .change("a", async |mut room| room.is_closed = false)
+            .await;
         sleep(65_000).await;
         await_end(&world).await;
         assert_eq!(ATTEMPTS.take().len(), 3);
@@ -107,7 +111,7 @@ fn e19_an_earlier_or_cancelled_attempt_commits_nothing() {
     simulate(async {
         let (world, tap) = tapped().await;
         world
-            .on("a", async |mut room| room.start_job("60000"))
+            .change("a", async |mut room| room.start_job("60000"))
             .await;
         let first = attempt(0).await;
         tap.plan(Mishap::Unacknowledged);
@@ -116,7 +120,7 @@ fn e19_an_earlier_or_cancelled_attempt_commits_nothing() {
         check_ended(first).await;
         save(&second, 1).await.unwrap();
         world
-            .on("a", async |mut room| assert!(room.cancel_job("60000")))
+            .change("a", async |mut room| assert!(room.cancel_job("60000")))
             .await;
         check_ended(second).await;
         assert_eq!(world.peek("a").await.1, [0, 1]);

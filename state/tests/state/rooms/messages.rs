@@ -104,7 +104,7 @@ fn e17_a_delayed_message_holds_up_no_other_and_outlives_its_sender() {
         let (world, tap) = tapped().await;
         let to = world.key_apart_from("a");
         world
-            .on("a", move |mut room| async move {
+            .change("a", move |mut room| async move {
                 room.send_after(Duration::from_secs(2), to, Post(1));
                 room.send(to, Post(0));
                 room.delete();
@@ -128,7 +128,9 @@ fn e17_a_delayed_message_holds_up_no_other_and_outlives_its_sender() {
 #[test]
 fn e17_a_failing_message_blocks_only_its_inbox_until_it_is_discarded() {
     on_both_stores(async |world| {
-        world.on("b", async |mut room| room.is_closed = true).await;
+        world
+            .change("b", async |mut room| room.is_closed = true)
+            .await;
         world.send("a", "b", 0, 3).await.unwrap().unwrap();
         world.send("a", "c", 0, 1).await.unwrap().unwrap();
         assert_eq!(world.await_posts("c", 1).await, [0]);
@@ -148,7 +150,9 @@ fn e17_a_failing_message_blocks_only_its_inbox_until_it_is_discarded() {
             );
         }
         until(async || world.blocked("b", 2).await.failures == 5).await;
-        world.on("b", async |mut room| room.is_closed = false).await;
+        world
+            .change("b", async |mut room| room.is_closed = false)
+            .await;
         assert_eq!(world.client.retry_message("room", "b").await, Ok(true));
         sleep(300).await;
         assert_eq!(world.peek("b").await.1, [1, 2]);
@@ -165,7 +169,7 @@ fn e17_full_inboxes_reject_requests_but_not_each_other() {
                 room.send(other, Post(1));
             });
             world
-                .on(key, move |mut room| async move {
+                .change(key, move |mut room| async move {
                     room.is_closed = true;
                     (0..6).for_each(|_| room.send(key, forward));
                 })
@@ -181,7 +185,9 @@ fn e17_full_inboxes_reject_requests_but_not_each_other() {
             ErrorKind::Overloaded
         );
         for key in ["a", "b"] {
-            world.on(key, async |mut room| room.is_closed = false).await;
+            world
+                .change(key, async |mut room| room.is_closed = false)
+                .await;
         }
         let drained = async {
             [
@@ -223,7 +229,7 @@ fn e17_an_unknown_message_waits_for_a_rollout_and_is_migrated() {
             .unwrap();
         let to = world.key_apart_from(from);
         world
-            .on(from, move |mut room| async move { room.send(to, Novel(7)) })
+            .change(from, move |mut room| async move { room.send(to, Novel(7)) })
             .await;
         assert!(world.blocked(to, 1).await.last_error.contains("no handler"));
         world.entities = Box::new(move |_| program(2));

@@ -127,7 +127,7 @@ impl World {
         )
     }
 
-    async fn on<F: Future<Output = ()> + Send + 'static>(
+    async fn change<F: Future<Output = ()> + Send + 'static>(
         &self,
         key: &'static str,
         handler: impl Fn(Entity<Room>) -> F + 'static,
@@ -137,7 +137,7 @@ impl World {
 
     async fn post(&self, key: &'static str, numbers: std::ops::Range<u64>) {
         let (start, end) = (numbers.start, numbers.end);
-        self.on(key, move |mut room| async move {
+        self.change(key, move |mut room| async move {
             (start..end).for_each(|number| _ = POSTS.append(&mut room, &number))
         })
         .await;

@@ -27,7 +27,7 @@ impl World {
 
     async fn furnish(&self) {
         self.post("a", 0..300).await;
-        self.on("a", async |mut room| {
+        self.change("a", async |mut room| {
             (room.text, room.is_closed) = ("x".repeat(2_000), true);
             POSTS.trim(&mut room, 10);
             FILES.put(&mut room, [0xff], &vec![0xfe].into());
@@ -40,7 +40,7 @@ impl World {
     }
 
     async fn check_furniture(&self) {
-        self.on("a", async |mut room| {
+        self.change("a", async |mut room| {
             assert_eq!(
                 (
                     room.text.len(),
@@ -78,6 +78,37 @@ fn an_export_has_rows_and_messages_and_can_be_imported_twice() {
             new.import_line(line).await;
         }
         assert_eq!(new.client.export_rows("room", "a".into()).count().await, 4);
+        new.check_furniture().await;
+    });
+}
+
+#[test]
+fn rows_and_messages_are_restored_into_another_number_of_shards() {
+    simulate(async {
+        let mut old = World::with(rooms).await;
+        old.furnish().await;
+        old.change("brief", async |mut room| {
+            room.expire_after(Duration::from_secs(1))
+        })
+        .await;
+        old.client.suspend().await.unwrap();
+        let file = old.back_up().await;
+        crate::counter::sleep(1_000).await;
+        assert!(
+            old.client
+                .ask("brief", Peek)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("suspended")
+        );
+        old.stop_all().await;
+        let mut new = World::new(|_| Some(rooms()));
+        new.describe = Box::new(|_, builder| builder.shards(17));
+        new.start_all().await;
+        new.restore(&file, funk_state::backup::IfNotEmpty::Replace)
+            .await
+            .unwrap();
         new.check_furniture().await;
     });
 }

@@ -104,12 +104,12 @@ fn e18_a_position_that_is_gone_is_reported() {
             .position;
         assert_eq!(take(&mut subscribe(Start::After(first)), 1).await, [1]);
         world
-            .on("a", async |mut room| POSTS.trim(&mut room, 2))
+            .change("a", async |mut room| POSTS.trim(&mut room, 2))
             .await;
         let mut posts = subscribe(Start::After(first));
         assert_eq!(error(&mut posts).await, ErrorKind::Trimmed);
         assert_eq!(take(&mut posts, 2).await, [2, 3]);
-        world.on("a", async |mut room| room.delete()).await;
+        world.change("a", async |mut room| room.delete()).await;
         world.post("a", 10..20).await;
         assert_eq!(error(&mut posts).await, ErrorKind::Trimmed);
         assert_eq!(take(&mut posts, 1).await, [10]);
@@ -170,7 +170,7 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
         let service = &services[usize::from(world.owner("a") % 3)];
         let (_, mut events) = open(service, "/a", "").await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 _ = LINES.append(&mut room, &"one\r\n\nid: 7\rtwo".into())
             })
             .await;
@@ -179,7 +179,7 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
         assert_eq!(data, "data: one\ndata: \ndata: id: 7\ndata: two\n\n");
         world.stop(world.owner("a")).await;
         world
-            .on("a", async |mut room| {
+            .change("a", async |mut room| {
                 _ = LINES.append(&mut room, &vec![0xff].into())
             })
             .await;

@@ -9,14 +9,14 @@ use funk::OwnedShard;
 use funk::mutants::{Mutant, mutated};
 use futures_util::future::try_join_all;
 
-use super::{Items, check_row};
 use crate::engine::Hold;
 use crate::engine::inbox::Duty;
 use crate::engine::rows::{Edits, Outgoing, Row};
 use crate::error::Error;
 use crate::head::{Collection, Head, StoredMessage};
+use crate::items::Items;
 use crate::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
-use crate::limits::MAX_ITEM_BYTES;
+use crate::limits::{MAX_ITEM_BYTES, MAX_ROW_BYTES};
 use crate::position::Position;
 use crate::record::{Content, RecordKey, State};
 use crate::shell::Shell;
@@ -296,6 +296,14 @@ impl<'a> Reader<'a> {
     }
 }
 
+fn check_row(value: &State) -> Result<(), Error> {
+    Error::check_size(
+        "the size in bytes of a row or message",
+        value.data.len(),
+        MAX_ROW_BYTES,
+    )
+}
+
 /// Its methods need no read. After an error they do nothing, and the commit fails.
 pub(crate) struct Writer<'a> {
     pub(crate) shell: &'a Shell,
@@ -397,6 +405,7 @@ impl Writer<'_> {
             let body = body(handler.schema.version)?;
             check_row(&body)?;
             changes.edits.send(Outgoing {
+                epoch_offset: shell.custody.epoch_offset(),
                 shard: shell.cluster()?.shard_of(key).ok_or_else(Error::moving)?,
                 receiver: RecordKey::entity(&handler.kind, key)?,
                 delayed_until_ms: (!delay.is_zero()).then(|| later(shell.now_ms(), delay)),
