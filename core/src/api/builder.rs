@@ -292,6 +292,7 @@ impl Builder {
     }
 
     /// Sets the state that applies the entries of [`Cluster::propose_extension`], beside the application's. For `funk-state`.
+    /// Two snapshots of the same state must have the same length.
     #[doc(hidden)]
     pub fn extension_state(mut self, state: impl ReplicatedState) -> Self {
         self.parts.extension_state = Some(Box::new(state));

@@ -18,10 +18,10 @@ use super::types::{Response, TypeConfig};
 use super::{Failure, Stopped};
 use crate::engine::Input;
 use crate::runtime::{Environment, Worker};
-use crate::types::combined_state::CombinedState;
+use crate::types::combined_state::{CombinedSnapshot, CombinedState};
 use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::limits::MAX_STATE_BYTES;
-use crate::types::state::{Applied, ReplicatedState, SnapshotWriter};
+use crate::types::state::{Applied, ReplicatedState};
 
 /// How often waiters are woken while a batch is applied. Waking them for each entry would cost more than applying it.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
@@ -251,7 +251,7 @@ impl Application {
     }
 
     /// Begins a snapshot of the state after all entries queued so far.
-    pub(super) fn begin_snapshot(&mut self) -> oneshot::Receiver<SnapshotWriter> {
+    pub(super) fn begin_snapshot(&mut self) -> oneshot::Receiver<CombinedSnapshot> {
         self.submit(|_, state| guarded("snapshot", || state.begin_snapshot()))
     }
 

@@ -18,8 +18,8 @@ use crate::types::ids::RaftId;
 use crate::types::limits::MAX_LOG_BYTES;
 use crate::types::time::Time;
 
-/// Bytes of new entries that trigger a snapshot, unless the latest snapshot is larger. Openraft only counts entries, and one
-/// entry may be a megabyte. A log above this size retains no entries that no member is known to need.
+/// Bytes of new entries that trigger a snapshot, unless the latest one is over twice as large. Openraft only counts entries,
+/// and one may be a megabyte. A log above this size retains no entries that no member is known to need.
 pub(super) const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
 /// Bytes of log that are retained for lagging members, or twice the snapshot's size if that is more, because catching up takes
 /// longer with a larger snapshot. Beyond that, sending another snapshot is cheaper.
@@ -123,13 +123,15 @@ impl LocalMember {
     }
 }
 
-/// Bytes of new entries required for the next snapshot. It equals the size of the latest one, so that disk writes stay
-/// proportional to proposals however large the state is.
+/// Bytes of new entries required for the next snapshot. It grows with the latest one, so that disk writes stay proportional to
+/// proposals. Of a large state it is half, because the entries take memory beside it.
 fn snapshot_threshold(stores: &Stores) -> u64 {
     let latest = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
     match latest {
         ..=SMALL_SNAPSHOT_BYTES => 0,
-        _ => latest.min(MAX_BYTES_BETWEEN_SNAPSHOTS),
+        _ => {
+            latest.min((latest / 2).clamp(SNAPSHOT_AFTER_BYTES as u64, MAX_BYTES_BETWEEN_SNAPSHOTS))
+        }
     }
 }
 

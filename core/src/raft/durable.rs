@@ -11,7 +11,7 @@ use super::format;
 use super::journal::{Journal, Writer, encode};
 use super::log_record::{Head, LogRecord, Replay};
 use super::log_store::{SavedSnapshot, Stores};
-use super::snapshot::SnapshotData;
+use super::snapshot::{SnapshotData, Unsaved};
 use super::types::{LogEntry, SnapshotMeta, index_of, snapshot_number, term_of};
 use crate::types::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
 use crate::wal::files::Files;
@@ -315,7 +315,13 @@ pub(super) fn write(
     }
     if let Some((meta, state)) = &whole.snapshot {
         let description = format::encode_meta(meta).map_err(io::Error::other)?;
-        snapshot_file::write(&**files, store, snapshot_number(meta), &description, state)?;
+        let (number, state) = (
+            snapshot_number(meta),
+            Unsaved::from(SnapshotData::Memory(state.clone())),
+        );
+        snapshot_file::write(&**files, store, number, &description, state.len(), |out| {
+            state.write_to(out)
+        })?;
     }
     identity::write(&**files, identity)?;
     remove_leftovers(&**files, store)?;

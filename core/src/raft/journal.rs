@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::cleaner::Cleaner;
 use super::log_record::{Head, LogRecord};
 use super::types::LogId;
 use crate::runtime::{Environment, Worker};
@@ -28,6 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Journal {
     pub(super) files: Arc<dyn Files>,
+    pub(super) cleaner: Cleaner,
     queue: Mutex<Queue>,
     /// Held while a batch is written.
     writer: Mutex<Writer>,
@@ -55,6 +57,8 @@ struct Queue {
 #[derive(Debug, Default)]
 struct Batch {
     records: Vec<LogRecord>,
+    /// The index of an earlier purge that has left segments to remove.
+    unreleased: Option<u64>,
     /// The number of `append` calls in the batch.
     appends: usize,
     /// Whether to sync even if there is nothing to write.
@@ -64,7 +68,10 @@ struct Batch {
 
 impl Batch {
     fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.acks.is_empty() && !self.is_probe
+        self.records.is_empty()
+            && self.acks.is_empty()
+            && !self.is_probe
+            && self.unreleased.is_none()
     }
 
     fn purged(&self) -> Option<u64> {
@@ -72,7 +79,7 @@ impl Batch {
             LogRecord::Purge(upto) => Some(upto.index),
             _ => None,
         });
-        purged.max()
+        purged.max().max(self.unreleased)
     }
 }
 
@@ -172,10 +179,10 @@ impl Writer {
         if !mutated(Mutant::FlushAcknowledgedEarly) {
             self.log.sync()?;
         }
-        match purged {
-            Some(purged) => self.log.release(purged),
-            None => Ok(()),
+        if let Some(purged) = purged {
+            while self.log.release(purged)?.is_some() {}
         }
+        Ok(())
     }
 
     /// Writes, without syncing, a record that proves all earlier ones durable. Later corruption of the last synced record is then
@@ -196,6 +203,7 @@ impl Journal {
     pub(super) fn new(files: Arc<dyn Files>, writer: Writer) -> Self {
         Self {
             files,
+            cleaner: Cleaner::default(),
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             thread: Mutex::default(),
@@ -410,7 +418,14 @@ impl Journal {
 
     fn sync(&self, writer: &mut Writer, purged: Option<u64>) -> io::Result<()> {
         self.check()?;
-        writer.sync(purged)?;
+        writer.sync(None)?;
+        // One segment for each batch, because its appends wait for the removal (rule 10).
+        if let Some(purged) = purged
+            && let Some(segment) = writer.log.release(purged)?
+        {
+            self.cleaner.free(segment);
+            self.queue().batch.unreleased = writer.log.can_release(purged).then_some(purged);
+        }
         let committed = {
             let mut queue = self.queue();
             if !queue.batch.is_empty() {
@@ -440,7 +455,9 @@ impl Journal {
     pub(super) fn close(&self) {
         let mut writer = self.writer();
         let (outcome, written) = self.write_batch(&mut writer);
-        let closed = written.and_then(|()| self.sync(&mut writer, outcome.purged));
+        let closed = written
+            .and_then(|()| writer.sync(outcome.purged))
+            .and_then(|()| writer.mark_durable(None));
         let was_open = self.queue().failed.replace(Failure::closed()).is_none();
         if let (true, Err(error)) = (was_open, closed) {
             tracing::error!(%error, "the end of the log could not be written");

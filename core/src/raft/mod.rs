@@ -58,6 +58,7 @@ mod accepted_cluster;
 mod acknowledge;
 mod application;
 mod change;
+mod cleaner;
 mod compaction;
 pub(crate) mod durable;
 mod events;

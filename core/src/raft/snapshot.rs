@@ -1,18 +1,20 @@
 //! The encoding of a snapshot, and access to its bytes in memory or on disk.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::application::AppEntry;
+use super::cleaner::Cleaner;
 use super::format;
 use super::types::{StoredMembership, TypeConfig};
 use crate::engine::log::entry::LogMessageError;
 use crate::runtime::Environment;
 use crate::types::ids::{ClusterId, Epoch, LogIndex, ShardId};
+use crate::types::state::SnapshotWriter;
 use crate::types::versions::{FIRST, VersionRange};
 use crate::wal::files::Files;
 use crate::wal::snapshot_file;
@@ -72,8 +74,81 @@ pub(crate) enum SnapshotData {
 #[derive(Debug)]
 pub(crate) struct Stored {
     files: Arc<dyn Files>,
-    snapshot: Mutex<snapshot_file::Snapshot>,
+    /// Taken only by `drop`.
+    snapshot: Mutex<Option<snapshot_file::Snapshot>>,
     len: u64,
+    /// Set once the file is removed.
+    cleaner: OnceLock<Cleaner>,
+}
+
+impl Drop for Stored {
+    fn drop(&mut self) {
+        let snapshot = self.snapshot.get_mut().ok().and_then(Option::take);
+        if let Some((cleaner, snapshot)) = self.cleaner.get().zip(snapshot) {
+            cleaner.free(snapshot.into_file());
+        }
+    }
+}
+
+/// A snapshot that is about to be saved: `start`, followed by bytes that are produced as they are written.
+pub(super) struct Unsaved {
+    start: SnapshotData,
+    rest: SnapshotWriter,
+    rest_bytes: usize,
+}
+
+impl From<SnapshotData> for Unsaved {
+    fn from(start: SnapshotData) -> Self {
+        Self {
+            start,
+            rest: Bytes::new().into(),
+            rest_bytes: 0,
+        }
+    }
+}
+
+impl Unsaved {
+    /// `application` must write `length` bytes.
+    pub(super) fn new(
+        head: &Head,
+        version: u8,
+        length: usize,
+        application: SnapshotWriter,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            start: encode_head(head, version, length)?.into(),
+            rest: application,
+            rest_bytes: length,
+        })
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.start.len() + self.rest_bytes as u64
+    }
+
+    /// Blocks.
+    pub(super) fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        self.start
+            .pieces()?
+            .iter()
+            .try_for_each(|piece| out.write_all(piece))?;
+        self.rest.write_to(out)
+    }
+
+    /// Blocks.
+    pub(super) fn into_memory(self) -> io::Result<SnapshotData> {
+        let mut pieces = self.start.pieces()?.to_vec();
+        if self.rest_bytes > 0 {
+            pieces.extend(self.rest.write(SNAPSHOT_CHUNK_BYTES, self.rest_bytes)?);
+        }
+        Ok(SnapshotData::Memory(pieces.into()))
+    }
+}
+
+/// What precedes an application part of `length` bytes.
+fn encode_head(head: &Head, version: u8, length: usize) -> io::Result<Bytes> {
+    let encoded = postcard::to_extend(&(head, length), vec![version]);
+    encoded.map(Bytes::from).map_err(io::Error::other)
 }
 
 impl From<Bytes> for SnapshotData {
@@ -85,9 +160,7 @@ impl From<Bytes> for SnapshotData {
 impl SnapshotData {
     pub(super) fn new(head: &Head, version: u8, application: Vec<Bytes>) -> io::Result<Self> {
         let length: usize = application.iter().map(Bytes::len).sum();
-        let head = postcard::to_extend(head, vec![version]).map_err(io::Error::other)?;
-        let head = postcard::to_extend(&length, head).map_err(io::Error::other)?;
-        let pieces = std::iter::once(Bytes::from(head)).chain(application);
+        let pieces = std::iter::once(encode_head(head, version, length)?).chain(application);
         Ok(Self::Memory(pieces.collect()))
     }
 
@@ -117,8 +190,16 @@ impl SnapshotData {
         Self::File(Arc::new(Stored {
             files,
             len: snapshot.state_bytes(),
-            snapshot: Mutex::new(snapshot),
+            snapshot: Mutex::new(Some(snapshot)),
+            cleaner: OnceLock::new(),
         }))
+    }
+
+    /// The file has been removed. `cleaner` frees it after its last reader, which may be a transfer on an async thread.
+    pub(super) fn retire(self, cleaner: &Cleaner) {
+        if let Self::File(stored) = self {
+            stored.cleaner.get_or_init(|| cleaner.clone());
+        }
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -184,7 +265,7 @@ fn part(pieces: &[Bytes], offset: u64) -> Bytes {
 impl Stored {
     fn read(&self, offset: u64) -> io::Result<Bytes> {
         let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-        let read = snapshot.read(offset);
+        let read = snapshot.as_ref().expect("not dropped yet").read(offset);
         read.map_err(|fault| fault.at(&*self.files).into())
     }
 }

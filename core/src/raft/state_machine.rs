@@ -15,7 +15,8 @@ use super::application::{AppEntry, Application};
 use super::compaction::{Receivers, is_snapshot_due};
 use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::{
-    ApplicationPart, Head, SNAPSHOT_CHUNK_BYTES, Snapshot, SnapshotData, decode, unreadable,
+    ApplicationPart, Head, SNAPSHOT_CHUNK_BYTES, Snapshot, SnapshotData, Unsaved, decode,
+    unreadable,
 };
 use super::types::{
     Entry, LogEntry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, index_of, term_of,
@@ -25,8 +26,8 @@ use crate::engine::log::entry::LogMessage;
 use crate::engine::log::state::{Change, Replicated};
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::combined_state::CombinedSnapshot;
 use crate::types::ids::{Instance, LogIndex};
-use crate::types::state::SnapshotWriter;
 use crate::types::versions::VersionRange;
 
 /// The state machine that openraft drives.
@@ -332,7 +333,7 @@ pub(crate) struct Builder {
     /// The cluster's protocol version.
     version: u8,
     /// Resolves once the application has applied all entries that the snapshot covers.
-    application: Option<oneshot::Receiver<SnapshotWriter>>,
+    application: Option<oneshot::Receiver<CombinedSnapshot>>,
     /// Size limit of the application's part.
     max_state_bytes: usize,
     stores: Stores,
@@ -348,14 +349,13 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let begun = self.application.take().ok_or_else(gone)?;
         let begun = begun.await.map_err(|_| gone())?;
         let most = self.max_state_bytes;
-        let write = move || begun.write(SNAPSHOT_CHUNK_BYTES, most);
+        let write = move || begun.measure(SNAPSHOT_CHUNK_BYTES, most);
         let written = Environment::current().blocking(write).await;
         let written = written.unwrap_or_else(|| Err(io::Error::other("its writer panicked")));
-        let application = match written {
-            Ok(application) => application,
+        let (bytes, application) = match written {
+            Ok(measured) => measured,
             Err(error) => return Ok(self.keep_previous(&error)),
         };
-        let bytes: usize = application.iter().map(Bytes::len).sum();
         if bytes > most / 4 * 3 {
             tracing::warn!(
                 bytes,
@@ -363,15 +363,19 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 "the application's state is almost too large for a snapshot: make it smaller, or split it"
             );
         }
-        let kept = SavedSnapshot {
+        let unsaved = Unsaved::new(&self.head, self.version, bytes, application)?;
+        self.stores
+            .store_snapshot(self.meta.clone(), unsaved, self.replaces)
+            .await?;
+        // If a newer one was installed meanwhile, this one's bytes were never written. Openraft uses only the metadata.
+        let saved = self
+            .stores
+            .snapshot()
+            .filter(|saved| saved.meta == self.meta);
+        Ok(Snapshot {
             meta: self.meta.clone(),
-            data: SnapshotData::new(&self.head, self.version, application)?,
-        };
-        match self.replaces {
-            true => self.stores.replace_snapshot(kept.clone()).await?,
-            false => self.stores.save_snapshot(kept.clone()).await?,
-        }
-        Ok(kept.into())
+            snapshot: saved.map_or_else(|| Bytes::new().into(), |saved| saved.data),
+        })
     }
 }
 

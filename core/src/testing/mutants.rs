@@ -365,6 +365,24 @@ mutants! {
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).
     IdleLeaderDecidesAlone = "idle-leader-decides-alone",
+    /// A call waits for a shard map although its node has left (rule M5).
+    LeftNodeAwaitsMap = "left-node-awaits-map",
+    /// A zone keeps half of the votes although one voter fewer would survive its loss (rule M3b).
+    ZoneKeepsHalf = "zone-keeps-half",
+    /// A cluster stays ready beside a higher-ranked one of its name (rule B4b).
+    RivalIgnored = "rival-ignored",
+    /// A node does not tell its members of a rival cluster (rule B4b).
+    RivalNotRelayed = "rival-not-relayed",
+    /// A node that cannot serve announces its cluster's rank (rule B4b).
+    StalledRivalCounts = "stalled-rival-counts",
+    /// A snapshot holds an extension that has applied no entry (rule V2).
+    UnusedExtensionSaved = "unused-extension-saved",
+    /// The log store opens while a member without it is restarting (rule V2).
+    AbsentMemberIgnored = "absent-member-ignored",
+    /// A snapshot is synchronised only at its end (rule 9 of the store).
+    SnapshotSyncedAtOnce = "snapshot-synced-at-once",
+    /// A removed file is freed by the thread that closes it (rule 10 of the store).
+    FilesFreedInline = "files-freed-inline",
     /// A founder that leaves before its election waits for a leader to dismiss it (rule M5).
     FounderWaitsForDismissal = "founder-waits-for-dismissal",
     /// A log stops being provisional when its node is elected, although nothing is committed yet (rule B3).

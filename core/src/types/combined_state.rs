@@ -2,13 +2,15 @@
 //!
 //! An extension's entry is unguarded and starts with [`MARK`] and a 1. An application's entry that happens to start with the mark is
 //! escaped by the mark and a 0. A snapshot with both states is the mark, the extension's part, the application's part, and the length of
-//! the former as eight little-endian bytes. Without an extension, entries and snapshots are the application's own bytes.
+//! the former as eight little-endian bytes. Until an extension has applied an entry, entries and snapshots are the application's
+//! own bytes, so a program without it can still read them (rule V2).
 
 use std::io::{self, Write};
 
 use bytes::Bytes;
 
-use super::state::{Applied, NoState, ReplicatedState, RestoreError, SnapshotWriter};
+use super::state::{Applied, NoState, ReplicatedState, RestoreError, SnapshotWriter, too_large};
+use crate::testing::mutants::{Mutant, mutated};
 
 const MARK: &[u8] = b"\xf0funk\0entities\x8c\x17";
 const APPLICATION: u8 = 0;
@@ -37,6 +39,7 @@ pub(crate) struct CombinedState {
     application: Box<dyn ReplicatedState>,
     /// With a snapshot of its initial state.
     extension: Option<(Box<dyn ReplicatedState>, Bytes)>,
+    is_extension_used: bool,
 }
 
 impl CombinedState {
@@ -51,6 +54,7 @@ impl CombinedState {
         Self {
             application: application.unwrap_or_else(|| Box::new(NoState)),
             extension: extension.map(with_initial),
+            is_extension_used: false,
         }
     }
 
@@ -65,32 +69,30 @@ impl CombinedState {
                 Ok(self.application.apply(Applied { bytes, ..entry }))
             }
             Some([EXTENSION, bytes @ ..]) => match &mut self.extension {
-                Some((extension, _)) => Ok(extension.apply(Applied { bytes, ..entry })),
+                Some((extension, _)) => {
+                    self.is_extension_used = true;
+                    Ok(extension.apply(Applied { bytes, ..entry }))
+                }
                 None => Err(io::Error::other(NO_EXTENSION)),
             },
             _ => Ok(self.application.apply(entry)),
         }
     }
 
-    pub(crate) fn begin_snapshot(&self) -> SnapshotWriter {
-        let application = self.application.begin_snapshot();
-        let extension = match &self.extension {
-            Some((extension, _)) => extension.begin_snapshot(),
-            None if application.written().is_some_and(is_marked) => Bytes::new().into(),
-            None => return application,
-        };
-        SnapshotWriter::new(move |out| {
-            out.write_all(MARK)?;
-            let mut counted = Counted(out, 0);
-            extension.write_to(&mut counted)?;
-            let Counted(out, length) = counted;
-            application.write_to(out)?;
-            out.write_all(&length.to_le_bytes())
-        })
+    pub(crate) fn begin_snapshot(&self) -> CombinedSnapshot {
+        let is_saved = self.is_extension_used || mutated(Mutant::UnusedExtensionSaved);
+        let extension = self.extension.as_ref().filter(|_| is_saved);
+        CombinedSnapshot {
+            application: self.application.begin_snapshot(),
+            extension: extension.map(|(state, _)| [(); 2].map(|()| state.begin_snapshot())),
+        }
     }
 
     pub(crate) fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
         let (extension, application) = split(&snapshot).unwrap_or((Bytes::new(), snapshot));
+        // Older releases save an unused extension, too.
+        let initial = self.extension.as_ref().map(|(_, initial)| initial);
+        self.is_extension_used = !extension.is_empty() && initial != Some(&extension);
         match &mut self.extension {
             Some((state, initial)) if extension.is_empty() => state.restore(initial.clone())?,
             Some((state, _)) => state.restore(extension)?,
@@ -98,6 +100,56 @@ impl CombinedState {
             None => return Err(RestoreError(NO_EXTENSION.to_owned())),
         }
         self.application.restore(application)
+    }
+}
+
+/// Both states at one point of the log.
+pub(crate) struct CombinedSnapshot {
+    application: SnapshotWriter,
+    /// One writer to measure and one to write: a snapshot begins with its length, and a buffer would double the state's memory.
+    extension: Option<[SnapshotWriter; 2]>,
+}
+
+impl CombinedSnapshot {
+    /// Returns the snapshot's length and its writer. Only the application's part is buffered, in pieces of `piece` bytes.
+    /// Fails beyond `most` bytes. Blocks.
+    pub(crate) fn measure(self, piece: usize, most: usize) -> io::Result<(usize, SnapshotWriter)> {
+        let application = self.application.write(piece, most)?;
+        let mut counted = Counted(0);
+        let extension = match self.extension {
+            Some([measured, written]) => measured.write_to(&mut counted).map(|()| Some(written))?,
+            None if application.first().is_some_and(|first| is_marked(first)) => {
+                Some(Bytes::new().into())
+            }
+            None if application.len() == 1 => {
+                return Ok((application[0].len(), application[0].clone().into()));
+            }
+            None => None,
+        };
+        let trailer = (counted.0 as u64).to_le_bytes();
+        let added = extension
+            .as_ref()
+            .map_or(0, |_| MARK.len() + counted.0 + trailer.len());
+        let length = added + application.iter().map(Bytes::len).sum::<usize>();
+        if length > most {
+            return Err(too_large(most));
+        }
+        let writer = SnapshotWriter::new(move |out| {
+            let mut pieces = application.into_iter();
+            let Some(extension) = extension else {
+                return pieces.try_for_each(|piece| out.write_all(&piece));
+            };
+            out.write_all(MARK)?;
+            extension.write_to(out)?;
+            pieces.try_for_each(|piece| out.write_all(&piece))?;
+            out.write_all(&trailer)
+        });
+        Ok((length, writer))
+    }
+
+    /// Like [`SnapshotWriter::write`].
+    pub(crate) fn write(self, piece: usize, most: usize) -> io::Result<Vec<Bytes>> {
+        self.measure(piece, most)?.1.write(piece, most)
     }
 }
 
@@ -112,17 +164,17 @@ fn split(snapshot: &Bytes) -> Option<(Bytes, Bytes)> {
     ))
 }
 
-struct Counted<'a>(&'a mut dyn Write, u64);
+/// Counts bytes and discards them.
+struct Counted(usize);
 
-impl Write for Counted<'_> {
+impl Write for Counted {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0
-            .write(bytes)
-            .inspect(|written| self.1 += *written as u64)
+        self.0 += bytes.len();
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        Ok(())
     }
 }
 
@@ -173,6 +225,33 @@ mod tests {
             .into()
     }
 
+    fn used() -> CombinedState {
+        let mut both = state(true);
+        apply(&mut both, &extension_entry(b"e1")).unwrap();
+        both
+    }
+
+    #[test]
+    fn v2_an_unused_extension_leaves_no_trace() {
+        assert_eq!(snapshot(&state(true)), "a0");
+        let of_older_release = [MARK, b"e0a1", &2_u64.to_le_bytes()].concat();
+        let mut both = used();
+        both.restore(of_older_release.into()).unwrap();
+        assert_eq!(snapshot(&both), "a1");
+    }
+
+    #[test]
+    fn the_measured_length_is_exact_and_limited() {
+        for state in [state(false), used()] {
+            let length = snapshot(&state).len();
+            assert_eq!(
+                state.begin_snapshot().measure(100, length).unwrap().0,
+                length
+            );
+            assert!(state.begin_snapshot().measure(100, length - 1).is_err());
+        }
+    }
+
     #[test]
     fn golden_bytes() {
         let mut both = state(true);
@@ -204,12 +283,12 @@ mod tests {
     #[test]
     fn a_program_without_the_extension_stops_instead_of_losing_it() {
         assert!(apply(&mut state(false), &extension_entry(b"e1")).is_err());
-        assert!(state(false).restore(snapshot(&state(true))).is_err());
+        assert!(state(false).restore(snapshot(&used())).is_err());
     }
 
     #[test]
     fn the_applications_bytes_are_never_taken_for_the_extensions() {
-        for lookalike in [extension_entry(b"x"), snapshot(&state(true))] {
+        for lookalike in [extension_entry(b"x"), snapshot(&used())] {
             let (mut first, mut second) = (state(false), state(false));
             apply(&mut first, &application_entry(lookalike.clone())).unwrap();
             second.restore(snapshot(&first)).unwrap();

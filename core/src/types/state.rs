@@ -140,14 +140,6 @@ impl SnapshotWriter {
         Self(Source::Later(Box::new(write)))
     }
 
-    /// The snapshot, if it has been written already.
-    pub(crate) fn written(&self) -> Option<&[u8]> {
-        match &self.0 {
-            Source::Written(bytes) => Some(bytes),
-            Source::Later(_) => None,
-        }
-    }
-
     pub(crate) fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
         match self.0 {
             Source::Written(bytes) => out.write_all(&bytes),
@@ -157,12 +149,8 @@ impl SnapshotWriter {
 
     /// Returns the bytes in pieces of at most `piece`, unless they already are in one buffer. Fails beyond `most` bytes.
     pub(crate) fn write(self, piece: usize, most: usize) -> io::Result<Vec<Bytes>> {
-        let too_large = || {
-            let what = format!("it has more than {most} bytes");
-            io::Error::new(io::ErrorKind::FileTooLarge, what)
-        };
         match self.0 {
-            Source::Written(bytes) if bytes.len() > most => Err(too_large()),
+            Source::Written(bytes) if bytes.len() > most => Err(too_large(most)),
             Source::Written(bytes) => Ok(vec![bytes]),
             Source::Later(write) => {
                 let mut pieces = Pieces {
@@ -173,7 +161,7 @@ impl SnapshotWriter {
                 };
                 let written = write(&mut pieces);
                 if pieces.left == 0 {
-                    return Err(too_large());
+                    return Err(too_large(most));
                 }
                 written?;
                 pieces.pieces.push(pieces.last.into());
@@ -181,6 +169,11 @@ impl SnapshotWriter {
             }
         }
     }
+}
+
+pub(super) fn too_large(most: usize) -> io::Error {
+    let what = format!("it has more than {most} bytes");
+    io::Error::new(io::ErrorKind::FileTooLarge, what)
 }
 
 /// Collects what is written. In pieces, so that a large state is not moved as it grows.

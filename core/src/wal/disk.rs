@@ -157,4 +157,23 @@ impl File for DiskFile {
         // This syncs the length with the data, but not the timestamps.
         self.exclusive().sync_data()
     }
+
+    #[cfg(unix)]
+    fn free(&mut self) {
+        use std::os::unix::fs::MetadataExt;
+
+        // A backup may have a hard link to it.
+        let unlinked = self
+            .exclusive()
+            .metadata()
+            .ok()
+            .filter(|file| file.nlink() == 0);
+        let mut len = unlinked.map_or(0, |file| file.len());
+        while len > 0 {
+            len = len.saturating_sub(super::files::STEP_BYTES);
+            if self.truncate(len).and_then(|()| self.sync()).is_err() {
+                return;
+            }
+        }
+    }
 }

@@ -8,6 +8,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Bytes that background work writes or frees between two syncs. A sync of the log may wait for as many.
+pub(crate) const STEP_BYTES: u64 = 2 << 20;
+
 /// A directory without subdirectories. Names are plain file names.
 ///
 /// Writes are durable only after [`File::sync`]. Creations, removals and renames are durable only after
@@ -64,6 +67,10 @@ pub trait File: Send + Debug {
 
     /// Returns when all bytes and the length are durable.
     fn sync(&mut self) -> io::Result<()>;
+
+    /// Frees the space of a removed file in small steps, so that syncs of other files do not wait for all of it. Closing the
+    /// file frees whatever is left.
+    fn free(&mut self) {}
 }
 
 /// Held as long as a directory is in use.

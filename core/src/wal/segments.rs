@@ -413,20 +413,26 @@ impl Log {
         Ok(())
     }
 
-    /// Removes the oldest segments while they hold no entries above `index`. The record that purges those entries must already be
-    /// durable.
-    pub(crate) fn release(&mut self, index: u64) -> io::Result<()> {
-        while let Some(oldest) = self.sealed.front() {
-            if oldest.highest.is_some_and(|highest| highest > index) {
-                break;
-            }
-            let name = segment_name(self.id.store, oldest.number);
-            self.files.remove(&name)?;
-            // Sync each removal, because a gap between segments would look like corruption.
-            sync_dir(&*self.files)?;
-            self.sealed.pop_front();
+    /// Whether the oldest segment is sealed and holds no entries above `index`.
+    pub(crate) fn can_release(&self, index: u64) -> bool {
+        self.sealed
+            .front()
+            .is_some_and(|oldest| oldest.highest <= Some(index))
+    }
+
+    /// Removes the oldest segment if it [can](Self::can_release), and returns it still open, so its space is not freed yet. The
+    /// record that purges its entries must already be durable.
+    pub(crate) fn release(&mut self, index: u64) -> io::Result<Option<Box<dyn File>>> {
+        if !self.can_release(index) {
+            return Ok(None);
         }
-        Ok(())
+        let name = segment_name(self.id.store, self.sealed[0].number);
+        let file = self.files.open(&name)?;
+        self.files.remove(&name)?;
+        // Sync each removal, because a gap between segments would look like corruption.
+        sync_dir(&*self.files)?;
+        self.sealed.pop_front();
+        Ok(Some(file))
     }
 }
 

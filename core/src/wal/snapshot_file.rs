@@ -12,11 +12,14 @@
 //! | n | the description (metadata that the `raft` module defines) |
 //! | n | the state, in chunks of 1 MiB, each after its CRC-32C |
 
+use std::io::{self, Write};
+
 use bytes::{Bytes, BytesMut};
 
-use super::files::{File, Files};
+use super::files::{File, Files, STEP_BYTES};
 use super::record::{checksum, u32_at, u64_at};
 use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
+use crate::testing::mutants::{Mutant, mutated};
 
 /// Bytes of state per checksum, and per read or write.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
@@ -45,15 +48,15 @@ pub(crate) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
 }
 
-/// Writes a snapshot from the pieces of its state, and removes the store's other snapshots. It is durable on return.
+/// Writes a snapshot whose `state` writes `state_bytes`, and removes the store's other snapshots. It is durable on return.
 pub(crate) fn write(
     files: &dyn Files,
     store: StoreId,
     index: u64,
     description: &[u8],
-    state: &[Bytes],
-) -> std::io::Result<()> {
-    let state_bytes: u64 = state.iter().map(|piece| piece.len() as u64).sum();
+    state_bytes: u64,
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
     let mut head = MAGIC.to_vec();
     head.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
     head.extend_from_slice(&[0; 4]);
@@ -66,21 +69,17 @@ pub(crate) fn write(
     let temporary = format!("{store}{TEMPORARY}");
     let mut file = files.create(&temporary)?;
     file.append(&head)?;
-    let (mut chunk, mut left) = (Vec::new(), state_bytes);
-    for mut piece in state.iter().map(|piece| &piece[..]) {
-        while !piece.is_empty() {
-            // Room for the checksum.
-            chunk.resize(chunk.len().max(4), 0);
-            let (taken, rest) = piece.split_at(piece.len().min(CHUNK_BYTES + 4 - chunk.len()));
-            chunk.extend_from_slice(taken);
-            (piece, left) = (rest, left - taken.len() as u64);
-            if chunk.len() == CHUNK_BYTES + 4 || left == 0 {
-                let crc = checksum(&[&chunk[4..]]);
-                chunk[..4].copy_from_slice(&crc.to_le_bytes());
-                file.append(&chunk)?;
-                chunk.clear();
-            }
-        }
+    let mut chunks = Chunks {
+        file: &mut *file,
+        chunk: vec![0; 4],
+        written: 0,
+        total: state_bytes,
+    };
+    state(&mut chunks)?;
+    if chunks.written != state_bytes {
+        return Err(io::Error::other(
+            "a snapshot is shorter than it was measured",
+        ));
     }
     file.sync()?;
     files.rename(&temporary, &snapshot_name(store, index))?;
@@ -88,8 +87,41 @@ pub(crate) fn write(
     remove_others(files, store, index)
 }
 
+/// Writes the state to the file one chunk at a time, and accepts no more than `total` bytes.
+struct Chunks<'a> {
+    file: &'a mut dyn File,
+    /// Begins with space for the checksum.
+    chunk: Vec<u8>,
+    written: u64,
+    total: u64,
+}
+
+impl Write for Chunks<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let space = (CHUNK_BYTES + 4 - self.chunk.len()).min((self.total - self.written) as usize);
+        let taken = bytes.len().min(space);
+        self.chunk.extend_from_slice(&bytes[..taken]);
+        self.written += taken as u64;
+        if taken > 0 && taken == space {
+            let crc = checksum(&[&self.chunk[4..]]);
+            self.chunk[..4].copy_from_slice(&crc.to_le_bytes());
+            self.file.append(&self.chunk)?;
+            self.chunk.truncate(4);
+            // Rule 9: the log's next sync queues behind whatever this one writes.
+            if self.written.is_multiple_of(STEP_BYTES) && !mutated(Mutant::SnapshotSyncedAtOnce) {
+                self.file.sync()?;
+            }
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Removes all other snapshots of a store. A power loss may bring them back, which is harmless because the newest one is used.
-pub(crate) fn remove_others(files: &dyn Files, store: StoreId, index: u64) -> std::io::Result<()> {
+pub(crate) fn remove_others(files: &dyn Files, store: StoreId, index: u64) -> io::Result<()> {
     for name in files.list()? {
         let older = parse_snapshot_name(&name).is_some_and(|(of, at)| of == store && at != index);
         if older {
@@ -168,6 +200,10 @@ pub(crate) fn open(files: &dyn Files, store: StoreId, index: u64) -> Result<Snap
 }
 
 impl Snapshot {
+    pub(crate) fn into_file(self) -> Box<dyn File> {
+        self.file
+    }
+
     /// Bytes in the state.
     pub(crate) fn state_bytes(&self) -> u64 {
         self.state_bytes

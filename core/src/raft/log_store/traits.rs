@@ -10,7 +10,11 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use super::{MAX_APPEND_BYTES, Stores, size};
 use crate::raft::log_record::LogRecord;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
+
+/// More purged entries than this are freed on another thread, so that heartbeats do not wait for it.
+const MAX_INLINE_FREE_BYTES: usize = 16 << 20;
 
 impl RaftLogReader<TypeConfig> for Stores {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -146,7 +150,12 @@ impl RaftLogStorage<TypeConfig> for Stores {
         contents.purged = contents.purged.max(Some(upto));
         let left = contents.entries.split_off(&(upto.index + 1));
         let gone = std::mem::replace(&mut contents.entries, left);
-        contents.bytes -= gone.values().map(size).sum::<usize>();
+        let freed: usize = gone.values().map(size).sum();
+        contents.bytes -= freed;
+        if freed > MAX_INLINE_FREE_BYTES {
+            let free = async { Environment::current().blocking(move || drop(gone)).await };
+            Environment::current().spawn(free);
+        }
         contents.flushed = contents.flushed.max(upto.index + 1);
         if let Some(durable) = &self.durable {
             durable.journal.push(LogRecord::Purge(upto))?;
@@ -169,7 +178,6 @@ mod tests {
     use crate::raft::durable::{self, Owner};
     use crate::raft::testing::simulate;
     use crate::raft::types;
-    use crate::runtime::Environment;
     use crate::types::ids::{ClusterName, LogIndex, NodeId, RaftId, StoreId};
     use crate::wal::files::Files;
     use crate::wal::sim_disk::{SimDisk, Unsynced};

@@ -19,6 +19,7 @@ use crate::wal::disk::Disk;
 use crate::wal::files::Files;
 use crate::wal::sim_disk::{SimDisk, Unsynced};
 
+mod background;
 mod crash;
 mod faults;
 mod format;
