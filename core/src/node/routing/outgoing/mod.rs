@@ -125,6 +125,14 @@ impl Attempt {
     fn wait(reason: &'static str) -> Self {
         Self::Wait(reason.into())
     }
+
+    /// Waits for this node's routes to change, unless it has left and cannot expect that (rule M5).
+    fn wait_for_routes(node: &Node, reason: &'static str) -> Self {
+        match node.open_calls.are_closed() && !mutated(Mutant::LeftNodeAwaitsMap) {
+            true => Self::Stopped,
+            false => Self::wait(reason),
+        }
+    }
 }
 
 /// The target of an attempt.
@@ -333,7 +341,7 @@ async fn attempt(
     let routes = node.routes.load_full();
     let shards = routes.map.shards();
     if shards == 0 {
-        return Attempt::wait("a shard map");
+        return Attempt::wait_for_routes(node, "a shard map");
     }
     let (shard, key) = match &delivery.request.target {
         Target::Key(key) => (shard_of(key, shards), key.clone()),
@@ -382,7 +390,7 @@ async fn attempt(
         });
     }
     let Some(peer) = routes.addrs.get(&owner.instance.node).cloned() else {
-        return Attempt::wait("the address of the owner");
+        return Attempt::wait_for_routes(node, "the address of the owner");
     };
     if routes.unreachable.contains(&owner.instance.node) {
         return Attempt::wait("an owner that is reachable");
@@ -414,9 +422,10 @@ fn check_epoch(
         Some(client) if client.epoch < epoch || is_other(client.cluster) => {
             Some(Attempt::EpochPassed)
         }
-        Some(client) if client.epoch > epoch || client.map > map => {
-            Some(Attempt::wait("the shard map that the client has"))
-        }
+        Some(client) if client.epoch > epoch || client.map > map => Some(Attempt::wait_for_routes(
+            node,
+            "the shard map that the client has",
+        )),
         _ => None,
     }
 }
