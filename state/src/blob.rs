@@ -254,8 +254,17 @@ impl BlobRef {
         }
         if has_timers && let Ok(key) = key {
             let at_ms = self.shell.now_ms();
-            let generation = match self.shell.hold(self.owned, &key, Access::AfterTimers).await {
-                Ok(held) => Some(held.hold.generation),
+            let held = match &self.shell.log {
+                // Rule V2: a store that has never opened has no timers.
+                Some(log) if log.awaits_members() => Ok(None),
+                _ => self
+                    .shell
+                    .hold(self.owned, &key, Access::AfterTimers)
+                    .await
+                    .map(Some),
+            };
+            let generation = match held {
+                Ok(held) => held.map(|held| held.hold.generation),
                 // The request may not need the store at all.
                 Err(error)
                     if error.kind() == ErrorKind::Unavailable

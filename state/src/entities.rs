@@ -131,7 +131,7 @@ impl EntitiesBuilder {
         }
     }
 
-    /// Sets the size from which the log store rejects growth: 256 MiB by default. Every node needs about three times as much memory.
+    /// Sets the size from which the log store rejects growth: 256 MiB by default. Every node needs up to four times as much memory.
     ///
     /// Recorded replies may take a quarter of it in addition, up to 64 MiB.
     ///

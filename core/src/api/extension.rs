@@ -14,11 +14,13 @@ use crate::node::rpc::proposals;
 use crate::node::{Command, Node};
 use crate::runtime::Environment;
 use crate::telemetry::status::EntityCounts;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::Stream;
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::combined_state::extension_entry;
 use crate::types::conditions::Effect;
-use crate::types::ids::{Epoch, NodeId, PeerAddr};
+use crate::types::events::MemberState;
+use crate::types::ids::{Epoch, MemberKind, NodeId, PeerAddr};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
 use crate::wire::encode;
@@ -27,6 +29,8 @@ use crate::wire::encode;
 const PIPE_BYTES: usize = 64 << 10;
 /// The first protocol version whose nodes accept [`MAX_STREAMS_TO_PEER`] byte streams besides calls.
 const MANY_STREAMS_VERSION: u8 = 4;
+/// How long a node that has left the raft group is expected to restart.
+const RESTART_GRACE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Registers an extension under a service name. Returns `false` if that name is taken.
@@ -82,6 +86,33 @@ impl Cluster {
         let applied =
             changes.wait_for(|_| self.register().map_or(0, |own| own.revision) >= current);
         applied.await.map(drop).map_err(|_| ProposeError::Stopped)
+    }
+
+    /// A node that applies the log, or will when it has restarted, and is not known to have this tag (rule V2).
+    #[doc(hidden)]
+    pub fn member_without_tag(&self, tag: &str) -> Option<NodeId> {
+        let (status, map, now) = (
+            self.node().status.load(),
+            self.shard_map(),
+            self.environment().now(),
+        );
+        let counts_absent = !mutated(Mutant::AbsentMemberIgnored);
+        let gossiped = status.members.iter().filter(|(_, member)| {
+            let may_restart = counts_absent && now < member.since + RESTART_GRACE;
+            member.kind != MemberKind::NonMember
+                && (member.state != MemberState::Left || may_restart)
+        });
+        let group = status.raft_members.iter().filter(|_| counts_absent);
+        let owners = map.members().iter().map(|owner| &owner.instance.node);
+        let mut nodes = gossiped.map(|(node, _)| node).chain(group).chain(owners);
+        nodes
+            .find(|node| {
+                status
+                    .members
+                    .get(*node)
+                    .is_none_or(|member| member.tags.get(tag).is_none())
+            })
+            .cloned()
     }
 
     /// Whether the node has a data directory.

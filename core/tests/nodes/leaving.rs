@@ -158,3 +158,48 @@ fn whoever_waits_for_the_end_of_a_node_does_not_keep_it() {
         ended.expect("the last handle was dropped").unwrap();
     });
 }
+
+#[test]
+fn m5_a_node_that_leaves_without_a_map_fails_its_calls_at_once() {
+    simulate(async {
+        let mut world = World::new(76);
+        let cluster = &world.start(1).await.cluster;
+        let (call, began) = (
+            cluster.call(Request::key("a", "")),
+            tokio::time::Instant::now(),
+        );
+        let (result, ending) = tokio::join!(biased; call, cluster.shutdown(WITHIN));
+        assert_eq!(
+            (result, ending),
+            (Err(funk::CallError::Stopped), Ending::Left)
+        );
+        assert!(began.elapsed() < Duration::from_secs(1));
+    });
+}
+
+#[test]
+fn v2_a_member_that_has_left_counts_until_it_is_gone_for_good() {
+    // One of three nodes keeps its vote. One of four is dropped from the raft group.
+    for count in [3, 4] {
+        simulate(async {
+            let mut world = World::new(77);
+            world.start(1).await;
+            for n in 2..=count {
+                world
+                    .start_with(n, Storage::memory(), |b| b.tag("store", "log"))
+                    .await;
+            }
+            world.settled().await;
+            world.node(1).cluster.shutdown(WITHIN).await;
+            for (seconds, counts) in [(3, true), (60, count == 3)] {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                let found = world.node(2).cluster.member_without_tag("store");
+                assert_eq!(
+                    found.as_ref().map(|node| node.as_str()),
+                    counts.then_some("n1"),
+                    "of {count}"
+                );
+            }
+        });
+    }
+}

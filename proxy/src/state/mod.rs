@@ -31,6 +31,7 @@ use funk_http::Body;
 use funk_http::proxy::{Application, Lent};
 use funk_state::Entities;
 use funk_state::blob::Uploads;
+use funk_state::limits::MAX_LOG_LIMIT_BYTES;
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
 
@@ -56,6 +57,9 @@ pub(crate) struct StateArgs {
     /// postgres://USER@HOST/DATABASE, with the password in PGPASSWORD
     #[arg(long, value_name = "STORE")]
     state: Option<StoreUrl>,
+    /// Size from which --state log rejects growth, in MiB; a proxy needs up to four times as much memory
+    #[arg(long, value_name = "MIB", default_value = "256", value_parser = state_limit)]
+    state_limit: usize,
     /// Path of the program to which timers of --state are posted
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) timer: Option<String>,
@@ -89,6 +93,12 @@ pub(crate) struct StateArgs {
     lock_timeout: Duration,
 }
 
+fn state_limit(text: &str) -> Result<usize, String> {
+    let max = MAX_LOG_LIMIT_BYTES >> 20;
+    let limit = text.parse().ok().filter(|mib| (1..=max).contains(mib));
+    limit.ok_or_else(|| format!("expected 1 to {max} MiB; keep more state in PostgreSQL"))
+}
+
 fn lock_timeout(text: &str) -> Result<Duration, String> {
     let timeout = Some(seconds(text)?).filter(|timeout| !timeout.is_zero());
     timeout.ok_or_else(|| "expected more than 0 seconds".to_owned())
@@ -109,7 +119,6 @@ enum Mode {
 }
 
 struct Durable {
-    store: StoreUrl,
     entities: Entities,
     program: Arc<Program>,
 }
@@ -132,6 +141,7 @@ impl State {
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)
+            .log_limit(arguments.state_limit << 20)
             .timer_concurrency(arguments.timer_concurrency.into())
             .keep_idempotency_keys(arguments.keep_idempotency_keys);
         if !arguments.credential_headers.is_empty() {
@@ -155,17 +165,13 @@ impl State {
         let timers = program.clone();
         let on_timer = move |timer, name| Box::pin(timers.clone().fire(timer, name)) as _;
         let entities = entities.blobs(Arc::new(on_timer)).build();
-        let mode = Mode::Durable(Arc::new(Durable {
-            store,
-            entities,
-            program,
-        }));
+        let mode = Mode::Durable(Arc::new(Durable { entities, program }));
         Ok((Self { upstream, mode }, Some(listener)))
     }
 
     pub(crate) fn install(&self, builder: Builder) -> Builder {
         match &self.mode {
-            Mode::Durable(durable) => durable.store.publish(durable.entities.install(builder)),
+            Mode::Durable(durable) => durable.entities.install(builder),
             _ => builder,
         }
     }
@@ -175,8 +181,6 @@ impl State {
         if let (Mode::Durable(durable), Some(listener)) = (&self.mode, listener) {
             let serve = durable.program.urls.clone().serve(listener);
             cluster.spawn_supervised("the server of the state URLs", serve);
-            let compare = durable.store.clone().compare(cluster.clone());
-            cluster.spawn_supervised("the task that compares --state", compare);
         }
     }
 }

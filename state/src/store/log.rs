@@ -12,8 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use funk::extension::Watched;
 use funk::{
-    Applied, Cluster, MemberKind, MemberState, ProposeError, ReplicatedState, RestoreError,
-    ShardId, SnapshotWriter,
+    Applied, Cluster, ProposeError, ReplicatedState, RestoreError, ShardId, SnapshotWriter,
 };
 use serde::{Deserialize, Serialize};
 
@@ -120,22 +119,18 @@ impl LogStore {
         }
     }
 
+    /// Whether a rollout that adds this store is incomplete.
+    #[cfg(feature = "http")]
+    pub(crate) fn awaits_members(&self) -> bool {
+        self.bytes() == 0 && self.check_members().is_err()
+    }
+
     /// A node whose program has no entities would pass their entries to the application's own state.
     fn check_members(&self) -> Result<(), StoreError> {
         if !lock(&self.0.table).is_unused() {
             return Ok(());
         }
-        let cluster = self.cluster()?;
-        let (members, map) = (cluster.members(), cluster.shard_map());
-        let with_log = members.iter().filter(|member| {
-            member.kind != MemberKind::NonMember && member.state != MemberState::Left
-        });
-        let untagged = with_log
-            .filter(|member| member.tags.get(TAG).is_none())
-            .map(|member| &member.node);
-        let owners = map.members().iter().map(|owner| &owner.instance.node);
-        let unknown = owners.filter(|owner| members.iter().all(|member| member.node != **owner));
-        match untagged.chain(unknown).next() {
+        match self.cluster()?.member_without_tag(TAG) {
             None => Ok(()),
             Some(node) => Err(StoreError::NotApplied(format!(
                 "{node} does not run a program with entities in the log yet; upgrade or remove it"
@@ -289,7 +284,8 @@ impl ReplicatedState for LogStore {
             || RestoreError("its entities have an unknown format; upgrade this node".to_owned());
         let table = Table::of(decode(&snapshot).ok_or_else(unknown)?);
         self.publish_size(&table);
-        *lock(&self.0.table) = table;
+        // Freed after the lock is released, because requests take it on async threads.
+        let _previous = std::mem::replace(&mut *lock(&self.0.table), table);
         Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 mod examples;
 mod leaving;
+mod log;
 mod operations;
 mod puppet;
 mod receipts;
@@ -324,14 +325,10 @@ fn a_database_that_is_down_fails_only_uses_of_the_state_and_passwords_stay_secre
     let database = TcpListener::bind("127.0.0.1:0").unwrap();
     let location = format!("{}/shop", database.local_addr().unwrap());
     std::thread::spawn(move || database.incoming().for_each(drop));
-    let addrs: [String; 2] = free();
-    let start = |n: usize, store: &str| {
-        let (listen, join) = (&addrs[n], &addrs[0]);
-        let node = format!("--name n{n} --listen {listen} --join {join} --shards 1 --timing wan");
-        let first = if n == 0 { "--bootstrap-expect 1" } else { "" };
-        Puppet::start(&scratch, &format!("{node} {first} --state {store}"))
-    };
-    let mut proxy = start(0, &format!("postgres://ann:s3cret@{location}"));
+    let mut proxy = Puppet::alone(
+        &scratch,
+        &format!("--state postgres://ann:s3cret@{location}"),
+    );
     proxy.node.logs(&["password in --state", "PGPASSWORD"]);
     for (method, status) in [("GET", 503), ("POST", 502)] {
         let (mut client, mut handler) = proxy.call(&format!("{method} /c/ann"), "");
@@ -347,11 +344,7 @@ fn a_database_that_is_down_fails_only_uses_of_the_state_and_passwords_stay_secre
     handler.respond(200, "without state");
     client.read().is(200, "without state");
 
-    let mut other = start(1, "log");
-    for node in [&mut proxy.node, &mut other.node] {
-        node.logs(&["a different --state", &location]);
-        assert!(!node.log().contains("s3cret"));
-    }
+    assert!(!proxy.node.log().contains("s3cret"));
     for wrong in ["mysql://ann:s3cret@db", "postgres://ann:s3cret@db:port"] {
         let arguments = format!(
             "proxy --http 127.0.0.1:0 --upstream http://{} --key path:1 --state {wrong}",
