@@ -18,6 +18,7 @@ pub(crate) const MAX_HELLO_BYTES: usize = 1_024;
 pub(crate) struct Hello {
     pub(crate) cluster: ClusterName,
     pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) rank: u64,
     pub(crate) instance: Instance,
     pub(crate) kind: PeerKind,
     /// The versions of the protocol that the speaker speaks.
@@ -37,6 +38,7 @@ impl Hello {
         bytes.put_u64_le(self.instance.boot.0);
         bytes.put_u16_le(self.port);
         bytes.put_u128_le(self.cluster_id.unwrap_or_default().0);
+        bytes.put_u64_le(self.rank);
         let expected = self.expected.as_ref().map_or("", NodeId::as_str);
         for name in [self.cluster.as_str(), self.instance.node.as_str(), expected] {
             // Names have at most 63 bytes.
@@ -63,6 +65,7 @@ impl Hello {
         let boot = BootId(bytes.try_get_u64_le().ok()?);
         let port = bytes.try_get_u16_le().ok()?;
         let cluster_id = bytes.try_get_u128_le().ok()?;
+        let rank = bytes.try_get_u64_le().ok()?;
         let cluster = ClusterName::new(name(bytes)?).ok()?;
         let node = NodeId::new(name(bytes)?).ok()?;
         let expected = match name(bytes)? {
@@ -72,6 +75,7 @@ impl Hello {
         Some(Self {
             cluster,
             cluster_id: (cluster_id != 0).then_some(ClusterId(cluster_id)),
+            rank,
             instance: Instance { node, boot },
             kind,
             versions,
@@ -122,6 +126,7 @@ mod tests {
             let hello = Hello {
                 cluster: ClusterName::new("c").unwrap(),
                 cluster_id: expected.as_ref().map(|_| ClusterId(9)),
+                rank: 5,
                 instance: Instance {
                     node: NodeId::new("alice").unwrap(),
                     boot: BootId(7),

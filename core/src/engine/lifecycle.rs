@@ -442,6 +442,7 @@ impl Engine {
         if matches!(self.state, NodeState::Invalid) {
             return;
         }
+        self.update_rank();
         let role = self.current_role();
         if role != self.role {
             self.emit(Event::RoleChanged {

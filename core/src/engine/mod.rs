@@ -59,6 +59,7 @@ pub use crate::types::{cordons, events, orders, shard_map};
 pub use counters::Counters;
 pub use io::{Input, Leadership, LeaseView, MemberChange, Output, RaftMembers, Routes};
 pub use leader::flaps;
+pub(crate) use leader::raft_members::zones::zone_risk;
 pub use log::state as replicated;
 pub use map::{encoding as map_encoding, placement};
 pub use membership::Tags;

@@ -1,6 +1,8 @@
-//! A cluster that meets its recovered successor stops (rule B4a).
+//! A cluster that meets its recovered successor stops (rule B4a). Other clusters of its name are compared by rank (rule B4b).
 
 use super::lifecycle::LogState;
+use super::log::state::EPOCH_LEAP;
+use super::membership::Rival;
 use super::{Engine, Event, Input, Message, NodeState, Output};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::ClusterId;
@@ -8,11 +10,37 @@ use crate::types::time::Time;
 
 /// How long the node notifies other members before it stops, in gossip probe intervals.
 const NOTIFY_FOR_PROBES: u32 = 2;
+/// Epochs are below this (rule P7).
+const EPOCH_LIMIT: u64 = 1 << 53;
 
 impl Engine {
     /// The cluster whose entries this node's log holds. Nodes of other clusters are rejected (rule B4).
     pub fn established_cluster(&self) -> Option<ClusterId> {
         self.cluster.filter(|_| self.log == Some(LogState::Entries))
+    }
+
+    /// A cluster ranks higher the more often it was recovered, and then the earlier its epochs began.
+    pub(super) fn update_rank(&mut self) {
+        let recoveries = self.committed.index().0 / EPOCH_LEAP;
+        let age = EPOCH_LIMIT.saturating_sub(self.epochs_after.0);
+        let rank = recoveries.saturating_mul(EPOCH_LIMIT).saturating_add(age);
+        let is_serving = self.committed.shards() > 0 && self.lease.is_valid(self.now);
+        self.membership.set_rank(rank, is_serving);
+    }
+
+    /// The rank for handshakes.
+    pub(crate) fn announced_rank(&self) -> u64 {
+        self.membership.announced_rank()
+    }
+
+    /// The transport has refused this node.
+    pub(crate) fn meet_rival(&mut self, now: Time, rival: Rival) {
+        self.membership.meet_rival(now, rival, true);
+    }
+
+    /// The rival because of which this node is not ready.
+    pub(crate) fn outranked_by(&self) -> Option<&Rival> {
+        self.membership.outranked_by(self.now)
     }
 
     /// Stops serving if `other` was recovered from this node's cluster. Returns whether it was.

@@ -24,7 +24,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 use crate::api::service::ErasedService;
-use crate::engine::membership::Member;
+use crate::engine::membership::{Member, Rival};
 use crate::engine::{Quorum, Routes};
 use crate::raft::RaftHandle;
 use crate::runtime::{Environment, Supervisor, Task};
@@ -202,6 +202,7 @@ pub(crate) struct Status {
     pub(crate) held_back: BTreeMap<NodeId, Time>,
     /// See [`Engine::cluster_version`](crate::engine::Engine::cluster_version). 0 until the driver has started.
     pub(crate) cluster_version: u8,
+    pub(crate) outranked_by: Option<Rival>,
     /// Why the node is stalled, if it is.
     pub(crate) standstill: Option<Standstill>,
     /// The committed map, if the node serves all its shards in it.

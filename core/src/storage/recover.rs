@@ -20,7 +20,8 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 /// Makes the directory's node the only member of a new cluster, with everything that its log holds, committed or not.
 ///
 /// Entries that only the lost nodes had are lost. The other nodes of the old cluster must join the new one with empty
-/// directories: it has another id, and with their old directories they stop as soon as they meet it.
+/// directories: it has another id, and with their old directories they stop as soon as they meet it. Start them with
+/// [`bootstrap_expect(0)`](crate::Builder::bootstrap_expect), or they may form a second, empty cluster.
 ///
 /// `state` is an empty instance of the application's state, to which the log is applied. If you have none, call
 /// [`force_new_cluster_of_any`]. The directory is first copied to `DIR.backup-STORE` (or `DIR.backup-STORE-2` and so on, if an

@@ -1,9 +1,11 @@
 //! [`ClusterGate`], by which a transport keeps two clusters of one name apart (rule B4).
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
+use crate::engine::membership::Rival;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, NodeId};
 
@@ -18,14 +20,15 @@ const REFUSED_QUEUE: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub struct ClusterGate {
     cluster: Arc<Mutex<Option<ClusterId>>>,
-    refused: Option<mpsc::Sender<(NodeId, ClusterId)>>,
+    rank: Arc<AtomicU64>,
+    refused: Option<mpsc::Sender<Rival>>,
 }
 
 /// A peer belongs to another cluster of the same name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "node `{node}` belongs to another cluster of the same name (id {theirs}, not {ours}); stop the nodes of one of them, and \
-     start them with empty data directories"
+     start them with empty data directories and --bootstrap-expect 0"
 )]
 #[non_exhaustive]
 pub struct ForeignCluster {
@@ -39,10 +42,11 @@ pub struct ForeignCluster {
 
 impl ClusterGate {
     /// A gate, and the peers that it refuses.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<(NodeId, ClusterId)>) {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Rival>) {
         let (refused, receiver) = mpsc::channel(REFUSED_QUEUE);
         let gate = Self {
             cluster: Arc::default(),
+            rank: Arc::default(),
             refused: Some(refused),
         };
         (gate, receiver)
@@ -57,12 +61,36 @@ impl ClusterGate {
         *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
 
+    /// A number to send with the cluster id, for the peer's [`check_ranked`](Self::check_ranked).
+    pub fn rank(&self) -> u64 {
+        self.rank.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_rank(&self, rank: u64) {
+        self.rank.store(rank, Ordering::Relaxed);
+    }
+
     /// Checks the cluster id that the node `peer` has sent, if it has sent one.
     ///
     /// # Errors
     ///
     /// If both nodes belong to clusters, and these differ. Refuse the peer then; this node has been notified.
     pub fn check(&self, peer: &NodeId, theirs: Option<ClusterId>) -> Result<(), ForeignCluster> {
+        self.check_ranked(peer, theirs, 0)
+    }
+
+    /// Like [`check`](Self::check), with the peer's [`rank`](Self::rank), or 0 if it has sent none. The ranks decide which of
+    /// two clusters stays ready (rule B4b).
+    ///
+    /// # Errors
+    ///
+    /// Those of `check`.
+    pub fn check_ranked(
+        &self,
+        peer: &NodeId,
+        theirs: Option<ClusterId>,
+        rank: u64,
+    ) -> Result<(), ForeignCluster> {
         let (Some(ours), Some(theirs)) = (self.cluster(), theirs) else {
             return Ok(());
         };
@@ -70,7 +98,11 @@ impl ClusterGate {
             return Ok(());
         }
         if let Some(refused) = &self.refused {
-            let _ = refused.try_send((peer.clone(), theirs));
+            let _ = refused.try_send(Rival {
+                node: peer.clone(),
+                cluster: theirs,
+                rank,
+            });
         }
         Err(ForeignCluster {
             node: peer.clone(),

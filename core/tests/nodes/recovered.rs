@@ -1,12 +1,13 @@
-//! A cluster that meets its recovered successor (rule B4a).
+//! A cluster that meets its recovered successor (rule B4a), or another cluster of its name (rule B4b).
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use funk::recover::force_new_cluster_on;
 use funk::store::sim_disk::SimDisk;
 use funk::{StartError, Storage, StorageError};
 
-use crate::common::{PATIENCE, World, add, simulate};
+use crate::common::{PATIENCE, World, add, simulate, three};
 
 fn addr(n: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7_000 + n))
@@ -79,5 +80,78 @@ fn two_recoveries_of_one_cluster_refuse_each_other_and_both_keep_serving() {
             assert!(cluster.status().counters["foreign clusters refused"] > 0);
             assert_eq!(cluster.failure(), None);
         }
+    });
+}
+
+/// The nodes that are ready after a while of simulated time.
+async fn ready_after(world: &World, seconds: u64) -> Vec<&str> {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    let ready = world
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.cluster.health().ready.is_ok());
+    ready.map(|(name, _)| name.as_str()).collect()
+}
+
+/// Loses a cluster that has counted `a` once, and starts n2 to n4 empty before n1 is recovered.
+async fn recover_last(expect: u16, before_recovery: impl FnOnce(&World)) -> World {
+    let (mut world, disks) = five_on_disks(3).await;
+    world.node(1).cluster.call(add("a")).await.unwrap();
+    assert_eq!(ready_after(&world, 1).await.len(), 5);
+    for n in 1..=5 {
+        world.kill(&format!("n{n}")).await;
+    }
+    for n in 2..=4 {
+        world
+            .start_with(n, Storage::memory(), |b| b.bootstrap_expect(expect))
+            .await;
+    }
+    assert_eq!(ready_after(&world, 5).await.len(), usize::from(expect));
+    before_recovery(&world);
+    recover(&mut world, 1, &disks[0]).await;
+    world
+}
+
+#[test]
+fn empty_nodes_without_bootstrapping_wait_for_the_recovered_one() {
+    simulate(async {
+        let world = recover_last(0, |_| {}).await;
+        world.settled().await;
+        assert_eq!(
+            world.node(4).cluster.call(add("a")).await.unwrap().body,
+            "2"
+        );
+    });
+}
+
+#[test]
+fn b4b_no_node_of_an_empty_cluster_is_ready_beside_the_recovered_one() {
+    simulate(async {
+        let mut world = recover_last(3, |world| world.network.cut(addr(1), addr(4))).await;
+        for _ in 0..3 {
+            assert_eq!(ready_after(&world, 12).await, ["n1"]);
+        }
+        let reason = world.node(4).cluster.health().settled.unwrap_err();
+        assert!(reason.contains("n1 serves another cluster"), "{reason}");
+        world.kill("n1").await;
+        assert_eq!(ready_after(&world, 35).await, ["n2", "n3", "n4"]);
+    });
+}
+
+#[test]
+fn b4b_the_older_cluster_wins_only_while_it_has_a_quorum() {
+    simulate(async {
+        let (mut world, mut stores) = (three(4).await, Vec::new());
+        for n in 1..=3 {
+            stores.push(world.kill(&format!("n{n}")).await);
+        }
+        world
+            .start_with(4, Storage::memory(), |b| b.bootstrap_expect(1))
+            .await;
+        world.settled().await;
+        world.start_with(1, stores.remove(0), |b| b).await;
+        assert_eq!(ready_after(&world, 10).await, ["n4"]);
+        world.start_with(2, stores.remove(0), |b| b).await;
+        assert_eq!(ready_after(&world, 15).await, ["n1", "n2"]);
     });
 }

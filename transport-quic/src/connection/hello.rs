@@ -11,6 +11,7 @@
 //! dial number:   u64     counts the dials of this incarnation; of two connections one way, the later one is kept
 //! oldest, newest version of the protocol that it speaks: u8 each
 //! cluster id:    u128    since version 4, and only from a node that has joined a cluster; 0 stands for none
+//! rank:          u64     since version 5, after a cluster id, and only from a node that serves (rule B4b)
 //! anything else: ignored, for later versions
 //! ```
 //!
@@ -34,6 +35,7 @@ pub(crate) struct Hello {
     /// The versions of the protocol that it speaks.
     pub(crate) versions: VersionRange,
     pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) rank: u64,
 }
 
 /// Why a hello could not be read.
@@ -62,6 +64,9 @@ impl Hello {
         body.extend([self.versions.oldest, self.versions.newest]);
         if let Some(id) = self.cluster_id {
             body.extend_from_slice(&id.0.to_be_bytes());
+            if self.rank > 0 {
+                body.extend_from_slice(&self.rank.to_be_bytes());
+            }
         }
         let mut frame = (body.len() as u16).to_be_bytes().to_vec();
         frame.append(&mut body);
@@ -78,12 +83,14 @@ impl Hello {
         let dial = number(&mut body)?;
         let [oldest, newest] = [take(&mut body, 1)?[0], take(&mut body, 1)?[0]];
         let cluster_id = body.first_chunk().map(|id| u128::from_be_bytes(*id));
+        let rank = take(&mut body, 16).and_then(|_| number(&mut body));
         Ok(Self {
             cluster,
             instance: Instance { node, boot },
             dial,
             versions: VersionRange { oldest, newest },
             cluster_id: cluster_id.filter(|id| *id != 0).map(ClusterId),
+            rank: rank.unwrap_or(0),
         })
     }
 
@@ -145,6 +152,7 @@ mod tests {
                 newest: 3,
             },
             cluster_id: None,
+            rank: 0,
         }
     }
 
@@ -161,6 +169,9 @@ mod tests {
         let expected = [b"\x00\x2a", &expected[2..], &[0; 14], b"\x0a\x0b"].concat();
         assert_eq!(joined.encode(), expected);
         assert_eq!(Hello::decode(&expected[2..]).unwrap(), joined);
+        let serving = Hello { rank: 7, ..joined };
+        let expected = [b"\x00\x32", &expected[2..], &[0; 7], b"\x07"].concat();
+        assert_eq!(serving.encode(), expected);
     }
 
     #[test]
@@ -194,6 +205,7 @@ mod tests {
                 newest: u8::MAX,
             },
             cluster_id: Some(ClusterId(u128::MAX)),
+            rank: u64::MAX,
         };
         let bytes = hello.encode();
         assert!(bytes.len() <= MAX_HELLO_BYTES + 2);

@@ -191,13 +191,16 @@ impl Endpoint {
             dial,
             versions: self.local.versions,
             cluster_id: self.gate.cluster(),
+            rank: self.gate.rank(),
         }
     }
 
     /// Rejects a node of another cluster, before it can displace a node of the same name (rule B4).
     fn check_cluster(&self, theirs: &Hello, kind: PeerKind) -> Result<(), Refusal> {
         let cluster = theirs.cluster_id.filter(|_| kind == PeerKind::Node);
-        let checked = self.gate.check(&theirs.instance.node, cluster);
+        let checked = self
+            .gate
+            .check_ranked(&theirs.instance.node, cluster, theirs.rank);
         checked.map_err(Refusal::Foreign)
     }
 

@@ -152,6 +152,7 @@ impl Inner {
         Ok(Hello {
             cluster: running.local.cluster.clone(),
             cluster_id: state.gate.cluster(),
+            rank: state.gate.rank(),
             instance: running.local.instance.clone(),
             kind: running.local.kind,
             versions: running.local.versions,
@@ -223,7 +224,7 @@ impl Inner {
         if !is_believed {
             return Err(format!("{ip} is not the host of {node}"));
         }
-        let checked = state.gate.check(node, hello.cluster_id);
+        let checked = state.gate.check_ranked(node, hello.cluster_id, hello.rank);
         checked.map_err(|foreign| foreign.to_string())?;
         let expected = hello.expected.as_ref();
         if let Some(expected) = expected.filter(|expected| **expected != ours.instance.node) {

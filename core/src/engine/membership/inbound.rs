@@ -26,9 +26,13 @@ impl Membership {
     pub(super) fn reject_foreign(&mut self, from: &Peer, packet: &Packet, cluster: ClusterId) {
         self.counters.add("gossip of another cluster");
         let node = &from.instance.node;
+        if let Packet::Rival(_, rival) = packet {
+            self.meet_rival(self.now, rival.clone(), true);
+        }
         if !self.report_foreign(self.now, node, cluster) {
             return;
         }
+        self.announce_rank(packet.sender());
         if !matches!(packet, Packet::Refusal(_)) && *node != self.instance.node {
             let to = PeerAddr {
                 node: Some(node.clone()),

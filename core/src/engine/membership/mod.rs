@@ -44,6 +44,7 @@ mod joining;
 mod member;
 mod outbound;
 mod packet;
+mod rivals;
 mod round_trips;
 mod suspicion;
 mod swim;
@@ -59,6 +60,7 @@ use identity::{Identity, Profile, portable};
 use joining::Joining;
 pub use member::{Member, MemberEvent};
 use packet::{NameDigest, Packet, PacketError, SwimMessage};
+pub(crate) use rivals::Rival;
 use round_trips::RoundTrips;
 use swim::Swim;
 use tag_pulls::TagPulls;
@@ -190,6 +192,7 @@ pub struct Membership {
     /// When to ping the suspects next.
     next_suspect_ping: Option<Time>,
     rejections: BTreeMap<NodeId, Time>,
+    rivals: rivals::Rivals,
 
     outputs: VecDeque<MembershipOutput>,
     counters: Counters,
@@ -242,6 +245,7 @@ impl Membership {
             next_sweep: None,
             next_suspect_ping: None,
             rejections: BTreeMap::new(),
+            rivals: rivals::Rivals::default(),
             outputs: VecDeque::new(),
             counters: Counters::default(),
             timing: config.timing,
@@ -280,6 +284,7 @@ impl Membership {
         }
         match packet {
             Packet::Refusal(_) => {}
+            Packet::Rival(_, rival) => self.meet_rival(self.now, rival, false),
             Packet::Replaced(_, by) => self.outputs.push_back(MembershipOutput::Replaced(by)),
             Packet::Join(sender) => self.handle_message(SwimMessage {
                 header: Header {

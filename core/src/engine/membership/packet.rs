@@ -8,6 +8,7 @@ use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
+use super::rivals::Rival;
 use crate::types::ids::{ClusterId, ClusterName};
 use crate::types::limits::MAX_GOSSIP_BYTES;
 
@@ -22,6 +23,7 @@ const KIND_SWIM: u8 = 0;
 const KIND_JOIN: u8 = 1;
 const KIND_REFUSAL: u8 = 2;
 const KIND_REPLACED: u8 = 3;
+const KIND_RIVAL: u8 = 4;
 
 /// Why a packet was dropped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -47,6 +49,8 @@ pub(super) enum Packet {
     Refusal(Identity),
     /// The sender's cluster was replaced by this recovered one (rule B4a). Since version 4.
     Replaced(Identity, ClusterId),
+    /// A rival of the receiver's cluster: the sender, or one that it has met (rule B4b). Since version 5.
+    Rival(Identity, Rival),
 }
 
 /// A SWIM message with its piggybacked member updates.
@@ -60,7 +64,10 @@ impl Packet {
     pub(super) fn sender(&self) -> &Identity {
         match self {
             Packet::Swim(message) => &message.header.src,
-            Packet::Join(sender) | Packet::Refusal(sender) | Packet::Replaced(sender, _) => sender,
+            Packet::Join(sender)
+            | Packet::Refusal(sender)
+            | Packet::Replaced(sender, _)
+            | Packet::Rival(sender, _) => sender,
         }
     }
 }
@@ -96,6 +103,7 @@ impl NameDigest {
             Packet::Join(sender) => self.frame(KIND_JOIN, &plain(sender)),
             Packet::Refusal(sender) => self.frame(KIND_REFUSAL, &plain(sender)),
             Packet::Replaced(sender, by) => self.frame(KIND_REPLACED, &plain(&(sender, by))),
+            Packet::Rival(sender, rival) => self.frame(KIND_RIVAL, &plain(&(sender, rival))),
         }
     }
 
@@ -117,6 +125,7 @@ impl NameDigest {
             KIND_JOIN => Packet::Join(read(&mut bytes)?),
             KIND_REFUSAL => Packet::Refusal(read(&mut bytes)?),
             KIND_REPLACED => Packet::Replaced(read(&mut bytes)?, read(&mut bytes)?),
+            KIND_RIVAL => Packet::Rival(read(&mut bytes)?, read(&mut bytes)?),
             _ => return Err(PacketError::Malformed("unknown kind")),
         };
         if bytes.is_empty() {

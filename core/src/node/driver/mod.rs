@@ -28,13 +28,14 @@ pub(crate) use start::start;
 use super::routing::Installed;
 use super::rpc::status;
 use super::{Command, Ending, Node, Status};
+use crate::engine::membership::Rival;
 use crate::engine::{Engine, Input, LeaseView};
 use crate::runtime::Timer;
 use crate::telemetry::metrics::Sample;
 use crate::testing::observer::Observer;
 use crate::transport::Peer;
 use crate::types::events::Event;
-use crate::types::ids::{ClusterId, NodeId, ShardId};
+use crate::types::ids::ShardId;
 use crate::types::tags::{TagError, Tags};
 use crate::types::time::Time;
 use crate::wire::decode_datagram;
@@ -91,7 +92,7 @@ struct Sources {
     datagrams: mpsc::Receiver<(Peer, Bytes)>,
     drained: mpsc::UnboundedReceiver<ShardId>,
     /// Nodes of other clusters whose connections the transport has refused.
-    refused: mpsc::Receiver<(NodeId, ClusterId)>,
+    refused: mpsc::Receiver<Rival>,
 }
 
 /// Why the loop woke up.
@@ -99,6 +100,7 @@ enum Wake {
     Command(Command),
     Input(Input),
     Datagram(Peer, Bytes),
+    Refused(Rival),
     Drained(ShardId),
     Done(Done),
     Timer,
@@ -176,6 +178,11 @@ impl Driver {
                         tracing::debug!(from = %from.instance, %error, "dropped a malformed datagram");
                     }
                 },
+                Wake::Refused(rival) => {
+                    self.engine.meet_rival(self.now(), rival.clone());
+                    let Rival { node, cluster, .. } = rival;
+                    self.handle(Input::ForeignCluster { node, cluster });
+                }
                 Wake::Drained(shard) => {
                     self.hooks.on_drained(&self.node, shard);
                     while let Ok(shard) = sources.drained.try_recv() {
@@ -239,7 +246,7 @@ impl Driver {
             },
             Some(input) = sources.inputs.recv() => Wake::Input(input),
             Some((from, bytes)) = sources.datagrams.recv() => Wake::Datagram(from, bytes),
-            Some((node, cluster)) = sources.refused.recv() => Wake::Input(Input::ForeignCluster { node, cluster }),
+            Some(rival) = sources.refused.recv() => Wake::Refused(rival),
             () = raft_failed => Wake::Timer,
             () = self.node.supervisor.failed() => Wake::Timer,
             () = timer => Wake::Timer,
@@ -432,12 +439,14 @@ impl Driver {
         self.node
             .gate
             .set_cluster(self.engine.established_cluster());
+        self.node.gate.set_rank(self.engine.announced_rank());
         let published = self.node.status.load();
         let quorum = self.engine.quorum();
         let same = published.state == self.engine.state()
             && published.role == self.engine.role()
             && published.leader.as_ref() == self.engine.leader()
             && published.register.revision == self.engine.register.revision
+            && published.outranked_by.as_ref() == self.engine.outranked_by()
             && published.term == self.engine.term()
             && published.cluster == self.engine.cluster()
             && published.cluster_version == self.engine.cluster_version()
@@ -465,6 +474,7 @@ impl Driver {
             voters: self.engine.voters(),
             raft_members: self.engine.raft_members(),
             tags,
+            outranked_by: self.engine.outranked_by().cloned(),
             held_back: self.engine.held_back(),
             cluster_version: self.engine.cluster_version(),
             standstill: self.engine.standstill().cloned(),

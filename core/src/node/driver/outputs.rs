@@ -167,7 +167,8 @@ fn log(node: &Node, event: &Event) {
             cluster = %node.cluster,
             %other,
             "refused a node of another cluster with the same name: two clusters were formed where one was meant, or this \
-             one was recovered from the other (`funk recover`). Stop the nodes of one of them, and start them again with empty data directories and the seeds of the other"
+             one was recovered from the other (`funk recover`). Stop the nodes of the one that is not ready, and start them again \
+             with empty data directories, --bootstrap-expect 0 and the seeds of the other"
         ),
         Event::ClusterReplaced { .. } => {
             tracing::error!(node = %node.instance, "the node stops: {event}");

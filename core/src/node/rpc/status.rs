@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::send::query_with;
+use crate::engine::zone_risk;
 use crate::node::{Node, Status};
 use crate::telemetry::status::{MemberStatus, NodeStatus, encode_for, read};
 use crate::testing::mutants::{Mutant, mutated};
@@ -148,6 +149,16 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
     if let Some(member) = others.find(|member| !member.works()) {
         let reason = format!("{} is not ready", member.instance.node);
         all.push(Condition::new("peers", Effect::Unsettled, reason));
+    }
+    if let Some(reason) = zone_risk(&status.members, &status.voters) {
+        all.push(Condition::new("zones", Effect::Warning, reason));
+    }
+    if let Some(rival) = &status.outranked_by {
+        all.push(Condition::new(
+            "second-cluster",
+            Effect::NotReady,
+            rival.to_string(),
+        ));
     }
     all.sort_by_key(|found| Reverse(found.effect));
     all

@@ -272,8 +272,16 @@ impl State {
             }));
         }
         let (caller_gate, callee_gate) = (&self.nodes[&from].gate, &self.nodes[&id].gate);
-        let there = callee_gate.check(&caller_local.instance.node, caller_gate.cluster());
-        let here = caller_gate.check(&callee_local.instance.node, callee_gate.cluster());
+        let there = callee_gate.check_ranked(
+            &caller_local.instance.node,
+            caller_gate.cluster(),
+            caller_gate.rank(),
+        );
+        let here = caller_gate.check_ranked(
+            &callee_local.instance.node,
+            callee_gate.cluster(),
+            callee_gate.rank(),
+        );
         if let Err(foreign) = here.and(there) {
             for side in [from, id] {
                 self.count(side, |counters| counters.refused += 1);

@@ -17,13 +17,14 @@ const FAULTS_LAST: Duration = Duration::from_secs(7);
 const MAX_WALL_SPREAD: Duration = Duration::from_secs(20);
 const DEFAULT_TIMER_CONCURRENCY: usize = 2_048;
 /// The drills that seeds draw, each with its probability. The cluster fails the others: they run only on request.
-const DRILLS: [(Drill, f64); 6] = [
+const DRILLS: [(Drill, f64); 7] = [
     (Drill::HangingTimers, 0.04),
     (Drill::TimerLimit, 0.06),
     (Drill::ZoneLost, 0.1),
     (Drill::StoreRolledBack, 0.05),
     (Drill::StoreReplaced, 0.03),
     (Drill::RestoreInterrupted, 0.08),
+    (Drill::ZoneOfFourLost, 0.05),
 ];
 
 /// Where entities are stored.

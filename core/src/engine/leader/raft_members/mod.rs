@@ -127,6 +127,7 @@ fn wanted(s: &Situation<'_>, mut next: MemberChange) -> MemberChange {
     replace_voters(s, &mut next);
     add_voters(s, &mut next);
     shed_absent_voters(s, &mut next);
+    zones::break_tie(s, &mut next);
     let MemberChange { voters, members } = &mut next;
     members.retain(|id, _| voters.contains(id) || !s.has_departed(id));
     next
@@ -340,3 +341,4 @@ fn is_safe(s: &Situation<'_>, next: &MemberChange) -> bool {
 
 #[cfg(test)]
 mod tests;
+pub(crate) mod zones;

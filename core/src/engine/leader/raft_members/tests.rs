@@ -582,3 +582,52 @@ fn m3_with_three_zones_no_loss_of_one_takes_a_quorum() {
         }
     }
 }
+
+fn zone_risk(world: &World) -> Option<String> {
+    let voters = world.raft.voters[0].iter().map(|id| id.node.clone());
+    zones::zone_risk(&world.members, &voters.collect())
+}
+
+#[test]
+fn m3b_four_nodes_in_three_zones_have_one_voter_in_each() {
+    for zones in ["aabc", "abac", "abca", "abbc", "abcb", "abcc"] {
+        for voting in 1..=4 {
+            let mut world = zoned(voting, 5, zones);
+            assert!(world.settle() <= 1, "{zones}");
+            assert_eq!(
+                (world.voters().len(), world.voters()[0]),
+                (3, ME),
+                "{zones}"
+            );
+            assert_eq!(zone_risk(&world), None);
+        }
+    }
+    for zones in ["aabb", "abcd", "aab-"] {
+        assert_eq!(zoned(4, 5, zones).settle(), 0, "{zones}");
+    }
+}
+
+#[test]
+fn m3b_the_fourth_node_votes_while_another_is_away() {
+    let mut world = zoned(3, 5, "abca");
+    world.silence("n1", world.timing.dead_after);
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n2", "n3"]);
+    world.silent.clear();
+    world.settle();
+    assert_eq!(world.voters(), ["n0", "n1", "n2"]);
+}
+
+#[test]
+fn m3b_other_layouts_that_depend_on_one_of_three_zones_get_a_warning() {
+    let mut world = zoned(5, 5, "aaabc");
+    assert_eq!(world.settle(), 0);
+    assert!(
+        zone_risk(&world)
+            .unwrap()
+            .contains(r#""a" is lost, which has 3 of 5"#)
+    );
+    for zones in ["aabbc", "aaabb", "-----"] {
+        assert_eq!(zone_risk(&zoned(5, 5, zones)), None, "{zones}");
+    }
+}

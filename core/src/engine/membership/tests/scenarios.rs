@@ -494,10 +494,17 @@ fn clusters_of_one_name_and_two_ids_report_each_other_and_do_not_mix() {
     net.until(SECOND * 10, "two memberships", Net::agree);
     for (name, cluster) in [("n0", 1), ("n1", 1), ("n2", 1), ("n3", 2), ("n4", 2)] {
         net.with(name, |node, _| node.set_cluster(ClusterId(cluster)));
+        net.with(name, |node, _| node.set_rank(cluster as u64, true));
     }
     net.run(SECOND * 5);
     net.nodes.values_mut().for_each(|node| node.side = 0);
     net.run(MINUTE);
+    // Rule B4b, without any handshake.
+    for name in ["n0", "n1", "n2", "n3", "n4"] {
+        net.with(name, |node, now| {
+            assert_eq!(node.outranked_by(now).is_some(), name < "n3", "{name}")
+        });
+    }
     let foreign = |name: &str| net.nodes[&node_id(name)].foreign.clone();
     assert!(
         foreign("n0").contains(&(node_id("n4"), ClusterId(2))),
