@@ -87,6 +87,13 @@ spec:
           labelSelector:
             matchLabels:
               app: shop
+        # So are the nodes of one zone.
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: shop
       containers:
         # Not a native sidecar, which would get SIGTERM only after the program has exited.
         - name: proxy
@@ -98,6 +105,7 @@ spec:
             - --join=shop-nodes:7401
             # This many new pods form a new cluster if they reach no other pod. Keep it above half of `replicas`, and not above all.
             - --bootstrap-expect=5
+            - --tag=zone=$(ZONE)
             - --data-dir=/data/node
             - --tls=/certificates
             # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
@@ -119,6 +127,11 @@ spec:
             # Longer than the program needs to warm up.
             - --prepare-timeout=10
           env:
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: POD_NAME
               valueFrom:
                 fieldRef:

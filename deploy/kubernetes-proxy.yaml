@@ -82,6 +82,13 @@ spec:
           labelSelector:
             matchLabels:
               app: shop
+        # So are the nodes of one zone.
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: shop
       containers:
         # Not a native sidecar, which would get SIGTERM only after the program has exited.
         - name: proxy
@@ -91,8 +98,7 @@ spec:
             - --name=$(POD_NAME)
             - --listen=0.0.0.0:7401
             - --join=shop-nodes:7401
-            # The number that forms the cluster. It stays, however many pods there are later.
-            - --bootstrap-expect=3
+            - --tag=zone=$(ZONE)
             - --data-dir=/data/node
             - --tls=/certificates
             # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
@@ -114,6 +120,15 @@ spec:
             # Longer than the program needs to warm up.
             - --prepare-timeout=10
           env:
+            # The number of pods that form the cluster. Set it to 0 once they have, and before a recovery at the latest
+            # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
+            - name: FUNK_BOOTSTRAP_EXPECT
+              value: "3"
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: POD_NAME
               valueFrom:
                 fieldRef:
@@ -164,7 +179,8 @@ spec:
             # No limit for the processor: a node that is throttled loses its leases.
             requests:
               cpu: 250m
-              memory: 256Mi
+              # Four times --state-limit, for --state=log. Without that store, 256Mi is enough.
+              memory: 1Gi
             limits:
               memory: 2Gi
           securityContext:

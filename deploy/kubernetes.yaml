@@ -74,6 +74,13 @@ spec:
           labelSelector:
             matchLabels:
               app: funk
+        # So are the nodes of one zone.
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: funk
       containers:
         - name: node
           image: funk
@@ -83,8 +90,7 @@ spec:
             - --listen=0.0.0.0:7401
             # The Service above: all nodes, wherever they are now.
             - --join=funk:7401
-            # The number that forms the cluster. It stays, however many nodes there are later.
-            - --bootstrap-expect=3
+            - --tag=zone=$(ZONE)
             - --data-dir=/data/node
             # Renewed certificates are reloaded without a restart.
             - --tls=/certificates
@@ -95,6 +101,15 @@ spec:
             # Longer than it takes to replace one pod, or shards are rebalanced in the middle of an update.
             - --rollout-timeout=180
           env:
+            # The number of pods that form the cluster. Set it to 0 once they have, and before a recovery at the latest
+            # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
+            - name: FUNK_BOOTSTRAP_EXPECT
+              value: "3"
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: POD_NAME
               valueFrom:
                 fieldRef:

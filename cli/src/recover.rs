@@ -17,9 +17,10 @@ Examples:
 
 Use this only when more than half of the voters are permanently lost. Entries that only they had are lost. Run it on one
 directory only, the one with the longest log (see `funk inspect`): its node becomes the only member of a new cluster,
-which has everything in that log. The directory is copied first. Then start this node as before, and all others with
-empty directories; those with old ones are rejected, and stop when they meet the new cluster. Its fencing tokens are
-larger than all earlier ones, so a store that checks tokens still rejects writes of old owners.
+which has everything in that log. The directory is copied first. Then start all nodes with --bootstrap-expect 0, in any
+order, the others with empty directories. Without that flag the empty nodes may form a second, empty cluster. Nodes with
+old directories are rejected, and stop when they meet the new cluster. Its fencing tokens are larger than all earlier ones,
+so a store that checks tokens still rejects writes of old owners.
 
 A node without a data directory has its log in memory. Do not stop it: `kill -USR1 PID` makes it write everything to a
 new directory, whose name it prints. Then stop it, run this command on that directory, and start the node with it.
@@ -58,7 +59,8 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
     write_out(&format!(
         "Node {node} is the only member of the new cluster {cluster}, with all entries up to {last}.\n\
          A copy of the old directory is in {backup}.\n\
-         Start this node as before, and all other nodes with empty data directories.\n",
+         Start all nodes with --bootstrap-expect 0, in any order: this one with this directory, the others with empty ones.\n\
+         Without that flag (`bootstrap_expect(0)` in a program) the empty nodes may form a second, empty cluster.\n",
         node = done.node,
         cluster = done.cluster_id,
         last = done.last,

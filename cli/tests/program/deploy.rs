@@ -7,6 +7,7 @@ use crate::common::Scratch;
 const KUBERNETES: &str = include_str!("../../../deploy/kubernetes.yaml");
 const SIDECAR: &str = include_str!("../../../deploy/kubernetes-proxy.yaml");
 const DEPLOYMENT: &str = include_str!("../../../deploy/kubernetes-deployment.yaml");
+const RECOVERY: &str = include_str!("../../../deploy/kubernetes-recover.yaml");
 const SYSTEMD: &str = include_str!("../../../deploy/funk.service");
 
 /// Fails if one of the arguments is unknown or has an impossible value: they are read before the help is asked for.
@@ -51,6 +52,15 @@ fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
         let mut check = vec!["config", "check", "--join=127.0.0.1:7401"];
         check.extend(arguments[1..].iter().copied().filter(is_local));
         Scratch::new("deploy-sidecar").funk(&check).succeeds();
+    }
+}
+
+#[test]
+fn a_recovery_can_turn_bootstrapping_off() {
+    are_taken(&arguments_in(RECOVERY, "recover"));
+    for file in [KUBERNETES, SIDECAR, SYSTEMD] {
+        // A flag would override the variable.
+        assert!(file.contains("FUNK_BOOTSTRAP_EXPECT") && !file.contains("--bootstrap-expect"));
     }
 }
 
