@@ -147,12 +147,8 @@ impl Arguments {
                 failed.push(part);
             }
         }
-        match overview::table(&bench) {
-            Some(table) => bench.table(table),
-            None if self.overview && failed.is_empty() => {
-                return Err("the overview names a row that no part measures".into());
-            }
-            None => {}
+        if self.only.is_empty() && self.words.is_empty() {
+            bench.table(overview::table(&bench));
         }
         if self.words.is_empty() {
             page::write(&bench)?;

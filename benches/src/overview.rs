@@ -51,9 +51,6 @@ const COMPARISONS: [(&str, &str, &str); 9] = [
     ),
 ];
 
-/// The failover and the idle cluster, which have no rival.
-const OTHER_ANSWERS: usize = 2;
-
 /// Whether the overview shows this comparison.
 pub(crate) fn shows(what: &str, rival: &str) -> bool {
     COMPARISONS
@@ -61,38 +58,31 @@ pub(crate) fn shows(what: &str, rival: &str) -> bool {
         .any(|row| (row.1, row.2) == (what, rival))
 }
 
-/// The overview, if the run has measured all of its rows.
-pub(crate) fn table(bench: &Bench) -> Option<Table> {
-    let mut rows = Vec::new();
-    for (question, what, rival) in COMPARISONS {
-        rows.push(bench.sections().iter().find_map(|section| {
-            let Section::Group(group) = section else {
-                return None;
-            };
-            let row = group
-                .rows
-                .iter()
-                .find(|row| row.what == what && row.rival == rival)?;
-            let [ours, theirs, ratio] = row.figures(group.is_rate);
-            Some(vec![
-                question.to_owned(),
-                ours,
-                format!("{rival}: {theirs}"),
-                ratio,
-            ])
-        })?);
-    }
-    for (question, answer) in bench.answers() {
-        rows.push(
-            [*question, answer.as_str(), "", ""]
-                .map(str::to_owned)
-                .into(),
-        );
-    }
-    (bench.answers().len() == OTHER_ANSWERS).then_some(Table {
+/// The overview, without the rows of parts that have failed.
+pub(crate) fn table(bench: &Bench) -> Table {
+    let compared = COMPARISONS
+        .into_iter()
+        .filter_map(|(question, what, rival)| {
+            bench.sections().iter().find_map(|section| {
+                let Section::Group(group) = section else {
+                    return None;
+                };
+                let row = group
+                    .rows
+                    .iter()
+                    .find(|row| row.what == what && row.rival == rival)?;
+                let [ours, theirs, ratio] = row.figures(group.is_rate);
+                Some([question.into(), ours, format!("{rival}: {theirs}"), ratio])
+            })
+        });
+    let answers = bench.answers().iter();
+    let answers =
+        answers.map(|(question, answer)| [*question, answer.as_str(), "", ""].map(str::to_owned));
+    let rows = compared.chain(answers).map(Vec::from).collect();
+    Table {
         title: "Overview",
         about: "",
         head: &["question", "funk", "rival", "times as fast"],
         rows,
-    })
+    }
 }

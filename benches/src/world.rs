@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use funk::transport::Transport;
-use funk::{Builder, Cluster, NodeId, Service, ServiceError, ServiceRequest};
+use funk::{Builder, Cluster, NodeId, Service, ServiceError, ServiceRequest, Timing};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 
 use crate::Failure;
@@ -58,7 +58,11 @@ impl World {
         for (n, transport) in transports.into_iter().enumerate() {
             let node = Cluster::builder(CLUSTER, &format!("n{n}")).transport(transport);
             let node = node.seeds(seeds.clone()).bootstrap_expect(count as u16);
-            nodes.push(describe(n, node.service(Echo)).start().await?);
+            nodes.push(
+                describe(n, node.timing(Timing::auto()).service(Echo))
+                    .start()
+                    .await?,
+            );
         }
         for node in &nodes {
             if !node.operational(PATIENCE).await {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use funk::transport::{BoxFuture, Transport};
 use funk::typed::Message;
-use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest, Storage};
+use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest, Storage, Timing};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use funk_state::{BoxError, Entities, Entity, EntityClient, Kind};
 use futures_util::future::try_join_all;
@@ -76,7 +76,7 @@ impl Nodes {
         for name in ["n1", "n2", "n3"] {
             nodes.add(name).await?;
         }
-        Ok(nodes.settled().await)
+        nodes.settled().await
     }
 
     /// The same cluster, after a node that has stopped has started again.
@@ -85,7 +85,7 @@ impl Nodes {
         let stopped = nodes.clusters.remove(index);
         nodes.clients.remove(index);
         nodes.add(stopped.node_id().as_str()).await?;
-        Ok(nodes.settled().await)
+        nodes.settled().await
     }
 
     async fn add(&mut self, name: &str) -> Result<(), BoxError> {
@@ -106,6 +106,7 @@ impl Nodes {
         let builder = Cluster::builder("bench", name)
             .transport(transport)
             .seeds(seeds)
+            .timing(Timing::auto())
             .bootstrap_expect(3)
             .storage(Storage::dir(self.dir.join(name)))
             .service(Echo);
@@ -115,14 +116,19 @@ impl Nodes {
         Ok(())
     }
 
-    async fn settled(self) -> Arc<Self> {
+    async fn settled(self) -> Result<Arc<Self>, BoxError> {
         let is_settled = |node: &Cluster| {
             node.status().settled().is_ok() && node.shard_map().members().len() == 3
         };
+        let begun = Instant::now();
         while !self.clusters.iter().all(is_settled) {
+            if begun.elapsed() > DEADLINE {
+                self.stop().await;
+                return Err("the nodes do not settle; is the machine idle?".into());
+            }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        Arc::new(self)
+        Ok(Arc::new(self))
     }
 
     /// Retries what was not executed, as a client would.
