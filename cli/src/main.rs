@@ -31,7 +31,7 @@ mod stop;
 mod threads;
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
@@ -39,20 +39,13 @@ use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use funk::Cordon;
 use funk::versions::VersionRange;
-use tracing_subscriber::EnvFilter;
 
 use failure::{BAD_ARGUMENTS, Failure, finish};
 use output::errln;
 
-/// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
-const LOG_VARIABLE: &str = "FUNK_LOG";
 /// Without a filter: only what means that something is broken. Openraft would also report each request that is in flight when the demo
 /// stops a node; a failure of raft is logged by the library itself.
 const LOG_DEFAULT: &str = "error,openraft=off";
-/// Shows what a node rejects and why, which peers it has discovered, and when a proxy's program has recovered. Openraft
-/// would also warn of each heartbeat that a dead node misses.
-const LOG_DEFAULT_OF_NODES: &str =
-    "warn,openraft=error,funk_config=info,funk_proxy::health=info,mdns_sd=error";
 /// Exit status after Ctrl-C, by convention.
 const INTERRUPTED: u8 = 130;
 
@@ -139,20 +132,15 @@ fn main() -> ExitCode {
         errln!("funk: cannot start the thread that writes the log: {error}");
         return ExitCode::FAILURE;
     }
+    if is_node {
+        output::queue_panics();
+    }
     let _flush = output::FlushAtExit;
     let log_default = match is_node {
-        true => LOG_DEFAULT_OF_NODES,
+        true => output::LOG_DEFAULT_OF_NODES,
         false => LOG_DEFAULT,
     };
-    let filter = EnvFilter::builder()
-        .with_env_var(LOG_VARIABLE)
-        .try_from_env()
-        .unwrap_or_else(|_| EnvFilter::new(log_default));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| output::Log)
-        .with_ansi(std::io::stderr().is_terminal())
-        .init();
+    output::start_log(log_default);
     let runtime = match is_node {
         true => threads::runtime(),
         false => tokio::runtime::Runtime::new(),

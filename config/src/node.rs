@@ -41,30 +41,38 @@ pub struct PreparedNode {
 ///
 /// If `n` is 0 or above 64, and as for [`Config::load`] and [`Loaded::prepare`].
 pub fn local_node(n: u16) -> Result<PreparedNode, SetupError> {
-    if !(1..=PORTS).contains(&n) {
-        return Err(SetupError::setting(format!(
-            "local nodes are numbered from 1 to {PORTS}, not {n}"
-        )));
-    }
-    let mut loaded = Config::default().load()?;
-    let (config, addr) = (&mut loaded.config, |n| {
-        format!("127.0.0.1:{}", FIRST_PORT - 1 + n)
-    });
-    let name = config.name.get_or_insert_with(|| format!("n{n}"));
-    if !config.non_member {
-        config
-            .data_dir
-            .get_or_insert_with(|| Path::new("data").join(name));
-    }
-    config.listen.get_or_insert_with(|| addr(n));
-    if config.join.is_empty() {
-        config.join = (1..=3).map(addr).collect();
-        config.bootstrap_expect.get_or_insert(u16::from(n == 1));
-    }
-    loaded.prepare()
+    Config::default().load()?.local(n)?.prepare()
 }
 
 impl Loaded {
+    /// Fills in the defaults of [`local_node`].
+    ///
+    /// # Errors
+    ///
+    /// If `n` is 0 or above 64.
+    pub fn local(mut self, n: u16) -> Result<Self, SetupError> {
+        if !(1..=PORTS).contains(&n) {
+            return Err(SetupError::setting(format!(
+                "local nodes are numbered from 1 to {PORTS}, not {n}"
+            )));
+        }
+        let (config, addr) = (&mut self.config, |n| {
+            format!("127.0.0.1:{}", FIRST_PORT - 1 + n)
+        });
+        let name = config.name.get_or_insert_with(|| format!("n{n}"));
+        if !config.non_member {
+            config
+                .data_dir
+                .get_or_insert_with(|| Path::new("data").join(name));
+        }
+        config.listen.get_or_insert_with(|| addr(n));
+        if config.join.is_empty() {
+            config.join = (1..=3).map(addr).collect();
+            config.bootstrap_expect.get_or_insert(u16::from(n == 1));
+        }
+        Ok(self)
+    }
+
     /// Checks the settings, and binds the node's port. To be called within a tokio runtime.
     ///
     /// # Errors

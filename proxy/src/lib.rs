@@ -37,5 +37,5 @@ mod transport;
 mod upstream;
 
 pub use error::StartError;
-pub use front::{LineQueue, StartWriter, listen};
+pub use front::{LineQueue, StartWriter};
 pub use start::{Options, Proxy, ProxyService};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use axum::serve::ListenerExt;
 use funk::{Cluster, Cordon, NodeId};
+use funk_cluster::internal::web::listen;
 use funk_http::console::{Stage, pages};
 use funk_http::health::for_own_hosts;
-use funk_proxy::listen;
 use tokio::sync::{Mutex, mpsc};
 
 use super::fleet::{Callers, Fleet, LiveNode};

@@ -1,10 +1,7 @@
 //! `funk node`: runs one node with the counter service until a signal stops it.
 
-pub(crate) mod open_files;
 pub(crate) mod printer;
 mod saving;
-mod supervisor;
-pub(crate) mod web;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,18 +10,15 @@ use std::time::Duration;
 use clap::Args;
 use funk::runtime::Environment;
 use funk::{Builder, Cluster, Ending, Event, Events, Notice, Signals};
+use funk_cluster::internal::web::Web;
+use funk_cluster::internal::{open_files, supervisor};
 use funk_config::{Config, HostPort, Loaded, host_port_or_port};
 
 use crate::counter::{Counter, CounterState};
-use crate::failure::{ERROR, Failure};
+use crate::failure::{ERROR, Failure, NOT_LEFT, SUPERSEDED};
 use printer::{End, Printer};
 use saving::SaveSignal;
-use web::Web;
 
-/// Exit status: the node did not leave, because the shutdown timeout expired or a second signal arrived.
-const NOT_LEFT: u8 = 3;
-/// Exit status: a newer incarnation of this node is in the cluster.
-const SUPERSEDED: u8 = 5;
 /// A stopping node waits for no peer. This limits the wait if it hangs anyway, for example on its disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the wait for the final events, which a node that hangs never sends.
@@ -105,7 +99,10 @@ pub(crate) struct CountingNodeArgs {
 
 /// Runs a node with the service of counters.
 pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
-    let web = Web::bind("--http", arguments.http.as_ref(), arguments.http_host).await?;
+    let web = match &arguments.http {
+        Some(address) => Some(Web::bind("--http", address, arguments.http_host).await?),
+        None => None,
+    };
     let counters = |builder: Builder, lines: &Arc<Printer>| {
         let (state, lines) = (CounterState::default(), lines.clone());
         let service = Counter {
@@ -116,7 +113,7 @@ pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
     };
     let started = |cluster: &Cluster, lines: &Printer| {
         if let Some(web) = web {
-            web.serve(cluster, lines);
+            lines.serves_health(web.serve(cluster));
         }
     };
     run_with(arguments.node, counters, started).await
@@ -143,16 +140,7 @@ pub(crate) async fn run_with(
     started(&cluster, &lines);
     let status = watch(timeout, &cluster, (&mut signals, &mut save), &lines).await;
     if status == SUPERSEDED {
-        return Err(Failure::new(
-            SUPERSEDED,
-            format!(
-                "stopped, because a newer process runs as node `{}` in cluster `{}`: give each process a --name \
-                 of its own. If there is no other process, this machine's clock went back: correct it and start the \
-                 node again",
-                cluster.node_id(),
-                cluster.name(),
-            ),
-        ));
+        return Err(Failure::superseded(&cluster));
     }
     match cluster.failure() {
         Some(reason) => Err(Failure::new(status, reason)),

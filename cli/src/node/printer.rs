@@ -63,7 +63,7 @@ impl Printer {
     }
 
     /// Probes and monitoring are answered at this address.
-    pub(super) fn serves_health(&self, addr: SocketAddr) {
+    pub(crate) fn serves_health(&self, addr: SocketAddr) {
         self.write("serves_health", json!({"addr": addr.to_string()}), || {
             format!("answers probes at http://{addr}/readyz, and shows the cluster at http://{addr}/console")
         });

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clap::Args;
 use funk::runtime::Environment;
+use funk_cluster::internal::open_files;
+use funk_cluster::internal::web::Web;
 use funk_proxy::{Options, Proxy};
 
 use crate::arguments::{HostPort, host_port_or_port};
 use crate::failure::Failure;
-use crate::node::web::Web;
-use crate::node::{self, NodeArgs, open_files};
+use crate::node::{self, NodeArgs};
 use crate::output;
 
 /// How long responses in flight may take after the node has stopped.
@@ -69,9 +70,12 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
         open_files::limit(),
         output::queue_access_log,
     )
-    .await?;
-    let web = arguments.node_http.as_ref();
-    let web = Web::bind("--node-http", web, arguments.node_http_host).await?;
+    .await
+    .map_err(crate::failure::from_proxy)?;
+    let web = match &arguments.node_http {
+        Some(address) => Some(Web::bind("--node-http", address, arguments.node_http_host).await?),
+        None => None,
+    };
     let mut server = None;
     let status = node::run_with(
         arguments.node,
@@ -81,7 +85,7 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
             server = Some(proxy.start(cluster));
             lines.serves_http(address);
             if let Some(web) = web {
-                web.serve(cluster, lines);
+                lines.serves_health(web.serve(cluster));
             }
         },
     );

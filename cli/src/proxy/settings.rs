@@ -141,7 +141,7 @@ impl Settings {
     /// Validates the proxy's own settings together.
     pub(crate) fn verify(&self) -> Result<(), Failure> {
         let arguments = parse(self.as_flags(|_| true))?;
-        Ok(arguments.proxy.verify()?)
+        arguments.proxy.verify().map_err(crate::failure::from_proxy)
     }
 
     /// Name, value and source of the proxy's own settings, without passwords. A repeated one has a row for each value.

@@ -1,41 +1,56 @@
-//! The errors of commands, with their exit statuses.
+//! The errors of a process, with their exit statuses.
 
 use std::fmt;
-use std::process::ExitCode;
 
-use funk::StorageError;
+use funk::{Cluster, StorageError};
 use funk_config::{SetupError, SetupProblem};
-use funk_proxy::StartError;
 
 /// Something went wrong that has no status of its own.
-pub(crate) const ERROR: u8 = 1;
+pub const ERROR: u8 = 1;
 /// Invalid arguments; clap uses the same status.
-pub(crate) const BAD_ARGUMENTS: u8 = 2;
+pub const BAD_ARGUMENTS: u8 = 2;
+/// The node did not leave, because the shutdown timeout expired or a second signal arrived.
+pub const NOT_LEFT: u8 = 3;
 /// An address cannot be listened on.
-pub(crate) const CANNOT_LISTEN: u8 = 4;
+pub const CANNOT_LISTEN: u8 = 4;
+/// A newer incarnation of this node is in the cluster.
+pub const SUPERSEDED: u8 = 5;
 /// The data directory is unusable: corrupt, in use, another node's, or of another format version.
-pub(crate) const DATA_DIRECTORY: u8 = 6;
+pub const DATA_DIRECTORY: u8 = 6;
 
 /// A message for standard error, and the exit status. The message names the problem, the value and the remedy.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    pub(crate) status: u8,
-    pub(crate) message: String,
+pub struct Failure {
+    pub status: u8,
+    pub message: String,
 }
 
 impl Failure {
-    pub(crate) fn new(status: u8, message: impl fmt::Display) -> Self {
+    pub fn new(status: u8, message: impl fmt::Display) -> Self {
         Self {
             status,
             message: message.to_string(),
         }
     }
 
-    pub(crate) fn error(message: impl fmt::Display) -> Self {
+    pub fn error(message: impl fmt::Display) -> Self {
         Self::new(ERROR, message)
     }
 
-    pub(crate) fn bad_arguments(message: impl fmt::Display) -> Self {
+    pub fn superseded(cluster: &Cluster) -> Self {
+        Self::new(
+            SUPERSEDED,
+            format!(
+                "stopped, because a newer process runs as node `{}` in cluster `{}`: give each process a --name \
+                 of its own. If there is no other process, this machine's clock went back: correct it and start the \
+                 node again",
+                cluster.node_id(),
+                cluster.name(),
+            ),
+        )
+    }
+
+    pub fn bad_arguments(message: impl fmt::Display) -> Self {
         Self::new(BAD_ARGUMENTS, message)
     }
 }
@@ -52,33 +67,11 @@ impl From<SetupError> for Failure {
     }
 }
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Self {
-        match error {
-            StartError::Setting(_) => Self::bad_arguments(error),
-            StartError::Listen(_) => Self::new(CANNOT_LISTEN, error),
-            StartError::Resolve(error) => error.into(),
-            _ => Self::error(error),
-        }
-    }
-}
-
 impl From<StorageError> for Failure {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::Io { .. } | StorageError::Empty { .. } => Self::error(error),
             error => Self::new(DATA_DIRECTORY, error),
-        }
-    }
-}
-
-/// Says why a command failed, if it did.
-pub(crate) fn finish(command: &str, result: Result<u8, Failure>) -> ExitCode {
-    match result {
-        Ok(status) => ExitCode::from(status),
-        Err(failure) => {
-            crate::output::errln!("funk {command}: {}", failure.message);
-            ExitCode::from(failure.status)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The limit on open files, which HTTP connections share with the node's store.
 
 /// Raises the soft limit to the hard one. The usual 1,024 are used up by one burst of connections.
-pub(crate) fn raise_limit() {
+pub fn raise_limit() {
     #[cfg(unix)]
     {
         use rustix::process::{Resource, getrlimit, setrlimit};
@@ -14,7 +14,7 @@ pub(crate) fn raise_limit() {
 }
 
 /// How many files this process may have open, if there is a limit.
-pub(crate) fn limit() -> Option<u64> {
+pub fn limit() -> Option<u64> {
     #[cfg(unix)]
     return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]

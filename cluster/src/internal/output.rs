@@ -2,13 +2,21 @@
 //!
 //! A node's lines go through bounded queues to threads that write them. Lines that do not fit, or cannot be written, are dropped and
 //! counted. Other commands write directly: they may wait for their reader.
+#![allow(clippy::disallowed_methods, reason = "the process is outside its node")]
 
-use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use tracing_subscriber::EnvFilter;
+
+/// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
+const LOG_VARIABLE: &str = "FUNK_LOG";
+/// Shows what a node rejects and why, which peers it has discovered, and when a proxy's program has recovered. Openraft
+/// would also warn of each heartbeat that a dead node misses.
+pub const LOG_DEFAULT_OF_NODES: &str =
+    "warn,openraft=error,funk_config=info,funk_proxy::health=info,mdns_sd=error";
 /// Bytes that may wait for one stream: some thousand lines.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// How long the program waits at its exit for queued lines to be written.
@@ -18,24 +26,29 @@ static STDOUT: OnceLock<Arc<Queue>> = OnceLock::new();
 static STDERR: OnceLock<Arc<Queue>> = OnceLock::new();
 static ACCESS_LOG: OnceLock<Arc<Queue>> = OnceLock::new();
 
-/// Like `eprintln!`, which panics if the line cannot be written.
-macro_rules! errln {
-    ($($format:tt)*) => {
-        $crate::output::write_stderr((format!($($format)*) + "\n").as_bytes())
-    };
-}
-pub(crate) use errln;
-
 /// Writes to standard error, through the queue if there is one. Errors are ignored: there is nowhere to report them.
-pub(crate) fn write_stderr(text: &[u8]) {
+pub fn write_stderr(text: &[u8]) {
     match STDERR.get() {
         Some(queue) => queue.push(text.to_vec()),
         None => drop(io::stderr().write_all(text)),
     }
 }
 
+/// Logs to standard error, unless the program already has a subscriber.
+pub fn start_log(default_filter: &str) {
+    let filter = EnvFilter::builder()
+        .with_env_var(LOG_VARIABLE)
+        .try_from_env()
+        .unwrap_or_else(|_| EnvFilter::new(default_filter));
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(|| Log)
+        .with_ansi(io::stderr().is_terminal())
+        .try_init();
+}
+
 /// Standard error for the log. The subscriber writes each event in one piece.
-pub(crate) struct Log;
+struct Log;
 
 impl Write for Log {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
@@ -48,38 +61,32 @@ impl Write for Log {
     }
 }
 
-/// From now on, nothing waits for standard error, not even a panic.
-pub(crate) fn queue_stderr() -> io::Result<()> {
+/// From now on, nothing waits for standard error.
+pub fn queue_stderr() -> io::Result<()> {
     let notice = |count| {
         format!(
             "funk: {count} lines of the log were dropped: standard error was full or not read\n"
         )
     };
     let _ = STDERR.set(Queue::start("funk-stderr", io::stderr(), notice)?);
-    std::panic::set_hook(Box::new(|panic| {
-        let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
-        errln!("thread '{}' {panic}", thread.name().unwrap_or("unnamed"));
-        if backtrace.status() == BacktraceStatus::Captured {
-            errln!("{backtrace}");
-        }
-    }));
     Ok(())
 }
 
 /// Starts the queue for standard output. `notice` makes the line that stands for a number of dropped ones.
-pub(crate) fn queue_stdout(
-    notice: impl Fn(u64) -> String + Send + 'static,
-) -> io::Result<Arc<Queue>> {
+pub fn queue_stdout(notice: impl Fn(u64) -> String + Send + 'static) -> io::Result<Arc<Queue>> {
     let queue = Queue::start("funk-stdout", io::stdout(), notice)?;
     let _ = STDOUT.set(queue.clone());
     Ok(queue)
 }
 
+/// Queues a line.
+pub type LineQueue = Arc<dyn Fn(Vec<u8>) + Send + Sync>;
+
 /// Starts the queue for the proxy's access log. `notice` is as for [`queue_stdout`].
-pub(crate) fn queue_access_log(
+pub fn queue_access_log(
     stream: Box<dyn Write + Send>,
     notice: fn(u64) -> String,
-) -> io::Result<funk_proxy::LineQueue> {
+) -> io::Result<LineQueue> {
     let queue = Queue::start("funk-access-log", stream, notice)?;
     let _ = ACCESS_LOG.set(queue.clone());
     Ok(Arc::new(move |line| queue.push(line)))
@@ -96,12 +103,12 @@ fn queues() -> impl Iterator<Item = (&'static str, &'static Arc<Queue>)> {
 }
 
 /// The number of lines dropped so far, by stream.
-pub(crate) fn dropped() -> impl Iterator<Item = (&'static str, u64)> {
+pub fn dropped() -> impl Iterator<Item = (&'static str, u64)> {
     queues().map(|(name, queue)| (name, queue.state().dropped))
 }
 
 /// Flushes the queues when it is dropped, for at most [`FLUSH_TIMEOUT`].
-pub(crate) struct FlushAtExit;
+pub struct FlushAtExit;
 
 impl Drop for FlushAtExit {
     fn drop(&mut self) {
@@ -112,7 +119,7 @@ impl Drop for FlushAtExit {
 
 /// The lines that wait to be written to one stream.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub struct Queue {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -145,7 +152,7 @@ impl Queue {
     }
 
     /// Queues a line, with its newline, or drops it. Never waits for the stream.
-    pub(crate) fn push(&self, line: Vec<u8>) {
+    pub fn push(&self, line: Vec<u8>) {
         let mut state = self.state();
         if state.bytes + line.len() > MAX_QUEUED_BYTES {
             state.gap += 1;

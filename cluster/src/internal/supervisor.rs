@@ -8,7 +8,7 @@ use funk::{Event, NodeState, Notice};
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Reports the node's current state. The node counts as started when it first serves.
-pub(super) fn notice(notice: &Notice) {
+pub fn notice(notice: &Notice) {
     match notice {
         Notice::Event(Event::StateChanged { to, .. }) => {
             notify(&to.to_string(), *to == NodeState::Operational, None);
@@ -21,7 +21,7 @@ pub(super) fn notice(notice: &Notice) {
 }
 
 /// The node leaves the cluster: it must not be killed meanwhile.
-pub(super) fn leaving(timeout: Duration) {
+pub fn leaving(timeout: Duration) {
     notify("leaving the cluster", false, Some(timeout + GRACE));
 }
 

@@ -91,10 +91,7 @@ struct Settings {
 }
 
 /// Listens for HTTP clients. `flag` names the address in errors.
-pub async fn listen(
-    flag: &str,
-    host_port: &HostPort,
-) -> Result<(TcpListener, SocketAddr), StartError> {
+async fn listen(flag: &str, host_port: &HostPort) -> Result<(TcpListener, SocketAddr), StartError> {
     let addresses = host_port.addresses(flag)?;
     let first = addresses[0];
     let failed = |error| StartError::Listen(format!("{flag}: cannot listen on {first}: {error}"));

@@ -71,46 +71,6 @@ pub(crate) fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, S
 }
 
 #[test]
-fn the_readme_shows_the_shop_as_it_is() {
-    let program = include_str!("../../examples/shop.rs");
-    let is_shown = include_str!("../../../README.md").contains(&format!("```rust\n{program}```\n"));
-    assert!(is_shown, "copy state/examples/shop.rs into README.md");
-    assert!(program.lines().count() < 45);
-}
-
-#[test]
-fn the_tutorial_shows_only_code_that_is_compiled() {
-    let program = include_str!("../../examples/tutorial.rs");
-    let blocks = include_str!("../../../docs/tutorial.md")
-        .split("```rust\n")
-        .skip(1);
-    let blocks: Vec<_> = blocks
-        .map(|block| block.split_once("```").unwrap().0)
-        .collect();
-    assert_eq!(
-        blocks.join("\n"),
-        program,
-        "the blocks of docs/tutorial.md, joined, are state/examples/tutorial.rs"
-    );
-}
-
-#[test]
-fn the_shop_runs_alone_and_keeps_its_carts_across_a_restart() {
-    let mut nodes = nodes("shop", "");
-    nodes.start(1);
-    assert_eq!(
-        retry(0, "POST /carts/ann", "", "apples").1,
-        r#"{"items":["apples"]}"#
-    );
-    nodes.kill(&[1]);
-    nodes.start(1);
-    assert_eq!(
-        retry(0, "POST /carts/ann", "", "pears").1,
-        r#"{"items":["apples","pears"]}"#
-    );
-}
-
-#[test]
 fn transfers_conserve_the_total() {
     let output = example("transfer", 2).output().unwrap();
     assert!(

@@ -1,9 +1,8 @@
 //! Seat reservations that expire unless they are paid.
 use std::time::Duration;
 
-use axum::{Json, Router, http::StatusCode, routing::get, routing::post, serve::ListenerExt};
-use funk_http::{ShardLayer, key};
-use funk_state::{BoxError, Entities, Entity, Kind};
+use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use funk_cluster::{App, BoxError, Entity, Kind, key};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -51,39 +50,37 @@ fn seats() -> Kind<Seat> {
     Kind::new("seat").on_timer(expire)
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt()
-        .with_env_filter("warn,openraft=error")
-        .init();
-    let n: u16 = std::env::args().nth(1).map_or(Ok(1), |n| n.parse())?;
-    let store = std::env::var("STORE").unwrap_or("log".to_owned());
-    let entities = Entities::builder().kind(seats()).store_url(&store)?.build();
-    let node = funk_config::local_node(n)?;
-    let timeout = node.shutdown_timeout();
-    let cluster = node.start(|builder| entities.install(builder)).await?;
+fn app() -> App {
+    let routes = Router::new()
+        .route("/seats/{seat}", get(read).post(reserve))
+        .route("/seats/{seat}/pay", post(pay));
+    App::new(key::path_segment(1), routes).kind(seats())
+}
 
-    let routes = Router::new().route("/seats/{seat}", get(read).post(reserve));
-    let routes = routes.route("/seats/{seat}/pay", post(pay));
-    let by_seat = ShardLayer::new(cluster.clone(), key::path_segment(1));
-    let seats = entities.behind(by_seat, routes).into_make_service();
-    let listener = tokio::net::TcpListener::bind(("127.0.0.1", 8080 + n)).await?;
-    let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
-    let server = axum::serve(listener, seats).with_graceful_shutdown(cluster.shutdown_signal()?);
-    cluster.run_server(server, timeout).await?;
-    Ok(())
+#[tokio::main]
+async fn main() -> std::process::ExitCode {
+    app().run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reservation_expires() {
+    let app = app().test().await;
+    assert_eq!(app.post("/seats/7a", "ann").await.status(), 201);
+    assert_eq!(app.post("/seats/7a", "bob").await.status(), 409);
+    app.advance(Duration::from_secs(30)).await;
+    assert_eq!(app.post("/seats/7a", "bob").await.status(), 201);
 }
 
 #[test]
-fn a_seat_has_one_holder_until_the_reservation_expires() -> funk_sim::Result {
-    use funk_sim::{SimCluster, SimulationConfig};
-    use funk_state::EntityClient;
-    use funk_state::store::{SimulatedStore, StoreFaults};
+fn a_seat_has_one_holder_until_the_reservation_expires() -> funk_cluster::sim::Result {
+    use funk_cluster::sim::{SimCluster, SimulationConfig};
+    use funk_cluster::store::{SimulatedStore, StoreFaults};
+    use funk_cluster::{Entities, EntityClient, Message};
 
     #[derive(Serialize, Deserialize)]
     struct Reserve(String);
 
-    impl funk::typed::Message for Reserve {
+    impl Message for Reserve {
         type Reply = bool;
     }
 

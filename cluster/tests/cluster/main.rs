@@ -1,0 +1,36 @@
+//! The facade as its users see it, and the tests that the README and the tutorial show.
+#![allow(clippy::disallowed_methods, reason = "the tests watch from outside")]
+
+mod handlers;
+mod process;
+// With `test = true` in the manifest, cargo would no longer build the programs.
+#[path = "../../examples/shop.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod shop;
+#[path = "../../examples/tutorial.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod tutorial;
+
+#[test]
+fn the_readme_shows_the_shop_as_it_is() {
+    let program = include_str!("../../examples/shop.rs");
+    let is_shown = include_str!("../../../README.md").contains(&format!("```rust\n{program}```\n"));
+    assert!(is_shown, "copy cluster/examples/shop.rs into README.md");
+    assert!(program.lines().count() < 45);
+}
+
+#[test]
+fn the_tutorial_shows_only_code_that_is_compiled() {
+    let program = include_str!("../../examples/tutorial.rs");
+    let blocks = include_str!("../../../docs/tutorial.md")
+        .split("```rust\n")
+        .skip(1);
+    let blocks: Vec<_> = blocks
+        .map(|block| block.split_once("```").unwrap().0)
+        .collect();
+    assert_eq!(
+        blocks.join("\n"),
+        program,
+        "the blocks of docs/tutorial.md, joined, are cluster/examples/tutorial.rs"
+    );
+}
