@@ -8,7 +8,14 @@ use serde_json::Value;
 
 use crate::internal::failure::Failure;
 
-const NAMES: [&str; 5] = ["http", "local-node", "node-http", "node-http-host", "state"];
+const NAMES: [&str; 6] = [
+    "await-restore",
+    "http",
+    "local-node",
+    "node-http",
+    "node-http-host",
+    "state",
+];
 /// Local node `n` listens on these ports plus `n`.
 const HTTP_PORT_BASE: u16 = 8_080;
 const PROBE_PORT_BASE: u16 = 9_080;
@@ -19,6 +26,7 @@ pub(crate) struct Settings {
     pub(crate) probes: HostPort,
     pub(crate) probe_hosts: Vec<String>,
     pub(crate) store: Option<String>,
+    pub(crate) awaits_restore: bool,
 }
 
 impl Settings {
@@ -64,6 +72,11 @@ impl Settings {
                 .map(|host| host.trim().to_owned())
                 .collect(),
             store: text("state"),
+            awaits_restore: match text("await-restore").as_deref() {
+                Some("true" | "1" | "yes" | "on") => true,
+                Some("false" | "0" | "no" | "off") | None => false,
+                Some(_) => return Err(invalid("await-restore", "expected true or false")),
+            },
         })
     }
 }

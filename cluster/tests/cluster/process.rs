@@ -122,6 +122,7 @@ fn a_bad_setting_is_named_and_has_its_exit_status() {
             2,
             "(FUNK_NODE_HTTP): expected an address",
         ),
+        ("FUNK_AWAIT_RESTORE", "maybe", 2, "expected true or false"),
         ("FUNK_SHARDS", "many", 2, "FUNK_SHARDS"),
         (
             "FUNK_STATE",
@@ -140,4 +141,20 @@ fn a_bad_setting_is_named_and_has_its_exit_status() {
             "{printed}"
         );
     }
+}
+
+#[test]
+fn a_node_can_await_a_restore() {
+    let dir = TestDir::new("app-restore");
+    let [listen, http, probes] = free();
+    let _node = shop(
+        &dir,
+        &[
+            ("FUNK_LISTEN", &listen),
+            ("FUNK_HTTP", &http),
+            ("FUNK_NODE_HTTP", &probes),
+            ("FUNK_AWAIT_RESTORE", "true"),
+        ],
+    );
+    expect(&probes, "GET /status", "", "funk state restore");
 }
