@@ -101,7 +101,8 @@ async fn serve(
 ) -> io::Result<Option<Ending>> {
     let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
     let server = axum::serve(listener, service.into_make_service())
-        .with_graceful_shutdown(cluster.shutdown_signal()?);
+        .with_graceful_shutdown(cluster.shutdown_signal()?)
+        .into_future();
     let mut signals = Signals::new()?;
     let second_signal = async {
         signals.next().await;

@@ -108,7 +108,10 @@ impl TestApp {
     /// If tokio's clock is not paused.
     pub async fn advance(&self, duration: Duration) {
         // Panics on a running clock, on which the test would really wait.
-        tokio::time::advance(Duration::ZERO).await;
+        let paused = AssertUnwindSafe(tokio::time::advance(Duration::ZERO)).catch_unwind();
+        paused
+            .await
+            .expect("use `#[tokio::test(start_paused = true)]`");
         let environment = &self.environment;
         let origin = Duration::from_nanos(environment.wall_nanos()) - environment.monotonic();
         let origin = origin + duration.saturating_sub(MAX_RUN);

@@ -403,7 +403,7 @@ impl Registry {
     pub(crate) fn schema<T: 'static>(&self) -> Result<&Schema, Error> {
         let missing = || {
             Error::invalid(format!(
-                "{} is not registered; add it with `EntitiesBuilder::kind`",
+                "{} is not registered; add it with `App::kind` or `EntitiesBuilder::kind`",
                 type_name::<T>()
             ))
         };

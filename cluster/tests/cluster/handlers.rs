@@ -109,3 +109,8 @@ async fn a_panic_during_the_start_fails_the_test() {
         .test()
         .await;
 }
+
+/// Compiles only if a program can spawn its `App`.
+fn _run_is_send(app: App) -> impl Send {
+    app.run()
+}
