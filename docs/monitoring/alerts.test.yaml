@@ -131,3 +131,35 @@ tests:
       - expr: *firing
         eval_time: 25h
         exp_samples: []
+
+  - name: each condition holds for one sample, and later for ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="disk"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="store"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="commits"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="store-space"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="store-rolled-back"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="timers-failing"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="timers-late"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="clock"}', values: 0 1 0x7 1x10 0x9 }
+    promql_expr_test:
+      - expr: &conditions count by (alertname, condition) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="FunkStoreRolledBack",condition="store-rolled-back"}', value: 1 }
+      - expr: *conditions
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="FunkDiskHangs",condition="disk"}', value: 1 }
+          - { labels: '{alertname="FunkStoreUnavailable",condition="store"}', value: 1 }
+          - { labels: '{alertname="FunkCommitsFail",condition="commits"}', value: 1 }
+          - { labels: '{alertname="FunkStoreNearlyFull",condition="store-space"}', value: 1 }
+          - { labels: '{alertname="FunkStoreRolledBack",condition="store-rolled-back"}', value: 1 }
+          - { labels: '{alertname="FunkTimersFail",condition="timers-failing"}', value: 1 }
+          - { labels: '{alertname="FunkTimersLate",condition="timers-late"}', value: 1 }
+          - { labels: '{alertname="FunkClockWrong",condition="clock"}', value: 1 }
+      - expr: *conditions
+        eval_time: 25m
+        exp_samples: []

@@ -92,6 +92,69 @@ groups:
         annotations:
           summary: "Entries of the log take {{ $value | humanizeDuration }} to become durable on {{ $labels.node }}"
           description: "Every proposal and every election waits for that."
+      - alert: FunkDiskHangs
+        expr: funk_condition{condition="disk"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.node }} hangs"
+          description: "Its vote does not count. Check the volume, or replace the node."
+      - alert: FunkStoreUnavailable
+        expr: funk_condition{condition="store"} == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.node }} cannot use the store of its entities"
+          description: "`funk status` gives the error. If all nodes report this, look at the database."
+      - alert: FunkCommitsFail
+        expr: funk_condition{condition="commits"} == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Commits of entities fail on {{ $labels.node }}"
+          description: "`funk status` gives the error, such as a missing privilege or a full disk."
+      - alert: FunkStoreNearlyFull
+        expr: funk_condition{condition="store-space"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The store of the entities is nearly full, according to {{ $labels.node }}"
+          description: "At its limit, writes that grow it fail. Delete entities, raise the limit, or move to PostgreSQL."
+      - alert: FunkStoreRolledBack
+        expr: funk_condition{condition="store-rolled-back"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.node }} has found that the store went back in time"
+          description: "Acknowledged changes are lost. Was the database restored, or did it fail over to an asynchronous replica?"
+      - alert: FunkTimersFail
+        expr: funk_condition{condition="timers-failing"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Timers keep failing on {{ $labels.node }}"
+          description: "`funk state timers` lists them with their last error."
+      - alert: FunkTimersLate
+        expr: funk_condition{condition="timers-late"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Timers are late on {{ $labels.node }}"
+          description: "Their handlers are slow, or `--timer-concurrency` is too low."
+      - alert: FunkClockWrong
+        expr: funk_condition{condition="clock"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.node }} differs from the others"
+          description: "Check NTP. Timers and receipts are safe only while most clocks are right."
       - alert: FunkWarnings
         expr: funk_warnings > 0
         for: 10m

@@ -503,7 +503,7 @@ impl Engine {
         }
     }
 
-    /// Rule M20: a leader whose disk hangs applies nothing, so it could not even give its own shards away.
+    /// Rule M20: a leader whose disk hangs can save no snapshot, and cannot be replaced as a voter while it leads.
     pub(super) fn transfer_leadership_if_hung(&mut self) {
         let own = || self.membership.members().get(&self.config.instance.node);
         let is_unready = self.is_unready_at_once || self.unready_since.is_some();

@@ -257,7 +257,9 @@ fn play(world: &mut World) -> Result<Outcome, Failure> {
         world.expect("D3", missing == 0, || format!("{missing} states were lost"))?;
         let (shards, moved) = (SHARDS as usize, rollout.moved);
         let least = shards + if has_surge { 0 } else { 2 * shards / nodes };
-        world.expect("D4", ending > 0 || moved == least, || {
+        // The trial shard may come from another node than the one that the surge node replaces.
+        let most = least + usize::from(has_surge);
+        world.expect("D4", ending > 0 || (least..=most).contains(&moved), || {
             format!("{moved} moves where {least} would do")
         })?;
     }
