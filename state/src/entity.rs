@@ -110,7 +110,7 @@ impl<T: EntityState> Entity<T> {
         (self.is_state_changed, self.is_changed) = (false, true);
     }
 
-    /// The time on the owner's wall clock, which timers follow. In a simulation it is simulated.
+    /// The time that timers follow: the owner's wall clock, unless most nodes disagree with it. In a simulation it is simulated.
     pub fn now(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.transaction.shell.now_ms())
     }

@@ -21,6 +21,7 @@
 
 mod batches;
 pub(crate) mod cache;
+pub(crate) mod clock;
 pub(crate) mod custody;
 pub(crate) mod durable;
 pub(crate) mod health;

@@ -1,15 +1,26 @@
 //! What a node reports about its entities: in its status, and through the `metrics` facade with the feature of that name.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::NodeId;
+use funk::health::Effect;
 use funk::status::EntityCounts;
+use funk::time::Time;
 
 use super::Shell;
+use crate::engine::MIN_BACKOFF;
+use crate::lock;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const NEARLY_FULL_PERCENT: u64 = 80;
+/// Fewer failures of one timer, or fewer reports in a row with late timers, are normal after a restart.
+const MIN_TIMER_FAILURES: u32 = 3;
+const MIN_LATE_REPORTS: u64 = 10;
+/// How long a failure of a timer is reported: at least one timeout of its handler, and at most twice its longest backoff.
+const MIN_FAILURE_RETENTION: Duration = Duration::from_secs(40);
+const MAX_FAILURE_RETENTION: Duration = Duration::from_secs(600);
 
 /// The counts are those since the last report.
 #[derive(Default)]
@@ -18,6 +29,8 @@ pub(super) struct Metrics {
     commit_micros: AtomicU64,
     records: AtomicU64,
     overdue: AtomicU64,
+    /// The latest repeated failure of a timer, and until when it is reported.
+    failing_timer: Mutex<(String, Time)>,
     #[cfg(feature = "metrics")]
     recorder: Option<Recorder>,
 }
@@ -27,6 +40,8 @@ struct Recorder {
     commit_seconds: metrics::Histogram,
     commit_records: metrics::Histogram,
     store_errors: metrics::Counter,
+    timer_failures: metrics::Counter,
+    log_limit_bytes: metrics::Gauge,
     loaded: metrics::Gauge,
     loaded_bytes: metrics::Gauge,
     overdue: metrics::Gauge,
@@ -50,6 +65,10 @@ impl Recorder {
             "funk_entities_store_errors_total",
             "Failed requests to the store of the entities."
         );
+        metrics::describe_counter!(
+            "funk_entities_timer_failures_total",
+            "Failed attempts to fire a timer."
+        );
         Self {
             commit_seconds: histogram(
                 "funk_entities_commit_seconds",
@@ -60,6 +79,11 @@ impl Recorder {
                 "Records in each commit of entities.",
             ),
             store_errors: metrics::counter!("funk_entities_store_errors_total", &labels),
+            timer_failures: metrics::counter!("funk_entities_timer_failures_total", &labels),
+            log_limit_bytes: gauge(
+                "funk_entities_log_limit_bytes",
+                "Size from which the cluster's log rejects growth; 0 with another store.",
+            ),
             loaded: gauge(
                 "funk_entities_loaded",
                 "Entities and idempotency keys in memory.",
@@ -112,14 +136,50 @@ impl Metrics {
         }
     }
 
+    pub(super) fn timer_failed(&self, name: &str, failures: u32, reason: &str, now: Time) {
+        #[cfg(feature = "metrics")]
+        if let Some(recorder) = &self.recorder {
+            recorder.timer_failures.increment(1);
+        }
+        if failures >= MIN_TIMER_FAILURES {
+            // Until after its next attempt.
+            let retention =
+                MIN_FAILURE_RETENTION + MIN_BACKOFF * 2 * 2_u32.saturating_pow(failures);
+            let (text, until) = &mut *lock(&self.failing_timer);
+            *text = format!(
+                "timers fail, and `funk state timers` lists them; {name:?} has failed {failures} times: {reason}"
+            );
+            *until = (now + retention.min(MAX_FAILURE_RETENTION)).max(*until);
+        }
+    }
+
+    fn failing_timer(&self, now: Time) -> Option<String> {
+        let (text, until) = &*lock(&self.failing_timer);
+        (now < *until).then(|| text.clone())
+    }
+
     pub(super) fn overdue(&self, timers: usize) {
         self.overdue.store(timers as u64, Relaxed);
     }
 }
 
 impl Shell {
+    fn lack_of_space(&self) -> Option<String> {
+        let Some(log) = &self.log else {
+            return self
+                .store
+                .is_full()
+                .then(|| "the store of the entities is full".to_owned());
+        };
+        let percent = log.bytes() as u64 * 100 / log.limit_bytes().max(1) as u64;
+        (percent >= NEARLY_FULL_PERCENT).then(|| {
+            format!("the store of the entities is {percent} % full; delete entities, raise its limit, or move to PostgreSQL")
+        })
+    }
+
     pub(super) async fn report(self: Arc<Self>) {
         let metrics = &self.node().metrics;
+        let mut late_reports = 0;
         while let Ok(cluster) = self.cluster() {
             let (loaded, bytes) = self.node().tasks.memory.totals();
             let commits = metrics.commits.swap(0, Relaxed).max(1);
@@ -136,9 +196,29 @@ impl Shell {
                 recorder.loaded_bytes.set(counts.loaded_bytes as f64);
                 recorder.overdue.set(counts.overdue_timers as f64);
                 recorder.log_bytes.set(counts.log_bytes as f64);
+                let limit = self.log.as_ref().map_or(0, |log| log.limit_bytes());
+                recorder.log_limit_bytes.set(limit as f64);
                 let replies = self.log.as_ref().map_or(0, |log| log.reply_bytes().0);
                 recorder.log_reply_bytes.set(replies as f64);
             }
+            let overdue = counts.overdue_timers;
+            late_reports = if overdue > 0 { late_reports + 1 } else { 0 };
+            let late = (late_reports >= MIN_LATE_REPORTS).then(|| {
+                format!("timers are late, at least {overdue} now; their handlers are slow, or too few may run at once")
+            });
+            for (name, reason) in [("store-space", self.lack_of_space()), ("timers-late", late)] {
+                if cluster.set_condition(name, Effect::Warning, reason.clone())
+                    && let Some(reason) = reason
+                {
+                    tracing::warn!(node = %self.node().name, "{reason}");
+                }
+            }
+            // Logged where they fail.
+            cluster.set_condition(
+                "timers-failing",
+                Effect::Warning,
+                metrics.failing_timer(self.now().lease),
+            );
             cluster.report_entities(counts);
             self.node().environment.sleep(REPORT_INTERVAL).await;
         }

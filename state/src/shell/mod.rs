@@ -9,12 +9,14 @@
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
 //! | [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
+//! | [`clock`] | compares the wall clock with those of other nodes |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
 //! | [`inspection`] | exports and imports of rows, and the repair of an inbox |
 //! | [`registry`] | the program's handlers, without their types |
 
 pub(crate) mod access;
+mod clock;
 pub(crate) mod custody;
 mod cycles;
 mod inspection;
@@ -49,6 +51,7 @@ use crate::engine::{Capacity, Now, ReplyBudget};
 use crate::error::{Error, ErrorKind};
 use crate::store::Store;
 use crate::store::log::LogStore;
+use clock::Clock;
 use memory::Memory;
 use metrics::Metrics;
 use registry::Registry;
@@ -71,6 +74,7 @@ pub(crate) struct Node {
     watched: Watched,
     environment: Environment,
     pub(crate) call_ids: Arc<CallIds>,
+    clock: Arc<Clock>,
     metrics: Metrics,
     tasks: Arc<Tasks>,
     work: work::Work,
@@ -127,7 +131,7 @@ impl Shell {
 
     /// Milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.node().environment.wall_nanos() / 1_000_000
+        self.node().clock.now_ms()
     }
 
     fn now(&self) -> Now {
@@ -162,6 +166,7 @@ impl Shell {
             watched: cluster.watch(),
             environment: cluster.environment().clone(),
             call_ids: CallIds::new(cluster.environment()),
+            clock: Clock::new(cluster),
             metrics: Metrics::new(name),
             work: work::Work::new(name),
             tasks: Arc::new(Tasks {
@@ -191,6 +196,7 @@ impl Shell {
             Box::pin(self.clone().load_records(loads.1)),
             Box::pin(self.clone().scan_ranges(scans.1)),
             Box::pin(self.clone().fire_timers(timers.1)),
+            Box::pin(self.clone().compare_clocks()),
             Box::pin(self.clone().evict()),
             Box::pin(self.clone().report()),
         ];

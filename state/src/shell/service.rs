@@ -52,6 +52,7 @@ impl Service for EntityService {
         shards: Vec<GainedShard>,
     ) -> Result<(), AcquireError> {
         self.0.attach(&cluster);
+        self.0.node().clock.compare_once(&cluster).await;
         self.0.acquire(&shards);
         Ok(())
     }

@@ -220,6 +220,10 @@ impl Shell {
             shard.postpone(lock, &due, duration, random, now)
         });
         drop(lock);
+        if let Ok(Some(failures)) = failures {
+            node.metrics
+                .timer_failed(&due.name, failures, &reason, now.lease);
+        }
         if let Some(failures) = failures.ok()?.filter(|failures| failures.is_power_of_two()) {
             tracing::warn!(
                 node = %node.name,

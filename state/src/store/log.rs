@@ -83,6 +83,10 @@ impl LogStore {
         self.0.state_bytes.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn limit_bytes(&self) -> usize {
+        self.0.limit_bytes
+    }
+
     /// The size of the recorded replies, and their budget.
     pub(crate) fn reply_bytes(&self) -> (usize, usize) {
         let budget = (self.0.limit_bytes / 4).min(MAX_REPLY_BUDGET_BYTES);

@@ -5,6 +5,7 @@
 )]
 
 mod backups;
+mod conditions;
 mod counter;
 mod custody;
 mod evolution;

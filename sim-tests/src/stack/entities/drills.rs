@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use funk_sim::Random;
 use funk_state::store::SimulatedStore;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ use crate::stack::world::{Failure, World};
 
 /// How long a cluster may take to notice a fault and to work around it.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it may take to notice a disk or a store that hangs while it is idle (M20).
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How late a healthy timer may be while others hang.
 const MAX_LATENESS: Duration = Duration::from_secs(4);
 /// How many timers a node starts at once (E11).
@@ -29,7 +32,7 @@ pub enum Drill {
     ZoneLost,
     /// The same with four nodes
     ZoneOfFourLost,
-    /// A follower's fsync never returns; every shard accepts changes
+    /// One node's fsync never returns; every shard accepts changes
     DiskHangs,
     /// One node cannot reach the store; every shard accepts changes
     StoreUnreachable,
@@ -66,12 +69,18 @@ impl World {
                 self.await_changes()
             }
             Drill::DiskHangs => {
-                let at = self.owning_follower()?;
+                let at = Random::new(self.plan.seed ^ 0xd15c).pick(&self.there());
                 self.sim.hang_disk(&self.names[at]);
+                // It learns of no new map, so it gets no requests, as behind a load balancer.
+                self.absent.insert(at);
+                self.reach("drills with a disk that hangs");
+                self.check_settled_commits(DETECTION_TIMEOUT)?;
                 self.await_changes()
             }
             Drill::StoreUnreachable => {
                 self.store_of(self.owning_follower()?)?.set_reachable(false);
+                self.reach("drills with a node that is cut off from the store");
+                self.check_settled_commits(DETECTION_TIMEOUT)?;
                 self.await_changes()
             }
             Drill::StoreRolledBack => {
@@ -99,6 +108,7 @@ impl World {
                 self.sim
                     .simulation()
                     .set_wall_offset(&self.names[at], offset);
+                self.reach("drills with a clock that is ahead");
                 self.run_for(REACTION_TIMEOUT)?;
                 let values = self.probe_shards(Probe::AddOnce)?;
                 self.expect("E6", values == replies, || {
@@ -128,6 +138,11 @@ impl World {
 
     /// Waits until every shard accepts a change.
     fn await_changes(&mut self) -> Result<(), Failure> {
+        self.await_changes_for("I11")
+    }
+
+    /// The same, as a check of this invariant.
+    pub(super) fn await_changes_for(&mut self, invariant: &'static str) -> Result<(), Failure> {
         let (end, shards) = (
             self.sim.elapsed() + REACTION_TIMEOUT,
             self.plan.shards as usize,
@@ -137,7 +152,7 @@ impl World {
             if changed == shards {
                 return Ok(());
             }
-            self.expect("I11", self.sim.elapsed() < end, || {
+            self.expect(invariant, self.sim.elapsed() < end, || {
                 format!("{changed} of {shards} shards accept changes {REACTION_TIMEOUT:?} after one fault")
             })?;
             self.run_for(Duration::from_millis(200))?;

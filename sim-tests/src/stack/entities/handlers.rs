@@ -24,6 +24,8 @@ const LARGE_REPLY: &[u8] = &[b'x'; 4 << 10];
 const NESTED_DEADLINE: Duration = Duration::from_secs(1);
 /// Hosts take turns within a step, so their readings of true time differ by up to a tick.
 const TIME_MARGIN: Duration = Duration::from_millis(10);
+/// Entities see whole milliseconds.
+const CLOCK_ROUNDING: Duration = Duration::from_millis(1);
 /// No simulated clock runs faster.
 const MAX_CLOCK_RATE: f64 = 1.1;
 
@@ -179,6 +181,16 @@ impl Handlers {
     /// Records an execution, and checks the entity's timers (E7, E10).
     fn start(&self, entity: &Entity<Lineage>, id: RequestId) -> (Request, ExecutionId) {
         let record = &mut *self.shared.lock();
+        // E20: the time of entities also steps when a node starts, changes or stops correcting its clock.
+        let own = Duration::from_nanos(Environment::current().wall_nanos());
+        let correction = own.abs_diff(since_1970(entity.now()));
+        let before = record
+            .entities
+            .clock_corrections
+            .insert(self.node, correction);
+        if before.unwrap_or_default().abs_diff(correction) > CLOCK_ROUNDING {
+            record.wall_stepped_at = Some(now());
+        }
         let ledger = &mut record.entities.ledger;
         let (request, saw, wall) = (
             ledger.request(id),

@@ -7,7 +7,9 @@ mod handlers;
 mod plan;
 mod probes;
 mod rooms;
+mod settled;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub(super) struct EntityRecord {
     in_flight: Vec<(RequestId, Option<usize>, Weak<()>)>,
     /// No request that is sent after this may fail.
     well_since: Option<Duration>,
+    /// By how much each node corrected its wall clock at its last execution.
+    clock_corrections: BTreeMap<usize, Duration>,
     probe_timers: probes::Timers,
     rooms: rooms::Observations,
 }
@@ -180,7 +184,10 @@ impl World {
             .lock()
             .tally
             .add_many("entity changes checked", changes as u64);
-        plan.drill.map_or(Ok(()), |drill| self.drill(drill))
+        match plan.drill {
+            Some(drill) => self.drill(drill),
+            None => self.check_settled_commits(self.plan.detection()),
+        }
     }
 
     /// A request with a long deadline that hangs would otherwise outlast the run unnoticed.

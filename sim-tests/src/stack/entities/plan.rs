@@ -13,11 +13,11 @@ use crate::stack::plan_swarm::{self, KINDS, ms};
 use crate::stack::travellers::PlannedMoves;
 
 const FAULTS_LAST: Duration = Duration::from_secs(7);
-/// Rule E6 needs wall clocks that agree within 30 s, and their rates add to this.
+/// Any number of clocks may be this far apart. Beyond the 30 s of rule E6 only a minority may be, as in the drill `clock-ahead`.
 const MAX_WALL_SPREAD: Duration = Duration::from_secs(20);
 const DEFAULT_TIMER_CONCURRENCY: usize = 2_048;
 /// The drills that seeds draw, each with its probability. The cluster fails the others: they run only on request.
-const DRILLS: [(Drill, f64); 7] = [
+const DRILLS: [(Drill, f64); 10] = [
     (Drill::HangingTimers, 0.04),
     (Drill::TimerLimit, 0.06),
     (Drill::ZoneLost, 0.1),
@@ -25,6 +25,9 @@ const DRILLS: [(Drill, f64); 7] = [
     (Drill::StoreReplaced, 0.03),
     (Drill::RestoreInterrupted, 0.08),
     (Drill::ZoneOfFourLost, 0.05),
+    (Drill::DiskHangs, 0.05),
+    (Drill::StoreUnreachable, 0.05),
+    (Drill::ClockAhead, 0.05),
 ];
 
 /// Where entities are stored.
@@ -106,7 +109,6 @@ impl EntityPlan {
             Some(Drill::StoreUnreachable | Drill::StoreRolledBack | Drill::StoreReplaced) => {
                 external
             }
-            Some(Drill::DiskHangs) => Store::Log,
             Some(Drill::HangingTimers) => random.pick(&[Store::Log, external]),
             _ => random.pick(&[Store::Log, Store::SmallLog, external, external]),
         };
