@@ -20,7 +20,7 @@ const JOB_STEPS: u32 = 4;
 
 /// A stamp is a random number that names one execution.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub(super) struct Room {
+pub(in crate::stack::entities) struct Room {
     /// The stamp of each change.
     pub(super) history: Vec<u32>,
     /// The stamp of each entry that the log has ever had, and how many of them were deleted.
