@@ -88,6 +88,8 @@ enum Part {
     Entities,
     /// A million entities and 100,000 timers; measured only if it is named
     ManyEntities,
+    /// Long logs, durable messages, subscribers and an entity of 1 GB; measured only if it is named
+    Collections,
     Failover,
     Rollout,
     Idle,
@@ -102,7 +104,7 @@ impl Arguments {
             [] if self.overview => {
                 matches!(part, Calls | Http | Sidecar | Entities | Failover | Idle)
             }
-            [] => part != Part::ManyEntities,
+            [] => !matches!(part, Part::ManyEntities | Part::Collections),
             _ => self.only.contains(&part),
         }
     }
@@ -122,6 +124,7 @@ impl Arguments {
             Part::Idle => idle::run(bench).await,
             Part::Build => first_build::run(bench).await,
             Part::ManyEntities => entities::run_at_scale().await,
+            Part::Collections => entities::run_collections(bench).await,
             Part::Load => match self.load {
                 Some(minutes) => load::run(bench, minutes).await,
                 None => Ok(()),

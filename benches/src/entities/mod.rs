@@ -1,7 +1,9 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
 mod nodes;
+mod rooms;
 mod scale;
+mod transfers;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use funk::transport::BoxFuture;
 use funk::{Cluster, Request};
 
 use crate::Failure;
-use crate::compare::Bench;
+use crate::compare::{Bench, Table};
 use funk_harness::postgres_server::Postgres;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
 
@@ -38,8 +40,7 @@ async fn turn(
 async fn transactions(url: &str) -> Result<Operation, Failure> {
     let mut lanes = Vec::new();
     for lane in 0..IN_FLIGHT {
-        let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
-        tokio::spawn(connection);
+        let client = transfers::connect(url).await?;
         if lane == 0 {
             let create = "CREATE TABLE rival (key bigint PRIMARY KEY, value bigint); INSERT INTO rival SELECT generate_series(0, 999), 0";
             client.batch_execute(create).await?;
@@ -171,4 +172,38 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
 pub(crate) async fn run_at_scale() -> Result<(), Failure> {
     scale::run(&start_postgres()?, KEYS).await?;
     scale::run(&start_postgres()?, 1_000_000).await
+}
+
+pub(crate) async fn run_collections(bench: &mut Bench) -> Result<(), Failure> {
+    bench.group_of_rates("Collections and messages");
+    let (postgres, divisor) = (start_postgres()?, if bench.is_quick() { 50 } else { 1 });
+    let (url, mut rows) = (postgres.url(), Vec::new());
+    let outbox = transfers::Outbox::create(&url).await?;
+    for (name, store, entries) in [
+        ("PostgreSQL", url.as_str(), 1_000_000),
+        ("the log", "log", 100_000),
+    ] {
+        let nodes = Nodes::start(store, &postgres.dir.join(name)).await?;
+        // First, because memory that was freed earlier would hide their growth.
+        if store == url && bench.wants("memory") {
+            rows.push(rooms::subscribers(&nodes).await?);
+            rows.push(rooms::large_entity(&nodes, &url, 2_000 / divisor).await?);
+            transfers::connect(&url)
+                .await?
+                .batch_execute("CHECKPOINT")
+                .await?;
+        }
+        transfers::run(bench, &nodes, name, &outbox).await?;
+        if bench.wants("appends, reads of the last 50 entries") {
+            rooms::long_log(bench, &nodes, name, entries / divisor).await?;
+        }
+        nodes.stop().await;
+    }
+    bench.table(Table {
+        title: "Large entities and many subscribers",
+        about: "Three nodes on PostgreSQL, in one process. *Memory* is the growth of its resident size. The streams have no HTTP connections.",
+        head: &["what", "memory", "time"],
+        rows,
+    });
+    Ok(())
 }

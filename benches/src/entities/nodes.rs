@@ -100,6 +100,8 @@ impl Nodes {
             .collect();
         let entities = Entities::builder().kind(Kind::new("counter").on(count).on_timer(fire));
         let entities = entities
+            .kind(super::rooms::kind())
+            .kind(super::transfers::kind())
             .store_url(&self.store)?
             .memory_budget(MEMORY_BUDGET)
             .build();

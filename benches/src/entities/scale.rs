@@ -24,13 +24,13 @@ pub(crate) async fn run(postgres: &Postgres, keys: u64) -> Result<(), BoxError> 
     failovers(nodes, keys).await
 }
 
-fn resident_mib() -> Result<u64, BoxError> {
+pub(super) fn resident_kib() -> Result<u64, BoxError> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))
         .ok_or("no VmRSS")?;
-    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? >> 10)
+    Ok(line.trim().trim_end_matches(" kB").parse()?)
 }
 
 /// Increments each key once. Returns the lowest rate.
@@ -54,7 +54,7 @@ async fn fill(nodes: &Arc<Nodes>, keys: u64) -> Result<f64, BoxError> {
         println!(
             "  {:>7} written at {rate:>5.0}/s: {loaded:>2} MiB loaded on one node, {} MiB resident for all three",
             first + part,
-            resident_mib()?
+            resident_kib()? >> 10
         );
     }
     Ok(lowest)
@@ -84,7 +84,7 @@ async fn timers(nodes: &Arc<Nodes>, delay: Duration) -> Result<(), BoxError> {
         begun.elapsed(),
         latencies[count / 2],
         latencies[count - 1],
-        resident_mib()?
+        resident_kib()? >> 10
     );
     let nodes = nodes.clone();
     let check: Operation = Arc::new(move |lane, key| {
