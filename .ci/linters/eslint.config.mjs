@@ -1,10 +1,10 @@
 import js from '@eslint/js';
 import globals from 'globals';
 
-const CONSOLE = 'http/src/console/**';
+const PAGES = ['http/src/console/*.js', 'state/examples/chatroom/*.js'];
 
 export default [
   js.configs.recommended,
-  { files: [`${CONSOLE}/*.js`], languageOptions: { globals: globals.browser } },
-  { ignores: [CONSOLE], languageOptions: { globals: globals.node } },
+  { files: PAGES, languageOptions: { globals: globals.browser } },
+  { ignores: PAGES, languageOptions: { globals: globals.node } },
 ];

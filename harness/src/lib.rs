@@ -9,6 +9,7 @@
 //! | [`fleet`], [`load`] | a cluster of `funk node`, and `funk call` against it |
 //! | [`examples`] | the nodes of an example, on its fixed ports |
 //! | [`postgres_server`] | PostgreSQL and PgBouncer |
+//! | `browser` | Chromium |
 #![cfg(unix)]
 #![allow(clippy::disallowed_methods, reason = "the tests are outside the nodes")]
 #![allow(
@@ -18,6 +19,8 @@
 )]
 
 pub mod authority;
+#[cfg(feature = "browser")]
+pub mod browser;
 pub mod examples;
 pub mod fleet;
 pub mod load;

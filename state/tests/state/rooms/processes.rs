@@ -1,4 +1,5 @@
-//! The example `orders` as real processes: each order passes a map, a job, a message, a log and a subscription.
+//! The example `orders` as real processes: each order passes a map, a job, a message, a log and a subscription. Also the example
+//! `chatroom` in a browser.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -7,6 +8,7 @@ use std::thread;
 use std::time::Instant;
 
 use funk_harness::Signal;
+use funk_harness::browser::{Page, browser, word_with};
 use serde_json::Value;
 
 use crate::postgres_server::{Postgres, TIMEOUT, wait_until};
@@ -110,17 +112,21 @@ impl Customer {
     }
 }
 
+/// Until all three nodes serve, a loss could cost the quorum.
+fn await_all(route: &str) {
+    for n in 1..=3 {
+        let mut probes = (0..).map(|key| format!("HEAD /{route}/{key}"));
+        wait_until("the node serves", || {
+            retry(0, &probes.next().unwrap(), "", "").0 == n
+        });
+    }
+}
+
 fn order_through_faults(store: &str) {
     let (mut nodes, mut customer) = (nodes("orders", store), Customer::default());
     (1..=3).for_each(|n| nodes.start(n));
     for signal in [Signal::KILL, Signal::STOP] {
-        // Until all three serve, a loss could cost the quorum.
-        for n in 1..=3 {
-            let mut probes = (0..).map(|key| format!("HEAD /couriers/{key}"));
-            wait_until("the node serves", || {
-                retry(0, &probes.next().unwrap(), "", "").0 == n
-            });
-        }
+        await_all("couriers");
         let victim = customer.follow(1).1;
         let survivor = victim % 3 + 1;
         let mut events = customer.follow(survivor).0;
@@ -160,4 +166,54 @@ fn orders_in_postgres_arrive_once_through_kills_and_pauses() {
         postgres.start(&[]);
         order_through_faults(&postgres.url());
     }
+}
+
+#[test]
+fn a_browser_shows_each_post_once_through_a_kill_and_a_rolling_restart() {
+    let mut nodes = nodes("chatroom", "log");
+    let Some((_browser, address)) = browser() else {
+        return;
+    };
+    (1..=3).for_each(|n| nodes.start(n));
+    await_all("rooms");
+    let owner = retry(0, "HEAD /rooms/lobby", "", "").0;
+    let url = format!("http://127.0.0.1:{}/rooms/lobby", 8081 + owner % 3);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let open = || runtime.block_on(Page::open(word_with(&address, "ws://"), &url));
+    let until = |page: &mut Page, condition: &str| runtime.block_on(page.until(condition));
+    let shows = |first: &str| {
+        format!(
+            "(all => all.length === sent - {first} && all.every((post, n) => post.textContent === `<i>${{{first} + n}}`))([...document.querySelectorAll('li span')])"
+        )
+    };
+    let mut page = open();
+    until(
+        &mut page,
+        "document.querySelector('#status').textContent === 'Connected'",
+    );
+    let typing = "sent = 0; typing = setInterval(() => { text.value = `<i>${sent++}`; form.requestSubmit(); }, 200)";
+    runtime.block_on(page.evaluate(typing)).unwrap();
+    let goes_on = |page: &mut Page| {
+        let sent = runtime.block_on(page.evaluate("sent")).unwrap();
+        until(page, &format!("posts.children.length > {sent}"));
+    };
+    goes_on(&mut page);
+    nodes.kill(&[owner]);
+    goes_on(&mut page);
+    nodes.start(owner);
+    for n in 1..=3 {
+        await_all("rooms");
+        nodes.terminate(n);
+        nodes.start(n);
+        goes_on(&mut page);
+    }
+    until(&mut page, "sent > 50 && !clearInterval(typing)");
+    until(&mut page, &shows("0"));
+    runtime.block_on(page.picture("chat"));
+    let (sent, mut late) = (runtime.block_on(page.evaluate("sent")).unwrap(), open());
+    until(
+        &mut late,
+        &format!("sent = {sent}; {}", shows("(sent - 50)")),
+    );
+    until(&mut late, &format!("earlier.click(); {}", shows("0")));
 }
