@@ -101,6 +101,8 @@ impl Proxy {
             &options.moves.export,
             &options.moves.import,
             &options.state.timer,
+            &options.state.inbox,
+            &options.state.job,
         ];
         let reserved = hooks.into_iter().flatten();
         let reserved = Reserved::new(reserved.map(|hook| client::hook_path(hook)));
@@ -108,8 +110,14 @@ impl Proxy {
         let routing = routing.map_err(StartError::Setting)?;
         let acquired = Acquired::new(options.acquire.clone());
         let upstream = Upstream::new(client.clone(), acquired, reserved);
-        let (state, state_listener) =
-            State::new(options.state, upstream.clone(), client.host(), files).await?;
+        let (state, state_listener) = State::new(
+            options.state,
+            upstream.clone(),
+            routing.routes.clone(),
+            client.host(),
+            files,
+        )
+        .await?;
         let state = Arc::new(state);
         let hooks = Hooks {
             upstream: upstream.clone(),
@@ -142,7 +150,7 @@ impl Proxy {
         let layer = ShardLayer::new(cluster.clone(), no_key)
             .try_next_owner()
             .manage_streams();
-        self.state.start(cluster, self.state_listener);
+        let layer = self.state.start(cluster, self.state_listener, layer);
         let routed = self
             .routing
             .around(cluster.clone(), layer.around(self.state));

@@ -88,6 +88,27 @@ impl EntitiesBuilder {
         self
     }
 
+    /// Runs the jobs of the kind [`KIND`]. The handler gets a job's name, and is dropped when the attempt ends.
+    #[doc(hidden)]
+    pub fn blob_jobs(mut self, on_job: Arc<OnTimer>) -> Self {
+        let run = move |shell, request: crate::shell::transaction::Request, name| {
+            let entity = BlobRef {
+                shell,
+                owned: request.owned,
+                key: request.key,
+            };
+            on_job(
+                Admission {
+                    duty: request.duty,
+                    ..entity.into()
+                },
+                name,
+            )
+        };
+        self.kinds.jobs.insert(KIND.to_owned(), Box::new(run));
+        self
+    }
+
     /// Adds the kind [`KIND`].
     #[doc(hidden)]
     pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {
@@ -207,6 +228,11 @@ impl BlobRef {
             key,
             content,
         })
+    }
+
+    /// Fails while no change can be committed because of an operator: the store is suspended, being restored, or not the cluster's.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        self.shell.check_writable()
     }
 
     /// The entity's key.
@@ -478,6 +504,30 @@ impl Blob {
                 data,
             })
         });
+    }
+
+    /// Starts a job, in place of one with that name.
+    pub fn start_job(&mut self, name: &str) {
+        let id = self.entity.shell.new_id();
+        self.content
+            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+    }
+
+    /// Whether a job of this name has neither ended nor been cancelled.
+    pub fn has_job(&self, name: &str) -> bool {
+        self.content.head().jobs.contains_key(name)
+    }
+
+    /// Cancels a job, if there is one.
+    pub fn cancel_job(&mut self, name: &str) {
+        self.content.edit_head(|head| head.jobs.remove(name));
+    }
+
+    /// Cancels a job, unless this transaction has started it anew.
+    pub fn end_job(&mut self, name: &str) {
+        if self.content.head().jobs.get(name) == self.stored.head().jobs.get(name) {
+            self.cancel_job(name);
+        }
     }
 
     /// When the entity expires, as the time since 1970.

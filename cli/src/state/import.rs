@@ -207,6 +207,7 @@ type Input = Box<dyn BufRead + Send>;
 async fn send_all(entities: EntityClient, mut batches: Batches<Input>) -> Result<u8, Failure> {
     let (entities, allow_delete, environment) =
         (&entities, batches.allow_delete, Environment::current());
+    let mut parts = 0;
     let (bar, mut deleted) = (
         super::progress(None, "{spinner} {human_pos} lines imported"),
         0,
@@ -218,6 +219,10 @@ async fn send_all(entities: EntityClient, mut batches: Batches<Input>) -> Result
         batches.adapt(&batch, environment.now().since(begun));
         bar.inc(batch.len() as u64);
         deleted += batch.iter().filter(|line| line.entity.is_empty()).count() as u64;
+        parts += batch
+            .iter()
+            .filter(|line| line.entity.part.is_some())
+            .count() as u64;
         if !has_more {
             break;
         }
@@ -228,7 +233,10 @@ async fn send_all(entities: EntityClient, mut batches: Batches<Input>) -> Result
     } else {
         String::new()
     };
-    errln!("{} entities imported{deletions}", bar.position() - deleted);
+    errln!(
+        "{} entities imported{deletions}",
+        bar.position() - deleted - parts
+    );
     Ok(0)
 }
 

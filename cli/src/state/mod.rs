@@ -1,6 +1,7 @@
 //! `funk state`: inspects, repairs, backs up and restores entities.
 
 mod backup;
+mod failing;
 mod import;
 
 use std::path::PathBuf;
@@ -21,6 +22,7 @@ Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
   funk state timers                        the timers that fail, and why
+  funk state messages                      the messages that block an inbox; see retry and discard
   funk state backup shop.backup            one point in time of all entities
   funk state backup shop.backup --verify   checks that file, without a cluster
   funk state restore shop.backup           loads it into an empty cluster
@@ -57,6 +59,9 @@ enum Command {
         kind: String,
         /// Its key
         key: String,
+        /// Also print the rows of its maps and logs, as further lines
+        #[arg(long)]
+        rows: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -92,6 +97,34 @@ enum Command {
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Print the messages that block an inbox, with their position and last error
+    Messages {
+        /// Print each as a line of JSON, with its content
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Retry the first message of an entity's inbox at once
+    Retry {
+        /// Name of its kind
+        kind: String,
+        /// Its key
+        key: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Delete the first message of an entity's inbox
+    Discard {
+        /// Name of its kind
+        kind: String,
+        /// Its key
+        key: String,
+        /// The message's position, as `funk state messages` prints it
+        position: funk_state::Position,
         #[command(flatten)]
         connection: Connection,
     },
@@ -141,6 +174,9 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     }
     let (Command::Get { connection, .. }
     | Command::Timers { connection, .. }
+    | Command::Messages { connection, .. }
+    | Command::Retry { connection, .. }
+    | Command::Discard { connection, .. }
     | Command::Backup { connection, .. }
     | Command::Restore { connection, .. }
     | Command::Suspend(connection)
@@ -167,17 +203,31 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
     let line =
         |entity: &Exported| serde_json::to_string(entity).expect("text and JSON always encode");
     match command {
-        Command::Get { kind, key, .. } => match entities
+        Command::Get {
+            kind, key, rows, ..
+        } => match entities
             .get(kind, key.clone())
             .await
             .map_err(Failure::error)?
         {
-            Some(entity) => crate::write_out(&(line(&entity) + "\n")),
+            Some(entity) => {
+                let parts = entities
+                    .export_rows(kind, key.clone().into())
+                    .take(if *rows { usize::MAX } else { 0 });
+                let mut lines = pin!(stream::iter([Ok(entity)]).chain(parts));
+                while let Some(next) = lines.next().await
+                    && crate::write_on(&(line(&next.map_err(Failure::error)?) + "\n"))?
+                {
+                }
+                Ok(0)
+            }
             None => Err(Failure::error(format!(
                 "there is no {kind} {key:?}; `funk state list {kind}` shows the keys"
             ))),
         },
-        Command::Export { kind, .. } => print_all(entities, shards, kind.as_deref(), &line).await,
+        Command::Export { kind, .. } => {
+            print_all(entities, shards, kind.as_deref(), true, &line).await
+        }
         Command::List { kind, json, .. } => {
             let name = |entity: &Exported| match (&entity.key, &entity.key_hex, json) {
                 (Some(key), _, true) => {
@@ -188,12 +238,42 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 }
                 (_, _, false) => kind_and_key(entity),
             };
-            print_all(entities, shards, kind.as_deref(), &name).await
+            print_all(entities, shards, kind.as_deref(), false, &name).await
         }
         Command::Import {
             file, allow_delete, ..
         } => import::run(entities, file, *allow_delete).await,
-        Command::Timers { json, .. } => print_failing_timers(entities, shards, *json).await,
+        Command::Timers { json, .. } => {
+            failing::print(
+                shards,
+                async |shard| entities.failing_timers(shard).await,
+                failing::timer,
+                *json,
+            )
+            .await
+        }
+        Command::Messages { json, .. } => {
+            failing::print(
+                shards,
+                async |shard| entities.failing_messages(shard).await,
+                failing::message,
+                *json,
+            )
+            .await
+        }
+        Command::Retry { kind, key, .. } => failing::repaired(
+            entities.retry_message(kind, key.clone()).await,
+            "the message is retried now\n",
+        ),
+        Command::Discard {
+            kind,
+            key,
+            position,
+            ..
+        } => failing::repaired(
+            entities.discard_message(kind, key.clone(), *position).await,
+            "the message was discarded\n",
+        ),
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
         Command::Restore {
             file,
@@ -227,40 +307,6 @@ fn kind_and_key(entity: &Exported) -> String {
     }
 }
 
-async fn print_failing_timers(
-    entities: &EntityClient,
-    shards: u32,
-    json: bool,
-) -> Result<u8, Failure> {
-    let bar = progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
-    for shard in bar.wrap_iter(0..shards) {
-        for timer in entities
-            .failing_timers(ShardId(shard))
-            .await
-            .map_err(Failure::error)?
-        {
-            let error = timer
-                .last_error
-                .as_deref()
-                .unwrap_or("unknown until its next attempt");
-            let line = match json {
-                true => serde_json::json!(timer).to_string(),
-                false => format!(
-                    "{} {:?} has failed {} times: {}",
-                    kind_and_key(&timer.entity),
-                    timer.timer,
-                    timer.failures,
-                    error.escape_debug()
-                ),
-            };
-            if !crate::write_on(&(line + "\n"))? {
-                return Ok(0);
-            }
-        }
-    }
-    Ok(0)
-}
-
 /// Shown on standard error if that is a terminal.
 fn progress(length: Option<u64>, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid");
@@ -273,13 +319,17 @@ async fn print_all(
     entities: &EntityClient,
     shards: u32,
     kind: Option<&str>,
+    has_parts: bool,
     line: &dyn Fn(&Exported) -> String,
 ) -> Result<u8, Failure> {
     let bar = progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
     let mut all = pin!(
         stream::iter(0..shards)
             .inspect(|_| bar.inc(1))
-            .flat_map(|shard| entities.export(ShardId(shard)))
+            .flat_map(|shard| match has_parts {
+                true => entities.export(ShardId(shard)).boxed(),
+                false => entities.list(ShardId(shard)).boxed(),
+            })
     );
     let (mut unreadable, mut is_empty) = (0, true);
     while let Some(entity) = all.next().await {
@@ -287,7 +337,8 @@ async fn print_all(
             entity.map_err(|error| Failure::error(format!("the output is incomplete: {error}")))?;
         if kind.is_none_or(|kind| kind == entity.kind) {
             is_empty = false;
-            unreadable += u64::from(entity.error.is_some());
+            let mut rows = entity.part.iter().flat_map(|part| &part.rows);
+            unreadable += u64::from(entity.error.is_some() || rows.any(|row| row.error.is_some()));
             if !crate::write_on(&(line(&entity) + "\n"))? {
                 break;
             }

@@ -19,11 +19,12 @@ pub(super) struct Route {
     prefix: Vec<String>,
     key: Option<KeyIn>,
     deadline: Option<Duration>,
+    is_inline: Option<bool>,
 }
 
 /// Parses `/prefix key=WHERE deadline=SECONDS`.
 pub(super) fn parse(text: &str) -> Result<Route, String> {
-    let allowed = "expected a prefix with key=WHERE, deadline=SECONDS or both, for example '/carts key=path:1 deadline=5'";
+    let allowed = "expected a prefix with key=WHERE, deadline=SECONDS or state=inline, for example '/carts key=path:1 deadline=5'";
     let mut words = text.split_whitespace();
     let prefix = words.next().and_then(|word| word.strip_prefix('/'));
     let prefix = prefix.ok_or(allowed)?.split_terminator('/');
@@ -31,6 +32,7 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
         prefix: prefix.map(segment).collect::<Result<_, _>>()?,
         key: None,
         deadline: None,
+        is_inline: None,
     };
     for word in words {
         match word.split_once('=') {
@@ -38,10 +40,13 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
             Some(("deadline", value)) if route.deadline.is_none() => {
                 route.deadline = Some(seconds(value)?)
             }
+            Some(("state", way @ ("inline" | "url"))) if route.is_inline.is_none() => {
+                route.is_inline = Some(way == "inline")
+            }
             _ => return Err(format!("unexpected `{word}`: {allowed}")),
         }
     }
-    if route.key.is_none() && route.deadline.is_none() {
+    if route.key.is_none() && route.deadline.is_none() && route.is_inline.is_none() {
         return Err(allowed.to_owned());
     }
     Ok(route)
@@ -57,7 +62,7 @@ fn segment(text: &str) -> Result<String, String> {
     ))
 }
 
-pub(super) struct Routes {
+pub(crate) struct Routes {
     /// The most specific first.
     routes: Vec<Route>,
     key: KeyIn,
@@ -98,6 +103,18 @@ impl Routes {
             .iter()
             .filter_map(|route| route.key.as_ref())
             .chain([&self.key])
+    }
+
+    /// Whether the key's value is sent with the request.
+    pub(crate) fn is_inline(&self, request: &Parts) -> bool {
+        let (mut routes, mut segments) = (self.routes.iter(), Vec::new());
+        routes
+            .find_map(|route| {
+                route
+                    .is_inline
+                    .filter(|_| route.matches(request, &mut segments).unwrap_or(false))
+            })
+            .unwrap_or(false)
     }
 
     /// The place of a request's key and its deadline, each from the most specific matching route that sets it.

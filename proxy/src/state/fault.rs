@@ -2,7 +2,6 @@
 
 use funk_http::Body;
 use funk_http::identity::error_response;
-use funk_state::limits::MAX_STATE_BYTES;
 use http::{Response, StatusCode};
 
 #[derive(Clone, Debug)]
@@ -31,8 +30,8 @@ impl Fault {
         Self::new(StatusCode::BAD_REQUEST, 13, text)
     }
 
-    pub(super) fn too_large(bytes: usize) -> Self {
-        let text = format!("the value has {bytes} bytes; at most {MAX_STATE_BYTES} are allowed");
+    pub(super) fn too_large(bytes: usize, max: usize) -> Self {
+        let text = format!("the value has {bytes} bytes; at most {max} are allowed");
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, 8, text)
     }
 
@@ -41,8 +40,8 @@ impl Fault {
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
-    pub(super) fn obsolete_timer() -> Self {
-        let text = "a request has cancelled or moved this timer meanwhile; stop handling it";
+    pub(super) fn obsolete() -> Self {
+        let text = "a request has cancelled or moved this timer, message or job meanwhile; stop handling it";
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
@@ -54,6 +53,30 @@ impl Fault {
     pub(super) fn not_owner() -> Self {
         let text = "this node does not serve the key's shard now; the changes were discarded";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, 14, text)
+    }
+
+    pub(super) fn other_epoch() -> Self {
+        Self::new(
+            StatusCode::PRECONDITION_FAILED,
+            9,
+            "the key has changed its owner since that epoch; discard what you hold in memory",
+        )
+    }
+
+    pub(super) fn other_owner() -> Self {
+        Self::new(
+            StatusCode::MISDIRECTED_REQUEST,
+            9,
+            "another node owns this key; send it a request or a message",
+        )
+    }
+
+    pub(super) fn too_many_transactions(max: usize) -> Self {
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            14,
+            format!("{max} transactions are open; end each with POST URL/commit or URL/rollback"),
+        )
     }
 
     pub(super) fn interrupted() -> Self {

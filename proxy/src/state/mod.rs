@@ -3,14 +3,22 @@
 //! | module | job |
 //! | --- | --- |
 //! | [`urls`] | the loopback listener: turns the program's requests into operations |
+//! | [`protocol`] | their syntax |
+//! | [`collections`] | those on maps, logs, messages and jobs |
 //! | [`session`] | the transactions behind one URL |
-//! | [`request`] | forwards a request or a timer, and commits before the response |
+//! | [`request`] | forwards a request, and commits before the response |
+//! | [`background`] | posts timers, messages and jobs |
+//! | [`outside`] | transactions outside any request |
 //! | [`slots`] | limits one key's requests in the program |
 //! | [`serial`] | `--one-at-a-time` |
 //! | [`store`] | the value of `--state` |
 
+mod background;
+mod collections;
 mod detached;
 mod fault;
+mod outside;
+mod protocol;
 mod request;
 mod serial;
 mod session;
@@ -27,8 +35,8 @@ use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
-use funk_http::Body;
 use funk_http::proxy::{Application, Lent};
+use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::blob::Uploads;
 use funk_state::limits::MAX_LOG_LIMIT_BYTES;
@@ -37,9 +45,13 @@ use tokio::net::TcpListener;
 
 use crate::error::StartError;
 use crate::files::Files;
+use crate::routing::Routes;
 use crate::upstream::client::parse_path;
 use crate::upstream::own_headers::remove_forged;
 use crate::upstream::{Guard, Upstream};
+use background::Work;
+use outside::Outside;
+use protocol::Handlers;
 use request::Program;
 use serial::Serial;
 use slots::Slots;
@@ -50,6 +62,12 @@ use urls::Urls;
 const STATE: HeaderName = HeaderName::from_static("funk-state");
 /// Request header: the name of the timer that has fired.
 const TIMER: HeaderName = HeaderName::from_static("funk-timer");
+/// Request header: the name of the job that is to run.
+const JOB: HeaderName = HeaderName::from_static("funk-job");
+/// Request header: the key's value, on routes with `state=inline`.
+const VALUE: HeaderName = HeaderName::from_static("funk-value");
+/// Response header: a batch of operations.
+const CHANGES: HeaderName = HeaderName::from_static("funk-changes");
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StateArgs {
@@ -63,6 +81,15 @@ pub(crate) struct StateArgs {
     /// Path of the program to which timers of --state are posted
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) timer: Option<String>,
+    /// Path of the program to which durable messages are posted
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
+    pub(crate) inbox: Option<String>,
+    /// Path of the program to which jobs are posted; each runs until its response ends
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
+    pub(crate) job: Option<String>,
+    /// Write a secret URL to this file, at which the program can begin transactions outside any request
+    #[arg(long, value_name = "FILE", requires = "state")]
+    state_url_file: Option<std::path::PathBuf>,
     /// Most timers that are in the program at once; with a fixed pool, use half of its workers
     #[arg(long, value_name = "N", default_value = "1024", value_parser = clap::value_parser!(u16).range(1..))]
     timer_concurrency: u16,
@@ -128,6 +155,7 @@ impl State {
     pub(crate) async fn new(
         arguments: StateArgs,
         upstream: Upstream,
+        routes: Arc<Routes>,
         host: Option<&str>,
         files: Arc<Files>,
     ) -> Result<(Self, Option<TcpListener>), StartError> {
@@ -153,18 +181,44 @@ impl State {
                  Run the proxy beside the program: on one machine, in one pod, or in the network of its container"
             )));
         }
-        let (urls, listener) = Urls::bind(arguments.timer.is_some(), files).await?;
+        let handlers = Handlers {
+            timers: arguments.timer.is_some(),
+            messages: arguments.inbox.is_some(),
+            jobs: arguments.job.is_some(),
+        };
+        let (urls, listener) = Urls::bind(handlers, files).await?;
+        if let Some(path) = arguments.state_url_file {
+            let failed = |error| {
+                StartError::Setting(format!(
+                    "--state-url-file: {} cannot be written: {error}",
+                    path.display()
+                ))
+            };
+            outside::publish(&path, urls.url(urls.secret).as_bytes()).map_err(failed)?;
+        }
         let program = Arc::new(Program {
             upstream: upstream.clone(),
             urls,
             uploads: Uploads::default(),
             slots: arguments.key_concurrency.map(usize::from).map(Slots::new),
             timer_path: arguments.timer,
+            inbox_path: arguments.inbox,
+            job_path: arguments.job,
+            routes,
             lock_timeout: arguments.lock_timeout,
         });
-        let timers = program.clone();
-        let on_timer = move |timer, name| Box::pin(timers.clone().fire(timer, name)) as _;
-        let entities = entities.blobs(Arc::new(on_timer)).build();
+        let [timers, messages, jobs] = [(); 3].map(|()| program.clone());
+        let entities = entities
+            .blobs(Arc::new(move |timer, name| {
+                Box::pin(timers.clone().post(timer, Work::Timer(name)))
+            }))
+            .blob_inbox(Arc::new(move |message, body| {
+                Box::pin(messages.clone().post(message, Work::Message(body)))
+            }))
+            .blob_jobs(Arc::new(move |job, name| {
+                Box::pin(jobs.clone().post(job, Work::Job(name)))
+            }))
+            .build();
         let mode = Mode::Durable(Arc::new(Durable { entities, program }));
         Ok((Self { upstream, mode }, Some(listener)))
     }
@@ -176,12 +230,30 @@ impl State {
         }
     }
 
-    /// Starts to serve the state URLs.
-    pub(crate) fn start(&self, cluster: &Cluster, listener: Option<TcpListener>) {
-        if let (Mode::Durable(durable), Some(listener)) = (&self.mode, listener) {
-            let serve = durable.program.urls.clone().serve(listener);
-            cluster.spawn_supervised("the server of the state URLs", serve);
-        }
+    /// Starts to serve the state URLs, and makes the layer serve logs as events.
+    pub(crate) fn start(
+        &self,
+        cluster: &Cluster,
+        listener: Option<TcpListener>,
+        layer: ShardLayer,
+    ) -> ShardLayer {
+        let (Mode::Durable(durable), Some(listener)) = (&self.mode, listener) else {
+            return layer;
+        };
+        let outside = Outside::new(
+            cluster.clone(),
+            durable.entities.clone(),
+            durable.program.clone(),
+        );
+        cluster.spawn_supervised(
+            "the server of the state URLs",
+            durable
+                .program
+                .urls
+                .clone()
+                .serve(listener, Arc::new(outside)),
+        );
+        durable.entities.serve_logs(layer)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Forwards a request or a timer to the program with a state URL, and commits before the response leaves.
+//! Forwards a request to the program with a state URL, and commits before the response leaves.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk_http::identity::{Buffering, at_once, boxed, either};
@@ -15,21 +16,29 @@ use funk_state::blob::{
 use futures_util::stream::try_unfold;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Empty, StreamBody};
+use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
 
 use super::detached::detached;
 use super::fault::Fault;
-use super::session::{Call, Operation, Phase, Session};
+use super::protocol::Operation;
+use super::session::{Call, Phase, Session};
 use super::slots::{Slot, Slots};
 use super::urls::{self, Urls};
-use super::{STATE, TIMER};
+use super::{CHANGES, STATE, VALUE};
+use crate::routing::Routes;
 use crate::upstream::Upstream;
-use crate::upstream::extensions::{FromProxy, StateLifetime};
+use crate::upstream::extensions::StateLifetime;
 
 /// How long a response of unknown length may take to end before it counts as a stream.
 const BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
+/// A request with `funk-value` has a head of at most this size. Tomcat, Jetty and gRPC accept 8 KiB, and the proxy adds some more headers.
+const MAX_INLINE_HEAD_BYTES: usize = 7 << 10;
+
+/// Marks a request whose route has `state=inline`.
+#[derive(Clone)]
+struct Inline;
 
 pub(super) struct Program {
     pub(super) upstream: Upstream,
@@ -38,13 +47,16 @@ pub(super) struct Program {
     /// `--key-concurrency`. Timers take no slot: a key has one at a time, and later requests wait for it.
     pub(super) slots: Option<Arc<Slots>>,
     pub(super) timer_path: Option<String>,
+    pub(super) inbox_path: Option<String>,
+    pub(super) job_path: Option<String>,
+    pub(super) routes: Arc<Routes>,
     pub(super) lock_timeout: Duration,
 }
 
 /// A request that the program has responded to, with changes that are not committed yet.
-struct Attempt {
-    session: Session,
-    response: Response<Body>,
+pub(super) struct Attempt {
+    pub(super) session: Session,
+    pub(super) response: Response<Body>,
     is_grpc: bool,
     lifetime: StateLifetime,
     /// Completes when the last clone of `lifetime` is dropped.
@@ -72,8 +84,12 @@ impl Program {
                 parts.extensions.insert(upload);
             }
         }
-        let admitted = BlobRef::new(entities, &shard)
-            .admit(idempotency_key.as_ref(), self.timer_path.is_some());
+        let entity = BlobRef::new(entities, &shard);
+        // Once the program has seen such a request, its client could not be told to retry.
+        if !is_repeatable && let Err(error) = entity.check_writable() {
+            return blob::respond(&error, is_grpc);
+        }
+        let admitted = entity.admit(idempotency_key.as_ref(), self.timer_path.is_some());
         let admission = match admitted.await {
             Ok(Admitted::New(admission)) => admission,
             Ok(Admitted::Replayed(response)) => return response,
@@ -86,6 +102,9 @@ impl Program {
             },
             None => None,
         };
+        if self.routes.is_inline(&parts) {
+            parts.extensions.insert(Inline);
+        }
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
             Some(key) => {
@@ -145,62 +164,15 @@ impl Program {
         attempt.finish(None).await
     }
 
-    /// Posts a timer to the program. After an error the timer fires again.
-    pub(super) async fn fire(
-        self: Arc<Self>,
-        admission: Admission,
-        name: String,
-    ) -> Result<(), String> {
-        let path = self.timer_path.as_deref();
-        let path = path.ok_or("this proxy was started without --timer")?;
-        let entity = &admission.entity;
-        let guard = entity.guard().ok_or("the shard is moving")?;
-        let shard = funk_http::proxy::shard(guard, entity.key().clone());
-        let request = Request::post(path)
-            .header(TIMER, name)
-            .header(CONTENT_LENGTH, 0)
-            .extension(shard.clone())
-            .extension(FromProxy)
-            .body(boxed(Empty::new()));
-        let request = request.map_err(|error| error.to_string())?;
-        let mut session = self.session(admission, shard);
-        session.phase = Phase::Timer;
-        // Requests for the key wait until this function returns, even if the timer has not locked it.
-        let environment = Environment::current();
-        let attempt = environment.timeout(self.lock_timeout, self.attempt_timer(session, request));
-        let attempt = attempt
-            .await
-            .ok_or("the program did not respond within --lock-timeout")?;
-        let (mut session, status) = attempt.map_err(|fault| fault.text)?;
-        session.check().map_err(|fault| fault.text)?;
-        if !status.is_success() {
-            return Err(format!("POST {path} failed with {status}"));
-        }
-        session.succeed(None).await.map_err(|fault| fault.text)
-    }
-
-    /// Reads a successful response to its end, because the program may send the head before it does its work.
-    async fn attempt_timer(
-        &self,
-        session: Session,
-        request: Request<Body>,
-    ) -> Result<(Session, StatusCode), Fault> {
-        let attempt = self.attempt(session, request).await;
-        let (mut session, status) = (attempt.session, attempt.response.status());
-        let mut body = attempt.response.into_body();
-        while status.is_success()
-            && let Some(frame) = session.serve_until(body.frame()).await
-        {
-            frame.map_err(|_| Fault::incomplete())?;
-        }
-        Ok((session, status))
-    }
-
-    fn session(&self, admission: Admission, shard: Shard) -> Session {
+    pub(super) fn session(&self, admission: Admission, shard: Shard) -> Session {
         Session::new(self.urls.create(), admission, shard, self.lock_timeout)
     }
 
-    async fn attempt(&self, mut session: Session, mut request: Request<Body>) -> Attempt {
+    pub(super) async fn attempt(
+        &self,
+        mut session: Session,
+        mut request: Request<Body>,
+    ) -> Attempt {
         let (sender, ended) = oneshot::channel();
         let lifetime = StateLifetime {
             _sender: Arc::new(sender),
@@ -209,9 +181,27 @@ impl Program {
         request.headers_mut().insert(STATE, session.url.header());
         request.extensions_mut().insert(lifetime.clone());
         let is_grpc = is_grpc(request.headers());
+        if request.extensions_mut().remove::<Inline>().is_some()
+            && let Some(value) = Box::pin(session.prefetch()).await
+        {
+            add_value(&mut request, session.entity_key_bytes(), value);
+        }
         let response = self.upstream.forward(request);
-        let response = session.serve_until(response).await;
+        let mut response = session.serve_until(response).await;
         session.upload = None;
+        let changes: Vec<_> = response
+            .headers()
+            .get_all(CHANGES)
+            .iter()
+            .map(|json| self.urls.batch(json.as_bytes()))
+            .collect();
+        response.headers_mut().remove(CHANGES);
+        for changes in changes {
+            if let Some(Err(fault)) = Box::pin(session.run(changes, std::future::pending())).await {
+                session.abort(fault);
+                break;
+            }
+        }
         Attempt {
             session,
             response,
@@ -219,6 +209,28 @@ impl Program {
             lifetime,
             ended,
         }
+    }
+}
+
+/// Does nothing if the head would become too large, by the count of HTTP/2 and with the key percent-encoded.
+fn add_value(request: &mut Request<Body>, key_bytes: usize, value: Option<Bytes>) {
+    let fields = request
+        .headers()
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + 32);
+    let head = fields.sum::<usize>()
+        + request
+            .uri()
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len())
+        + 3 * key_bytes;
+    if head + value.as_ref().map_or(0, Bytes::len).div_ceil(3) * 4 <= MAX_INLINE_HEAD_BYTES {
+        let text = value.map_or("none".to_owned(), |value| {
+            format!(":{}:", BASE64_STANDARD.encode(value))
+        });
+        request
+            .headers_mut()
+            .insert(VALUE, text.try_into().expect("Base64 is valid in a header"));
     }
 }
 

@@ -1,5 +1,6 @@
 //! The transactions behind one state URL, one after another. The first operation of each locks the key.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
@@ -11,7 +12,9 @@ use funk_http::Shard;
 use funk_state::blob::{Admission, Blob, Upload};
 use tokio::sync::oneshot;
 
+use super::collections::{self, hash};
 use super::fault::Fault;
+use super::protocol::{Change, Operation, Read, Reply};
 use super::urls::Url;
 
 /// How long the program of a WebSocket can still begin transactions once its shard drains.
@@ -20,24 +23,9 @@ const DRAIN_GRACE: Duration = Duration::from_millis(500);
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after the close it accepts uses at most.
 const MAX_LINGER: Duration = Duration::from_secs(30);
-
-pub(super) enum Operation {
-    Get,
-    Put(Vec<u8>),
-    Delete,
-    GetTimer(String),
-    SetTimer(String, Duration),
-    CancelTimer(String),
-    Commit,
-    Rollback,
-    /// The program's request was invalid.
-    Fail(Fault),
-}
-
-pub(super) enum Reply {
-    Done,
-    Value(Option<Bytes>),
-}
+/// How much the operations of one batch may read.
+const MAX_BATCH_REPLY_BYTES: usize = 16 << 20;
+const MAX_KNOWN_ROWS: usize = 4_096;
 
 pub(super) struct Call {
     pub(super) operation: Operation,
@@ -48,10 +36,10 @@ pub(super) struct Call {
 pub(super) enum Phase {
     /// The response has not begun. A failed transaction fails the request.
     Request,
-    /// The response has begun. After a failed transaction the program can begin another.
+    /// The response has begun, or there is no client. After a failed transaction the program can begin another.
     Stream,
-    /// A timer has one transaction, which also removes the timer.
-    Timer,
+    /// A timer or a message has one transaction, which also removes it.
+    Single,
 }
 
 enum Transaction {
@@ -79,6 +67,10 @@ pub(super) struct Session {
     transaction: Transaction,
     /// A hash of the value as the program knows it. The start of a response ends a transaction between its read and its write.
     known: Option<Option<u128>>,
+    /// The same for the single rows that it has read before the response, by a hash of their map and item.
+    known_rows: BTreeMap<u64, u64>,
+    /// Whether the program has asked for a commit or a rollback.
+    has_ended: bool,
     lock_timeout: Duration,
     environment: Environment,
 }
@@ -101,6 +93,8 @@ impl Session {
             grace_until: None,
             transaction: Transaction::Idle,
             known: None,
+            known_rows: BTreeMap::new(),
+            has_ended: false,
             lock_timeout,
             environment: Environment::current(),
         }
@@ -109,6 +103,15 @@ impl Session {
     /// Releases the lock, and ends the URL.
     pub(super) fn into_admission(self) -> Admission {
         self.admission
+    }
+
+    pub(super) fn entity_key_bytes(&self) -> usize {
+        self.admission.entity.key().len()
+    }
+
+    /// Fails the request with an error that the program cannot see.
+    pub(super) fn abort(&mut self, fault: Fault) {
+        self.transaction = Transaction::Failed(fault);
     }
 
     pub(super) fn is_locked(&self) -> bool {
@@ -158,6 +161,25 @@ impl Session {
         }
     }
 
+    /// Serves a URL that belongs to no request.
+    pub(super) async fn serve_one_transaction(mut self) {
+        (self.phase, self.is_upgraded) = (Phase::Stream, true);
+        let environment = self.environment.clone();
+        while !self.has_ended
+            && let Some(call) = environment.timeout(self.lock_timeout, self.next()).await
+        {
+            self.serve(call).await;
+        }
+    }
+
+    /// Locks the key and reads its value ahead of the program. `None` after an error, which the program meets only if it needs the state.
+    pub(super) async fn prefetch(&mut self) -> Option<Option<Bytes>> {
+        match self.guarded(Operation::Get).await {
+            Ok(Reply::Value(value)) => Some(value),
+            _ => None,
+        }
+    }
+
     /// Waits for an operation. Meanwhile it releases the lock and the guard when they expire. Cancel safe.
     pub(super) async fn next(&mut self) -> Call {
         loop {
@@ -197,12 +219,46 @@ impl Session {
             mut reply,
         }: Call,
     ) {
+        let result = self.run(operation, reply.closed()).await;
+        _ = result.map(|result| reply.send(result));
+    }
+
+    /// `None` if it was `cancelled` before it had any effect.
+    pub(super) async fn run(
+        &mut self,
+        operation: Operation,
+        cancelled: impl Future<Output = ()>,
+    ) -> Option<Result<Reply, Fault>> {
+        let Operation::Batch(operations) = operation else {
+            return self.run_one(operation, Some(cancelled)).await;
+        };
+        let (mut replies, mut bytes, mut cancelled) = (Vec::new(), 0, Some(cancelled));
+        for mut operation in operations {
+            if bytes > MAX_BATCH_REPLY_BYTES {
+                operation = Operation::Fail(Fault::too_large(bytes, MAX_BATCH_REPLY_BYTES));
+            }
+            match self.run_one(operation, cancelled.take()).await? {
+                Ok(reply) => {
+                    bytes += reply.bytes();
+                    replies.push(reply);
+                }
+                failure => return Some(failure),
+            }
+        }
+        Some(Ok(Reply::Batch(replies)))
+    }
+
+    async fn run_one(
+        &mut self,
+        operation: Operation,
+        cancelled: Option<impl Future<Output = ()>>,
+    ) -> Option<Result<Reply, Fault>> {
         let is_end = matches!(operation, Operation::Commit | Operation::Rollback);
-        // Reads and writes wait only before they have the lock, so cancelling them has no effect. The others release it.
+        // Writes wait only before they change anything, so cancelling them has no effect. The others release the lock.
         let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
         let result = tokio::select! {
             biased;
-            () = reply.closed(), if is_cancellable => return,
+            () = or_never(cancelled), if is_cancellable => return None,
             result = self.guarded(operation) => result,
         };
         if let Err(fault) = &result {
@@ -212,9 +268,10 @@ impl Session {
             };
         }
         if is_end {
-            self.known = None;
+            (self.known, self.has_ended) = (None, true);
+            self.known_rows.clear();
         }
-        let _ = reply.send(result);
+        Some(result)
     }
 
     /// A stream can outlast its guard: the lease may return under the same epoch.
@@ -225,7 +282,7 @@ impl Session {
                 return Ok(Reply::Done);
             }
             Operation::Commit
-                if self.phase != Phase::Timer && matches!(self.transaction, Transaction::Idle) =>
+                if self.phase != Phase::Single && matches!(self.transaction, Transaction::Idle) =>
             {
                 return Ok(Reply::Done);
             }
@@ -256,18 +313,31 @@ impl Session {
                 self.known = Some(hash);
                 return Ok(Reply::Value(value));
             }
-            Operation::GetTimer(name) => {
-                let due = self.lock().await?.timer(&name);
-                let seconds = due.map(|due| format!("{:.3}", due.as_secs_f64()).into());
-                return Ok(Reply::Value(seconds));
+            Operation::GetTimer(name) => return Ok(seconds(self.lock().await?.timer(&name))),
+            Operation::GetExpiry => return Ok(seconds(self.lock().await?.expiry())),
+            Operation::GetJob(name) => {
+                return Ok(Reply::Value(
+                    self.lock().await?.has_job(&name).then(Bytes::new),
+                ));
             }
+            // Boxed, to keep the future of every request small.
+            Operation::Read(read) => return Box::pin(self.read(read)).await,
+            Operation::Change(change) => return Box::pin(self.change(change)).await,
+            Operation::Snapshot(read) => {
+                let snapshot = Box::pin(self.admission.entity.snapshot()).await?;
+                return Ok(match read {
+                    Some(read) => Box::pin(collections::read(&snapshot, &read)).await?,
+                    None => Reply::Value(snapshot.value()),
+                });
+            }
+            Operation::Batch(_) => unreachable!("no batch contains another"),
             Operation::Put(value) => self.write(Some(value)).await?,
             Operation::Delete => self.write(None).await?,
             Operation::SetTimer(name, due) => self.lock().await?.set_timer(&name, due)?,
             Operation::CancelTimer(name) => self.lock().await?.cancel_timer(&name),
-            Operation::Commit | Operation::Rollback if self.phase == Phase::Timer => {
+            Operation::Commit | Operation::Rollback if self.phase == Phase::Single => {
                 return Err(Fault::invalid(
-                    "a timer's changes are committed by its response",
+                    "the changes of a timer or a message are committed by its response",
                 ));
             }
             Operation::Commit => {
@@ -282,16 +352,42 @@ impl Session {
         Ok(Reply::Done)
     }
 
-    async fn lock(&mut self) -> Result<&mut Blob, Fault> {
+    async fn read(&mut self, read: Read) -> Result<Reply, Fault> {
+        let reply = collections::read(&*self.lock().await?, &read).await?;
+        if let (Read::Row(map, item), Reply::Value(value)) = (&read, &reply) {
+            self.known_rows.remove(&hash((map, item)));
+            if self.phase == Phase::Request && self.known_rows.len() < MAX_KNOWN_ROWS {
+                self.known_rows.insert(hash((map, item)), hash(value));
+            }
+        }
+        Ok(reply)
+    }
+
+    async fn change(&mut self, change: Change) -> Result<Reply, Fault> {
+        if let Change::Row(map, item, value) = &change
+            && let Some(known) = self.known_rows.get(&hash((map, item))).copied()
+        {
+            if self.phase == Phase::Stream
+                && known
+                    != hash(
+                        collections::map(map)
+                            .get(&*self.lock().await?, item)
+                            .await?,
+                    )
+            {
+                return Err(Fault::conflict());
+            }
+            self.known_rows.insert(hash((map, item)), hash(value));
+        }
+        Ok(collections::change(self.lock().await?, change)?)
+    }
+
+    pub(super) async fn lock(&mut self) -> Result<&mut Blob, Fault> {
         if let Some(upload) = &self.upload {
             upload.read_ahead().await;
         }
         if !self.is_locked() {
-            let blob = self
-                .admission
-                .lock()
-                .await?
-                .ok_or_else(Fault::obsolete_timer)?;
+            let blob = self.admission.lock().await?.ok_or_else(Fault::obsolete)?;
             let until = self.environment.now() + self.lock_timeout;
             self.transaction = Transaction::Open(Box::new(blob), until);
         }
@@ -325,11 +421,6 @@ impl Session {
 
     /// The program has responded with success. Commits, and waits until that is durable. `response` is recorded for an idempotency key.
     pub(super) async fn succeed(&mut self, response: Option<Bytes>) -> Result<(), Fault> {
-        if self.phase == Phase::Timer {
-            // Locking removes the timer.
-            self.check()?;
-            self.lock().await?;
-        }
         let blob = self.end()?;
         Ok(self.admission.finish(blob, true, response).await?)
     }
@@ -340,6 +431,10 @@ impl Session {
         // If this fails, the receipt of that commit still keeps a retry from running.
         let _ = admission.finish(None, false, response).await;
     }
+}
+
+fn seconds(time: Option<Duration>) -> Reply {
+    Reply::Value(time.map(|time| format!("{:.3}", time.as_secs_f64()).into()))
 }
 
 async fn or_never(future: Option<impl Future<Output = ()>>) {

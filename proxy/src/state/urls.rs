@@ -21,20 +21,21 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
 use super::fault::Fault;
-use super::session::{Call, Operation, Reply};
+use super::outside::Outside;
+use super::protocol::{Handlers, MAX_BATCH_BYTES, Operation, Reply};
+use super::session::Call;
 use crate::error::StartError;
 use crate::files::Files;
 
 /// How long a connection beyond the budget of files may take to send its request and get the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, or POST on URL/commit or URL/rollback";
-const TIMER_USAGE: &str =
-    "set a timer with ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
 
 /// The URLs that are in use.
 pub(super) struct Urls {
     address: SocketAddr,
-    has_timers: bool,
+    handlers: Handlers,
+    /// The token of `--state-url-file`. Without that flag nobody learns it.
+    pub(super) secret: u128,
     files: Arc<Files>,
     sessions: Mutex<BTreeMap<u128, mpsc::Sender<Call>>>,
 }
@@ -49,8 +50,7 @@ pub(super) struct Url {
 
 impl Url {
     pub(super) fn header(&self) -> HeaderValue {
-        let url = format!("http://{}/{:032x}", self.urls.address, self.token);
-        HeaderValue::try_from(url).expect("an address and digits are valid")
+        self.urls.url(self.token)
     }
 }
 
@@ -62,7 +62,7 @@ impl Drop for Url {
 
 impl Urls {
     pub(super) async fn bind(
-        has_timers: bool,
+        handlers: Handlers,
         files: Arc<Files>,
     ) -> Result<(Arc<Self>, TcpListener), StartError> {
         let failed = |error| {
@@ -73,7 +73,8 @@ impl Urls {
         let listener = listener.map_err(failed)?;
         let urls = Self {
             address: listener.local_addr().map_err(failed)?,
-            has_timers,
+            handlers,
+            secret: new_token(),
             files,
             sessions: Mutex::default(),
         };
@@ -85,11 +86,7 @@ impl Urls {
     }
 
     pub(super) fn create(self: &Arc<Self>) -> Url {
-        #[allow(
-            clippy::disallowed_methods,
-            reason = "a secret must not come from a seed"
-        )]
-        let token = rand::random();
+        let token = new_token();
         let (sender, calls) = mpsc::channel(1);
         self.sessions().insert(token, sender.clone());
         Url {
@@ -100,7 +97,7 @@ impl Urls {
         }
     }
 
-    pub(super) async fn serve(self: Arc<Self>, mut listener: TcpListener) {
+    pub(super) async fn serve(self: Arc<Self>, mut listener: TcpListener, outside: Arc<Outside>) {
         loop {
             // This method of axum retries after errors, with backoff.
             let (stream, _) = Listener::accept(&mut listener).await;
@@ -110,11 +107,11 @@ impl Urls {
                 None => (self.files.for_rejection().await, true),
             };
             let _ = stream.set_nodelay(true);
-            let urls = self.clone();
+            let (urls, outside) = (self.clone(), outside.clone());
             Environment::current().spawn(async move {
                 let _permit = permit;
                 let service = service_fn(|request| {
-                    respond(&urls, request, is_over_limit).map(Ok::<_, Infallible>)
+                    respond(&urls, &outside, request, is_over_limit).map(Ok::<_, Infallible>)
                 });
                 let connection = http1::Builder::new()
                     .keep_alive(!is_over_limit)
@@ -131,69 +128,80 @@ impl Urls {
         }
     }
 
-    fn operation(
-        &self,
-        method: &Method,
-        path: &str,
-        query: Option<&str>,
-        body: Vec<u8>,
-    ) -> Result<Operation, Fault> {
-        let timer = path.strip_prefix("timers/").filter(|name| !name.is_empty());
-        Ok(match (method.as_str(), path, timer.map(str::to_owned)) {
-            ("GET" | "HEAD", "", _) => Operation::Get,
-            ("PUT", "", _) => Operation::Put(body),
-            ("DELETE", "", _) => Operation::Delete,
-            ("POST", "commit", _) => Operation::Commit,
-            ("POST", "rollback", _) => Operation::Rollback,
-            ("GET" | "HEAD", _, Some(name)) => Operation::GetTimer(name),
-            ("DELETE", _, Some(name)) => Operation::CancelTimer(name),
-            ("PUT", _, Some(_)) if !self.has_timers => {
-                return Err(Fault::invalid("timers need `funk proxy --timer PATH`"));
-            }
-            ("PUT", _, Some(name)) => {
-                let now = Duration::from_nanos(Environment::current().wall_nanos());
-                let due = query.filter(|_| body.is_empty());
-                let due = due.and_then(|query| due_time(query, now));
-                Operation::SetTimer(name, due.ok_or_else(|| Fault::invalid(TIMER_USAGE))?)
-            }
-            _ => return Err(Fault::invalid(USAGE)),
-        })
+    pub(super) fn url(&self, token: u128) -> HeaderValue {
+        HeaderValue::try_from(format!("http://{}/{token:032x}", self.address))
+            .expect("an address and digits are valid")
+    }
+
+    pub(super) fn batch(&self, json: &[u8]) -> Operation {
+        self.handlers
+            .batch(json, now())
+            .unwrap_or_else(Operation::Fail)
     }
 }
 
-/// The time since 1970 that a query names. A negative delay, as from a subtraction of times, is due at once.
-fn due_time(query: &str, now: Duration) -> Option<Duration> {
-    let (name, seconds) = query.split_once('=')?;
-    let seconds = seconds.parse().ok().filter(|s: &f64| s.is_finite())?;
-    let duration = Duration::try_from_secs_f64(seconds.max(0.0)).ok()?;
-    match name {
-        "after" => now.checked_add(duration),
-        "at" => Some(duration),
-        _ => None,
-    }
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a secret must not come from a seed"
+)]
+fn new_token() -> u128 {
+    rand::random()
 }
 
-async fn respond(urls: &Urls, request: Request<Incoming>, is_over_limit: bool) -> Response {
+fn now() -> Duration {
+    Duration::from_nanos(Environment::current().wall_nanos())
+}
+
+async fn respond(
+    urls: &Urls,
+    outside: &Outside,
+    request: Request<Incoming>,
+    is_over_limit: bool,
+) -> Response {
     let (parts, body) = request.into_parts();
-    let path = parts.uri.path().trim_start_matches('/');
-    let (token, path) = path.split_once('/').unwrap_or((path, ""));
-    let token = u128::from_str_radix(token, 16).ok();
-    let session = token.and_then(|token| urls.sessions().get(&token).cloned());
-    let Some(session) = session else {
+    let target = parts
+        .uri
+        .path_and_query()
+        .map_or("", |target| target.as_str())
+        .trim_start_matches('/');
+    let (token, target) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
+    let (token, is_post) = (
+        u128::from_str_radix(token, 16).ok(),
+        parts.method == Method::POST,
+    );
+    let failure = |fault: Fault| (fault.status, fault.text + "\n").into_response();
+    if token == Some(urls.secret) {
+        return match target.strip_prefix('?').filter(|_| is_post) {
+            _ if is_over_limit => failure(Fault::no_files()),
+            Some(query) => Box::pin(outside.begin(query)).await.unwrap_or_else(failure),
+            None => failure(Fault::invalid("begin a transaction with POST URL?key=KEY")),
+        };
+    }
+    let Some(session) = token.and_then(|token| urls.sessions().get(&token).cloned()) else {
         return gone();
     };
-    let body = read(body).await;
-    let operation = match is_over_limit {
-        true => Err(Fault::no_files()),
-        false => body.and_then(|body| urls.operation(&parts.method, path, parts.uri.query(), body)),
+    let is_batch = is_post && target == "/batch";
+    let operation = match read(
+        body,
+        if is_batch {
+            MAX_BATCH_BYTES
+        } else {
+            MAX_STATE_BYTES
+        },
+    )
+    .await
+    {
+        _ if is_over_limit => Err(Fault::no_files()),
+        Ok(body) if is_batch => Ok(urls.batch(&body)),
+        body => body.and_then(|body| {
+            urls.handlers
+                .operation(parts.method.as_str(), target, body, now())
+        }),
     };
-    match call(&session, operation.unwrap_or_else(Operation::Fail)).await {
-        Some(Ok(Reply::Done)) => StatusCode::NO_CONTENT.into_response(),
-        Some(Ok(Reply::Value(Some(value)))) => value.into_response(),
-        Some(Ok(Reply::Value(None))) => StatusCode::NOT_FOUND.into_response(),
-        Some(Err(fault)) => (fault.status, fault.text + "\n").into_response(),
-        None => gone(),
-    }
+    let result = call(&session, operation.unwrap_or_else(Operation::Fail)).await;
+    result.map_or_else(gone, |result| {
+        result.map_or_else(failure, Reply::into_response)
+    })
 }
 
 /// Not 404, which the program would take for a key without a value.
@@ -213,42 +221,18 @@ pub(super) async fn call(
 }
 
 /// Reads an oversized body to its end too: a client that is still sending would not see the error.
-async fn read(mut body: Incoming) -> Result<Vec<u8>, Fault> {
+async fn read(mut body: Incoming, max: usize) -> Result<Vec<u8>, Fault> {
     let (mut value, mut bytes) = (Vec::new(), 0);
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| Fault::invalid("the body is incomplete"))?;
         let data = frame.into_data().unwrap_or_default();
         bytes += data.len();
-        if bytes <= MAX_STATE_BYTES {
+        if bytes <= max {
             value.extend_from_slice(&data);
         }
     }
-    match bytes <= MAX_STATE_BYTES {
+    match bytes <= max {
         true => Ok(value),
-        false => Err(Fault::too_large(bytes)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_timer_is_due_after_a_delay_or_at_a_time() {
-        let due = |query| due_time(query, Duration::from_secs(100)).map(|due| due.as_millis());
-        assert_eq!(due("after=1.5"), Some(101_500));
-        assert_eq!(due("after=-3"), Some(100_000));
-        assert_eq!(due("at=7"), Some(7_000));
-        for wrong in [
-            "",
-            "after",
-            "after=",
-            "after=NaN",
-            "at=1e99",
-            "in=3",
-            "after=1&at=2",
-        ] {
-            assert_eq!(due(wrong), None, "{wrong}");
-        }
+        false => Err(Fault::too_large(bytes, max)),
     }
 }

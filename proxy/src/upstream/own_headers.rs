@@ -11,9 +11,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 const KEY: HeaderName = HeaderName::from_static("funk-key");
 /// What follows `funk-` in the names of the headers that the proxy adds for the program.
-const RESERVED: [&str; 5] = ["key", "shard", "epoch", "state", "timer"];
+const RESERVED: [&str; 7] = ["key", "shard", "epoch", "state", "timer", "job", "value"];
 /// All but the unreserved characters of RFC 3986, so that every percent-decoder returns the key.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')

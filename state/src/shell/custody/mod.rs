@@ -173,6 +173,16 @@ impl Shell {
         self.report_conditions();
     }
 
+    #[cfg(feature = "http")]
+    pub(crate) fn check_writable(&self) -> Result<(), Error> {
+        let is_closed =
+            self.custody.is_suspended() || self.custody.standing.borrow().closure().is_some();
+        is_closed
+            .then(|| self.custody.obstacle())
+            .flatten()
+            .map_or(Ok(()), Err)
+    }
+
     fn discard_caches(&self) {
         let now = self.now();
         for shard in self.shards.matching(|shard| shard.epoch().is_some()) {

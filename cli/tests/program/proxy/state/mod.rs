@@ -1,5 +1,6 @@
 //! `--state` and `--one-at-a-time`.
 
+mod collections;
 mod examples;
 mod leaving;
 mod log;

@@ -1,0 +1,67 @@
+//! `funk state timers` and `funk state messages`: the background work that keeps failing.
+
+use funk::ShardId;
+use funk_state::{Error, FailingMessage, FailingTimer};
+
+use super::kind_and_key;
+use crate::failure::Failure;
+
+pub(super) fn timer(timer: &FailingTimer) -> String {
+    let error = timer
+        .last_error
+        .as_deref()
+        .unwrap_or("unknown until its next attempt");
+    format!(
+        "{} {:?} has failed {} times: {}",
+        kind_and_key(&timer.entity),
+        timer.timer,
+        timer.failures,
+        error.escape_debug()
+    )
+}
+
+pub(super) fn message(message: &FailingMessage) -> String {
+    let FailingMessage {
+        position,
+        waiting,
+        failures,
+        ..
+    } = message;
+    format!(
+        "{} {position} (first of {waiting}) has failed {failures} times: {}",
+        kind_and_key(&message.entity),
+        message.last_error.escape_debug()
+    )
+}
+
+pub(super) async fn print<T: serde::Serialize>(
+    shards: u32,
+    find: impl AsyncFn(ShardId) -> Result<Vec<T>, Error>,
+    describe: fn(&T) -> String,
+    json: bool,
+) -> Result<u8, Failure> {
+    let bar = super::progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
+    for shard in bar.wrap_iter(0..shards) {
+        for found in find(ShardId(shard)).await.map_err(Failure::error)? {
+            let line = if json {
+                serde_json::to_string(&found).map_err(Failure::error)?
+            } else {
+                describe(&found)
+            };
+            if !crate::write_on(&(line + "\n"))? {
+                return Ok(0);
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// The result of `retry` or `discard`.
+pub(super) fn repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
+    match was_found.map_err(Failure::error)? {
+        true => crate::write_out(text),
+        false => Err(Failure::error(
+            "the inbox begins with no such message; see `funk state messages`",
+        )),
+    }
+}

@@ -1,0 +1,92 @@
+//! Posts timers, messages and jobs to the program. After an error each is posted again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::runtime::Environment;
+use funk_http::identity::boxed;
+use funk_state::blob::Admission;
+use http::Request;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http_body_util::{BodyExt, Full};
+
+use super::fault::Fault;
+use super::request::Program;
+use super::session::Phase;
+use super::{JOB, TIMER};
+use crate::upstream::extensions::FromProxy;
+
+pub(super) enum Work {
+    Timer(String),
+    Message(Bytes),
+    Job(String),
+}
+
+impl Program {
+    pub(super) async fn post(
+        self: Arc<Self>,
+        admission: Admission,
+        work: Work,
+    ) -> Result<(), String> {
+        let (flag, path, (header, value), body) = match &work {
+            Work::Timer(name) => (
+                "--timer",
+                &self.timer_path,
+                (TIMER, name.as_str()),
+                Bytes::new(),
+            ),
+            Work::Message(body) => (
+                "--inbox",
+                &self.inbox_path,
+                (CONTENT_TYPE, "application/octet-stream"),
+                body.clone(),
+            ),
+            Work::Job(name) => ("--job", &self.job_path, (JOB, name.as_str()), Bytes::new()),
+        };
+        let path = path
+            .as_deref()
+            .ok_or_else(|| format!("this proxy was started without {flag}"))?;
+        let guard = admission.entity.guard().ok_or("the shard is moving")?;
+        let shard = funk_http::proxy::shard(guard, admission.entity.key().clone());
+        let request = Request::post(path)
+            .header(header, value)
+            .header(CONTENT_LENGTH, body.len())
+            .extension(shard.clone())
+            .extension(FromProxy);
+        let request = request
+            .body(boxed(Full::new(body)))
+            .map_err(|error| error.to_string())?;
+        let (mut session, is_job) = (self.session(admission, shard), matches!(work, Work::Job(_)));
+        session.phase = if is_job { Phase::Stream } else { Phase::Single };
+        // It reads a successful response to its end, because the program may send the head before it does its work.
+        let attempt = async {
+            let attempt = self.attempt(session, request).await;
+            let (mut session, status) = (attempt.session, attempt.response.status());
+            let mut body = attempt.response.into_body();
+            while status.is_success()
+                && let Some(frame) = session.serve_until(body.frame()).await
+            {
+                frame.map_err(|_| Fault::incomplete())?;
+            }
+            session.check().map(|()| (session, status))
+        };
+        // Requests wait for a timer, and later messages for this one, even if it has not locked the key.
+        let attempt = match is_job {
+            true => attempt.await,
+            false => Environment::current()
+                .timeout(self.lock_timeout, attempt)
+                .await
+                .ok_or("the program did not respond within --lock-timeout")?,
+        };
+        let (mut session, status) = attempt.map_err(|fault| fault.text)?;
+        if !status.is_success() {
+            return Err(format!("POST {path} failed with {status}"));
+        }
+        // Locking removes a timer, and any commit consumes a message.
+        let blob = session.lock().await.map_err(|fault| fault.text)?;
+        if let Work::Job(name) = &work {
+            blob.end_job(name);
+        }
+        session.succeed(None).await.map_err(|fault| fault.text)
+    }
+}

@@ -1,0 +1,82 @@
+//! Carries out the operations on maps, logs, messages, jobs and the expiry.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bytes::Bytes;
+use funk_state::blob::Blob;
+use funk_state::{Error, Log, Map, Readable};
+use percent_encoding::percent_encode;
+use serde_json::{Value, json};
+
+use super::protocol::{Change, Read, Reply, with_body};
+use crate::upstream::own_headers::ESCAPED;
+
+pub(super) fn map(name: &str) -> Map<Bytes> {
+    Map::bytes("").named(name)
+}
+
+fn log(name: &str) -> Log<Bytes> {
+    Log::bytes("").named(name)
+}
+
+pub(super) fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+pub(super) async fn read(entity: &impl Readable, read: &Read) -> Result<Reply, Error> {
+    let (name, entries) = match read {
+        Read::Row(name, item) => return map(name).get(entity, item).await.map(Reply::Value),
+        Read::Rows(name, items, limit) => {
+            let (length, rows) = (
+                map(name).len(entity).await?,
+                map(name).range(entity, items.clone(), *limit).await?,
+            );
+            let rows = rows.iter().map(|(item, value)| {
+                with_body(
+                    json!({"item": percent_encode(item, ESCAPED).to_string()}),
+                    value,
+                )
+            });
+            return Ok(Reply::Json(
+                json!({"length": length, "rows": Value::from_iter(rows)}).to_string(),
+            ));
+        }
+        Read::EntriesFrom(name, index, limit) => {
+            (name, log(name).read(entity, *index, *limit).await?)
+        }
+        Read::EntriesBefore(name, index, limit) => {
+            (name, log(name).before(entity, *index, *limit).await?)
+        }
+    };
+    let entries = entries.iter().map(|entry| {
+        with_body(
+            json!({"index": entry.position.index(), "id": entry.position.to_string()}),
+            &entry.value,
+        )
+    });
+    let indexes = log(name).indexes(entity);
+    Ok(Reply::Json(
+        json!({"first": indexes.start, "next": indexes.end, "entries": Value::from_iter(entries)})
+            .to_string(),
+    ))
+}
+
+pub(super) fn change(blob: &mut Blob, change: Change) -> Result<Reply, Error> {
+    let mut reply = Reply::Done;
+    match change {
+        Change::Row(name, item, Some(value)) => map(&name).put(blob, item, &value),
+        Change::Row(name, item, None) => map(&name).delete(blob, item),
+        Change::ClearMap(name) => map(&name).clear(blob),
+        Change::Append(name, value) => reply = Reply::Appended(log(&name).append(blob, &value)),
+        Change::Trim(name, index) => log(&name).trim(blob, index),
+        Change::KeepLast(name, count) => log(&name).keep_last(blob, count),
+        Change::ClearLog(name) => log(&name).clear(blob),
+        Change::Send(key, message, delay) => blob.send(&key, message, delay),
+        Change::Expiry(at) => blob.set_expiry(at),
+        Change::StartJob(name) => blob.start_job(&name),
+        Change::CancelJob(name) => blob.cancel_job(&name),
+    }
+    blob.check().map(|()| reply)
+}

@@ -1,0 +1,104 @@
+//! `--state-url-file`: transactions outside any request, for whoever can read that file.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use funk::Cluster;
+use funk_http::EPOCH;
+use funk_state::Entities;
+use funk_state::blob::{Admitted, BlobRef};
+use http::StatusCode;
+use http::header::LOCATION;
+use tokio::sync::Semaphore;
+
+use super::fault::Fault;
+use super::protocol::Query;
+use super::request::Program;
+
+const MAX_OPEN: usize = 4_096;
+
+/// Replaces the file in one step, so that the program never reads half of it.
+pub(super) fn publish(path: &Path, url: &[u8]) -> io::Result<()> {
+    if path
+        .symlink_metadata()
+        .is_ok_and(|metadata| !metadata.is_file())
+    {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let (partial, mut options) = (path.with_added_extension("partial"), File::options());
+    _ = std::fs::remove_file(&partial);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+        .write(true)
+        .create_new(true)
+        .open(&partial)?
+        .write_all(url)?;
+    std::fs::rename(partial, path)
+}
+
+pub(super) struct Outside {
+    cluster: Cluster,
+    entities: Entities,
+    program: Arc<Program>,
+    open: Arc<Semaphore>,
+}
+
+impl Outside {
+    pub(super) fn new(cluster: Cluster, entities: Entities, program: Arc<Program>) -> Self {
+        Self {
+            cluster,
+            entities,
+            program,
+            open: Arc::new(Semaphore::new(MAX_OPEN)),
+        }
+    }
+
+    /// Responds with a state URL for one transaction. It is bound to the present epoch, so the condition holds until its commit.
+    pub(super) async fn begin(&self, query: &str) -> Result<Response, Fault> {
+        let mut query = Query::new(query)?;
+        let (key, wanted) = (Bytes::from(query.key()?), query.parse::<u64>("epoch")?);
+        query.end()?;
+        let permit = self
+            .open
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| Fault::too_many_transactions(MAX_OPEN))?;
+        let (shard, map) = (
+            self.cluster.shard_of(&key).ok_or_else(Fault::not_owner)?,
+            self.cluster.shard_map(),
+        );
+        let guard = self.cluster.guard(shard);
+        let epoch = guard
+            .as_ref()
+            .map_or(map.epoch(shard), |guard| guard.epoch())
+            .0;
+        let guard = match guard {
+            _ if wanted.is_some_and(|wanted| wanted != epoch) => return Err(Fault::other_epoch()),
+            None if map.owner(shard) != Some(self.cluster.instance()) => {
+                return Err(Fault::other_owner());
+            }
+            guard => guard.ok_or_else(Fault::not_owner)?,
+        };
+        let entity = BlobRef::guarded(&self.entities, &guard, key.clone());
+        let Admitted::New(admission) = entity
+            .admit(None, self.program.timer_path.is_some())
+            .await?
+        else {
+            unreachable!("there is no idempotency key");
+        };
+        let session = self
+            .program
+            .session(admission, funk_http::proxy::shard(guard, key));
+        let headers = [(LOCATION, session.url.header()), (EPOCH, epoch.into())];
+        self.cluster.environment().spawn(async move {
+            session.serve_one_transaction().await;
+            drop(permit);
+        });
+        Ok((StatusCode::CREATED, headers).into_response())
+    }
+}

@@ -1,0 +1,428 @@
+//! The syntax of the state protocol (`docs/state-protocol.md`): requests become [`Operation`]s, and [`Reply`]s become responses.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use funk_state::{Items, Position};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
+
+use super::fault::Fault;
+
+/// The largest transaction fits, in Base64.
+pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
+const MAX_BATCH_OPERATIONS: usize = 4_096;
+const DEFAULT_LIMIT: usize = 100;
+const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/jobs/NAME or URL/expiry, \
+                     or POST on URL/logs/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
+const TIME_USAGE: &str =
+    "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
+
+pub(super) enum Operation {
+    Get,
+    Put(Vec<u8>),
+    Delete,
+    GetTimer(String),
+    GetExpiry,
+    GetJob(String),
+    Read(Read),
+    /// Without the lock. `None` reads the value.
+    Snapshot(Option<Read>),
+    SetTimer(String, Duration),
+    CancelTimer(String),
+    Change(Change),
+    Commit,
+    Rollback,
+    Batch(Vec<Operation>),
+    /// The program's request was invalid.
+    Fail(Fault),
+}
+
+/// Each with the name of its collection.
+pub(super) enum Read {
+    Row(String, Vec<u8>),
+    Rows(String, Items, usize),
+    EntriesFrom(String, u64, usize),
+    EntriesBefore(String, u64, usize),
+}
+
+/// What needs all nodes to have collections.
+pub(super) enum Change {
+    Row(String, Vec<u8>, Option<Bytes>),
+    ClearMap(String),
+    Append(String, Bytes),
+    Trim(String, u64),
+    KeepLast(String, u64),
+    ClearLog(String),
+    Send(Vec<u8>, Bytes, Duration),
+    Expiry(Option<Duration>),
+    StartJob(String),
+    CancelJob(String),
+}
+
+pub(super) enum Reply {
+    Done,
+    Value(Option<Bytes>),
+    Appended(Position),
+    Json(String),
+    Batch(Vec<Reply>),
+}
+
+/// Which of `--timer`, `--inbox` and `--job` the proxy has.
+#[derive(Clone, Copy)]
+pub(super) struct Handlers {
+    pub(super) timers: bool,
+    pub(super) messages: bool,
+    pub(super) jobs: bool,
+}
+
+/// The parameters that have not been taken yet.
+pub(super) struct Query<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> Query<'a> {
+    pub(super) fn new(query: &'a str) -> Result<Self, Fault> {
+        let mut parameters = BTreeMap::new();
+        for pair in query.split_terminator('&') {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            if parameters.insert(name, value).is_some() {
+                return Err(Fault::invalid(&format!(
+                    "the parameter {name:?} is repeated"
+                )));
+            }
+        }
+        Ok(Self(parameters))
+    }
+
+    fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
+        Some(percent_decode_str(&self.0.remove(name)?.replace('+', " ")).collect())
+    }
+
+    pub(super) fn key(&mut self) -> Result<Vec<u8>, Fault> {
+        self.bytes("key")
+            .filter(|key| !key.is_empty())
+            .ok_or_else(|| Fault::invalid("it needs ?key=KEY"))
+    }
+
+    pub(super) fn parse<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, Fault> {
+        let parsed = self.0.remove(name).map(str::parse).transpose();
+        parsed.map_err(|_| {
+            Fault::invalid(&format!(
+                "the parameter `{name}` must be a {}",
+                std::any::type_name::<T>()
+            ))
+        })
+    }
+
+    /// A misspelt parameter must not turn a trim into a deletion.
+    pub(super) fn end(self) -> Result<(), Fault> {
+        self.0.keys().next().map_or(Ok(()), |name| {
+            Err(Fault::invalid(&format!(
+                "the parameter {name:?} is unexpected here"
+            )))
+        })
+    }
+}
+
+/// A negative delay, as from a subtraction of times, is none.
+fn duration(seconds: &str) -> Option<Duration> {
+    let seconds = seconds
+        .parse()
+        .ok()
+        .filter(|seconds: &f64| seconds.is_finite())?;
+    Duration::try_from_secs_f64(seconds.max(0.0)).ok()
+}
+
+/// The time since 1970 that a query names.
+fn due_time(query: &str, now: Duration) -> Option<Duration> {
+    match query.split_once('=')? {
+        ("after", seconds) => now.checked_add(duration(seconds)?),
+        ("at", seconds) => duration(seconds),
+        _ => None,
+    }
+}
+
+/// Names are used as they are written, here and in headers.
+fn name(text: &str) -> Result<String, Fault> {
+    match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(text.to_owned()),
+        false => Err(Fault::invalid(
+            "a name must be one or more visible ASCII characters",
+        )),
+    }
+}
+
+fn require(has_flag: bool, text: &str) -> Result<(), Fault> {
+    has_flag.then_some(()).ok_or_else(|| Fault::invalid(text))
+}
+
+impl Handlers {
+    /// `target` is the path below the state URL with its query, and `now` the time since 1970.
+    pub(super) fn operation(
+        self,
+        method: &str,
+        target: &str,
+        body: Vec<u8>,
+        now: Duration,
+    ) -> Result<Operation, Fault> {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let path = path.strip_prefix('/').unwrap_or(path);
+        let (resource, rest) = path
+            .split_once('/')
+            .map_or((path, None), |(first, rest)| (first, Some(rest)));
+        let due = due_time(query, now)
+            .filter(|_| body.is_empty())
+            .ok_or(TIME_USAGE);
+        let method = if method == "HEAD" { "GET" } else { method };
+        Ok(match (method, resource, rest) {
+            ("GET", "", None) => Operation::Get,
+            ("PUT", "", None) => Operation::Put(body),
+            ("DELETE", "", None) => Operation::Delete,
+            ("POST", "commit", None) => Operation::Commit,
+            ("POST", "rollback", None) => Operation::Rollback,
+            ("GET", "timers", Some(timer)) if !timer.is_empty() => {
+                Operation::GetTimer(timer.to_owned())
+            }
+            ("DELETE", "timers", Some(timer)) if !timer.is_empty() => {
+                Operation::CancelTimer(timer.to_owned())
+            }
+            ("PUT", "timers", Some(timer))
+                if !timer.is_empty()
+                    && !timer.contains(|c: char| c == ' ' || c.is_ascii_control()) =>
+            {
+                require(self.timers, "timers need `funk proxy --timer PATH`")?;
+                Operation::SetTimer(timer.to_owned(), due.map_err(Fault::invalid)?)
+            }
+            ("PUT", "expiry", None) => {
+                Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))
+            }
+            _ => {
+                let mut query = Query::new(query)?;
+                let operation = match (method, resource, rest) {
+                    ("GET", "expiry", None) => Operation::GetExpiry,
+                    ("GET", "jobs", Some(job)) => Operation::GetJob(name(job)?),
+                    ("GET", "snapshot", rest) => {
+                        Operation::Snapshot(rest.map(|path| read(path, &mut query)).transpose()?)
+                    }
+                    ("GET", ..) => Operation::Read(read(path, &mut query)?),
+                    _ => Operation::Change(self.change(method, path, &mut query, body.into())?),
+                };
+                query.end().map(|()| operation)?
+            }
+        })
+    }
+
+    fn change(
+        self,
+        method: &str,
+        path: &str,
+        query: &mut Query<'_>,
+        body: Bytes,
+    ) -> Result<Change, Fault> {
+        Ok(match (method, &Vec::from_iter(path.splitn(3, '/'))[..]) {
+            ("PUT" | "DELETE", ["maps", map, item]) => Change::Row(
+                name(map)?,
+                percent_decode_str(item).collect(),
+                (method == "PUT").then_some(body),
+            ),
+            ("DELETE", ["maps", map]) => Change::ClearMap(name(map)?),
+            ("POST", ["logs", log]) => Change::Append(name(log)?, body),
+            ("DELETE", ["logs", log]) => match (name(log)?, query.parse("before")?) {
+                (log, Some(index)) => Change::Trim(log, index),
+                (log, None) => query
+                    .parse("keep")?
+                    .map_or(Change::ClearLog(log.clone()), |count| {
+                        Change::KeepLast(log, count)
+                    }),
+            },
+            ("POST", ["send"]) => {
+                require(self.messages, "messages need `funk proxy --inbox PATH`")?;
+                let delay = duration(query.0.remove("after").unwrap_or("0"))
+                    .ok_or_else(|| Fault::invalid("`after` must be seconds"))?;
+                Change::Send(query.key()?, body, delay)
+            }
+            ("DELETE", ["expiry"]) => Change::Expiry(None),
+            ("PUT", ["jobs", job]) => {
+                require(self.jobs, "jobs need `funk proxy --job PATH`")?;
+                require(
+                    body.is_empty(),
+                    "a job has no body; store its input in the same transaction",
+                )?;
+                Change::StartJob(name(job)?)
+            }
+            ("DELETE", ["jobs", job]) => Change::CancelJob(name(job)?),
+            _ => return Err(Fault::invalid(USAGE)),
+        })
+    }
+
+    pub(super) fn batch(self, json: &[u8], now: Duration) -> Result<Operation, Fault> {
+        #[derive(serde::Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Item {
+            method: String,
+            path: String,
+            text: Option<String>,
+            base64: Option<String>,
+        }
+        let items: Vec<Item> = serde_json::from_slice(json)
+            .map_err(|error| Fault::invalid(&format!("the batch cannot be read: {error}")))?;
+        if items.len() > MAX_BATCH_OPERATIONS {
+            return Err(Fault::invalid(&format!(
+                "a batch has at most {MAX_BATCH_OPERATIONS} operations"
+            )));
+        }
+        let operations = items.into_iter().map(|item| {
+            let body = match (item.text, item.base64) {
+                (text, None) => Some(text.unwrap_or_default().into_bytes()),
+                (None, Some(base64)) => BASE64_STANDARD.decode(base64).ok(),
+                _ => None,
+            };
+            let body =
+                body.ok_or_else(|| Fault::invalid("a body is either `text` or padded `base64`"))?;
+            self.operation(&item.method, &item.path, body, now)
+        });
+        operations.collect::<Result<_, _>>().map(Operation::Batch)
+    }
+}
+
+fn read(path: &str, query: &mut Query<'_>) -> Result<Read, Fault> {
+    let limit = |query: &mut Query<'_>| {
+        query
+            .parse("limit")
+            .map(|limit| limit.unwrap_or(DEFAULT_LIMIT))
+    };
+    Ok(match Vec::from_iter(path.splitn(3, '/'))[..] {
+        ["maps", map, item] => Read::Row(name(map)?, percent_decode_str(item).collect()),
+        ["maps", map] => {
+            let items = Items::prefix(query.bytes("prefix").unwrap_or_default());
+            let items = match query.bytes("after") {
+                Some(item) => items.after(item),
+                None => items.from(query.bytes("from").unwrap_or_default()),
+            };
+            let items = query.bytes("before").into_iter().fold(items, Items::before);
+            Read::Rows(
+                name(map)?,
+                if query.parse("reverse")? == Some(true) {
+                    items.reverse()
+                } else {
+                    items
+                },
+                limit(query)?,
+            )
+        }
+        ["logs", log] => match query.parse("last")? {
+            Some(count) => Read::EntriesBefore(
+                name(log)?,
+                query.parse("before")?.unwrap_or(u64::MAX),
+                count,
+            ),
+            None => Read::EntriesFrom(name(log)?, query.parse("from")?.unwrap_or(0), limit(query)?),
+        },
+        _ => return Err(Fault::invalid(USAGE)),
+    })
+}
+
+/// Adds a value to a JSON object.
+pub(super) fn with_body(mut object: Value, body: &[u8]) -> Value {
+    match str::from_utf8(body) {
+        Ok(text) => object["text"] = text.into(),
+        Err(_) => object["base64"] = BASE64_STANDARD.encode(body).into(),
+    }
+    object
+}
+
+impl Reply {
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Value(Some(value)) => value.len(),
+            Self::Json(json) => json.len(),
+            _ => 0,
+        }
+    }
+
+    fn in_batch(&self) -> Value {
+        match self {
+            Self::Done => json!({"status": 204}),
+            Self::Appended(position) => json!({"status": 204, "id": position.to_string()}),
+            Self::Value(None) => json!({"status": 404}),
+            Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
+            Self::Json(text) => json!({"status": 200, "text": text}),
+            Self::Batch(replies) => replies.iter().map(Self::in_batch).collect(),
+        }
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Done => StatusCode::NO_CONTENT.into_response(),
+            Self::Appended(position) => {
+                (StatusCode::NO_CONTENT, [("funk-id", position.to_string())]).into_response()
+            }
+            Self::Value(None) => StatusCode::NOT_FOUND.into_response(),
+            Self::Value(Some(value)) => value.into_response(),
+            Self::Json(text) => ([(CONTENT_TYPE, "application/json")], text).into_response(),
+            Self::Batch(_) => Self::Json(self.in_batch().to_string()).into_response(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: Handlers = Handlers {
+        timers: true,
+        messages: true,
+        jobs: true,
+    };
+
+    #[test]
+    fn a_timer_is_due_after_a_delay_or_at_a_time() {
+        let due = |query| due_time(query, Duration::from_secs(100)).map(|due| due.as_millis());
+        assert_eq!(
+            ["after=1.5", "after=-3", "at=7"].map(due),
+            [101_500, 100_000, 7_000].map(Some)
+        );
+        for wrong in [
+            "",
+            "after",
+            "after=",
+            "after=NaN",
+            "at=1e99",
+            "in=3",
+            "after=1&at=2",
+        ] {
+            assert_eq!(due(wrong), None, "{wrong}");
+        }
+    }
+
+    /// Tries every target of up to four of these pieces.
+    #[test]
+    fn no_near_miss_deletes_a_whole_collection() {
+        let pieces = [
+            "", "/", "?", "&", "=", "%", "é", "1", "keep", "?keep=", "?before=", "-1",
+        ];
+        for number in 0..pieces.len().pow(4) {
+            let rest: String = (0..4)
+                .map(|digit| pieces[number / pieces.len().pow(digit) % pieces.len()])
+                .collect();
+            for target in [format!("/maps/m{rest}"), format!("/logs/l{rest}")] {
+                drop(ALL.operation("GET", &target, Vec::new(), Duration::ZERO));
+                if let Ok(Operation::Change(Change::ClearMap(name) | Change::ClearLog(name))) =
+                    ALL.operation("DELETE", &target, Vec::new(), Duration::ZERO)
+                {
+                    assert!(
+                        target[6..].trim_end_matches('?') == name && !name.contains('/'),
+                        "{target}"
+                    );
+                }
+            }
+        }
+    }
+}
