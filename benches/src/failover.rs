@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ShardId;
+use funk_cli::stalls::machine::Ticker;
+use funk_cli::stalls::now;
+use funk_cli::stalls::windows::Windows;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::Failure;
 use crate::compare::{Bench, Table, median};
-use crate::measure::machine::Ticker;
-use crate::measure::now;
-use crate::measure::windows::Windows;
 use crate::processes::{Processes, name, program};
 use crate::watcher::{Watcher, owner};
 

@@ -23,9 +23,6 @@ mod layer;
 mod load;
 mod lookups;
 mod maps;
-#[path = "../../cli/src/demo/measure/mod.rs"]
-#[allow(dead_code, reason = "the demo measures more than this")]
-mod measure;
 mod overview;
 mod page;
 mod processes;

@@ -8,13 +8,13 @@ mod service;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use funk_cli::stalls::machine::Ticker;
 pub(crate) use keeper::KeeperArgs;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::compare::{Bench, Table};
-use crate::measure::machine::Ticker;
 use crate::processes::{program, until};
 use callers::Callers;
 use fleet::Fleet;

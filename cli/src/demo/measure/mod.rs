@@ -3,21 +3,10 @@
 pub(crate) mod counts;
 pub(crate) mod histogram;
 pub(crate) mod ledger;
-pub(crate) mod machine;
-pub(crate) mod windows;
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use funk::runtime::Environment;
-use funk::time::Time;
-
-/// The one clock that everything is measured by. All nodes run in this process, and a node that is not
-/// simulated keeps its leases by this very clock, so that [`funk::ShardGuard::valid_until`] can be compared with it.
-pub(crate) fn now() -> Time {
-    static ENVIRONMENT: OnceLock<Environment> = OnceLock::new();
-    ENVIRONMENT.get_or_init(Environment::system).now()
-}
+pub(crate) use funk_cli::stalls::{machine, now, windows};
 
 /// A duration in milliseconds, to the microsecond. A non-zero duration is never rounded to zero.
 pub(crate) fn milliseconds(span: Duration) -> f64 {

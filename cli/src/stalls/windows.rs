@@ -13,7 +13,7 @@ use funk::time::Time;
 
 /// Windows of all faults, open and closed.
 #[derive(Default)]
-pub(crate) struct Windows(Mutex<State>);
+pub struct Windows(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -41,24 +41,24 @@ impl Window {
 
 /// Names a window.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct WindowId(usize);
+pub struct WindowId(usize);
 
 /// The stalls in one window.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(crate) struct Stalls {
+pub struct Stalls {
     /// Longest get on a shard that moved; `None`: there was none.
-    pub(crate) moved: Option<Duration>,
+    pub moved: Option<Duration>,
     /// Longest get on a shard that did not.
-    pub(crate) unmoved: Option<Duration>,
+    pub unmoved: Option<Duration>,
     /// Longest time between acknowledged increments.
-    pub(crate) log: Duration,
+    pub log: Duration,
     /// Requests of the load on shards that moved.
-    pub(crate) hits: u64,
+    pub hits: u64,
 }
 
 impl Windows {
     /// A fault happens at `at`.
-    pub(crate) fn open(&self, at: Time) -> WindowId {
+    pub fn open(&self, at: Time) -> WindowId {
         let mut state = self.state();
         let acks = state.last_ack.into_iter().collect();
         state.windows.push(Window {
@@ -72,12 +72,12 @@ impl Windows {
     }
 
     /// Everything is as it should be since `at`. Gets that are in flight now are still counted when they end.
-    pub(crate) fn close(&self, window: WindowId, at: Time) {
+    pub fn close(&self, window: WindowId, at: Time) {
         self.state().windows[window.0].to = Some(at);
     }
 
     /// A get that was sent at `start` has just ended, well or not.
-    pub(crate) fn note_get(&self, shard: ShardId, start: Time, end: Time) {
+    pub fn note_get(&self, shard: ShardId, start: Time, end: Time) {
         for window in &mut self.state().windows {
             if window.was_open_within(start, end) {
                 window.gets.push((shard, end.since(start.max(window.from))));
@@ -86,7 +86,7 @@ impl Windows {
     }
 
     /// A request of the load, of either kind, has just ended.
-    pub(crate) fn note_load(&self, shard: ShardId, start: Time, end: Time) {
+    pub fn note_load(&self, shard: ShardId, start: Time, end: Time) {
         for window in &mut self.state().windows {
             if window.was_open_within(start, end) {
                 window.hits.push(shard);
@@ -95,7 +95,7 @@ impl Windows {
     }
 
     /// An increment was acknowledged at `at`.
-    pub(crate) fn note_ack(&self, at: Time) {
+    pub fn note_ack(&self, at: Time) {
         let mut state = self.state();
         let at = state.last_ack.map_or(at, |last| last.max(at));
         state.last_ack = Some(at);
@@ -108,7 +108,7 @@ impl Windows {
     }
 
     /// The result, once nothing that was in flight in the window still is. `moved` has a flag for each shard.
-    pub(crate) fn stalls(&self, window: WindowId, moved: &[bool]) -> Stalls {
+    pub fn stalls(&self, window: WindowId, moved: &[bool]) -> Stalls {
         let state = self.state();
         let window = &state.windows[window.0];
         let has_moved = |shard: ShardId| moved.get(shard.0 as usize).copied().unwrap_or(false);

@@ -16,7 +16,7 @@ const REMARKABLE: Duration = Duration::from_millis(4);
 const MAX_KEPT: usize = 65_536;
 
 /// A running ticker. Dropping it ends the thread.
-pub(crate) struct Ticker {
+pub struct Ticker {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -50,7 +50,7 @@ impl Gaps {
 }
 
 impl Ticker {
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         let shared = Arc::new(Shared::default());
         let for_thread = shared.clone();
         let thread = std::thread::spawn(move || tick(&for_thread));
@@ -61,12 +61,12 @@ impl Ticker {
     }
 
     /// The longest time between two ticks so far; a millisecond and a little on a machine with nothing else to do.
-    pub(crate) fn longest(&self) -> Duration {
+    pub fn longest(&self) -> Duration {
         self.gaps(|gaps| gaps.longest)
     }
 
     /// The longest time between two ticks that touched this span; zero if none was longer than 4 ms.
-    pub(crate) fn longest_within(&self, from: Time, to: Time) -> Duration {
+    pub fn longest_within(&self, from: Time, to: Time) -> Duration {
         self.gaps(|gaps| gaps.within(from, to))
     }
 
