@@ -64,8 +64,8 @@ jobs:
         with:
           name: failures
           path: |
-            target/tmp/**/*.out
-            target/tmp/**/*.err
+            /tmp/funk-*/*.out
+            /tmp/funk-*/*.err
             fuzz/artifacts
             fuzz/logs
           if-no-files-found: ignore

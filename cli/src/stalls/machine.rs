@@ -121,11 +121,22 @@ mod tests {
         assert_eq!(gaps.within(at(131), at(500)), Duration::ZERO);
     }
 
+    /// Gives up after a minute or more.
+    fn eventually(holds: impl Fn() -> bool) -> bool {
+        (0..60_000).any(|_| {
+            std::thread::sleep(TICK);
+            holds()
+        })
+    }
+
     #[test]
-    fn a_ticker_ticks() {
-        let ticker = Ticker::start();
-        while ticker.longest() < TICK {
-            std::hint::spin_loop();
-        }
+    fn a_ticker_reports_the_time_for_which_its_thread_was_blocked() {
+        const STALL: Duration = Duration::from_millis(20);
+        let (from, ticker) = (now(), Ticker::start());
+        assert!(eventually(|| ticker.longest() >= TICK));
+        // Its thread needs this lock for each tick.
+        ticker.gaps(|_| std::thread::sleep(2 * STALL));
+        assert!(eventually(|| ticker.longest_within(from, now()) >= STALL));
+        assert!(ticker.longest() <= now().since(from));
     }
 }

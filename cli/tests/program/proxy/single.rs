@@ -21,7 +21,7 @@ impl Single {
     /// Returns when it has its shard. `way` is a command that ends as `funk`, if any.
     pub(super) fn start(scratch: &Scratch, way: &[&str], flags: &str) -> Self {
         let arguments = format!(
-            "proxy --json --listen 127.0.0.1:0 --shards 1 --timing wan --http 127.0.0.1:0 --key path:1 {flags}"
+            "proxy --json --listen 127.0.0.1:0 --shards 1 --http 127.0.0.1:0 --key path:1 {flags}"
         );
         let mut node = scratch.start(way, &arguments.split_whitespace().collect::<Vec<_>>());
         let mut address = |event| node.event(event)["addr"].as_str().unwrap().to_owned();

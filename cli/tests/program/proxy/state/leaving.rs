@@ -15,6 +15,7 @@ fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
                 "--name n{n} --listen {} --join {} {role}",
                 addrs[n], addrs[0]
             );
+            // Long leases: one that expires on a busy machine would move a shard before the test does.
             Puppet::start(
                 scratch,
                 &format!("{node} --shards 2 --timing wan --state log --timer /fired"),

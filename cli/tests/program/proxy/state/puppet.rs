@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use crate::common::{HANG, Node, Scratch};
 
-pub(super) const ALONE: &str = "--name n1 --listen 127.0.0.1:0 --shards 2 --timing wan";
+pub(super) const ALONE: &str = "--name n1 --listen 127.0.0.1:0 --shards 2";
 
 /// One side of a connection.
 pub(super) struct Peer(BufReader<TcpStream>);

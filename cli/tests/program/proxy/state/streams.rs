@@ -146,7 +146,7 @@ fn the_status_in_the_trailers_of_a_grpc_call_decides() {
         .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
         .unwrap();
     let arguments = format!(
-        "--name n1 --listen 127.0.0.1:0 --shards 1 --timing wan --http 127.0.0.1:0 --key path:1 --state log --upstream http://{}",
+        "--name n1 --listen 127.0.0.1:0 --shards 1 --http 127.0.0.1:0 --key path:1 --state log --upstream http://{}",
         listener.local_addr().unwrap()
     );
     runtime.spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
