@@ -18,8 +18,6 @@ use crate::types::versions::VersionRange;
 
 pub mod conformance;
 mod gate;
-#[doc(hidden)]
-pub mod lending;
 pub mod memory;
 #[doc(hidden)]
 pub mod pipes;

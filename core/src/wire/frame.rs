@@ -5,8 +5,6 @@ use std::io::{self, IoSlice};
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::transport::lending::lend;
-
 /// Size of the length prefix.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
@@ -101,7 +99,7 @@ where
 #[derive(Clone, Copy)]
 pub(crate) enum Content<'a> {
     Plain(&'a [u8]),
-    /// A body that the transport may keep instead of copying it, between two short parts.
+    /// A large body, which is not copied into the encoding, between two short parts.
     Around(&'a [u8], &'a Bytes, &'a [u8]),
 }
 
@@ -141,11 +139,9 @@ where
         body = &body[written.saturating_sub(first.len())..];
     }
     send.write_all(&first[written.min(first.len())..]).await?;
-    if let Content::Around(_, owner, tail) = content {
-        lend(owner, send.write_all(body)).await?;
+    send.write_all(body).await?;
+    if let Content::Around(.., tail) = content {
         send.write_all(tail).await?;
-    } else {
-        send.write_all(body).await?;
     }
     Ok(send.flush().await?)
 }

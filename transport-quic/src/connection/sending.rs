@@ -3,11 +3,10 @@
 
 use std::future::Future;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use funk::transport::lending::borrow;
 use quinn::SendStream;
 use tokio::io::AsyncWrite;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -106,12 +105,7 @@ impl AsyncWrite for SendHalf {
             let _ = self.stream.set_priority(priority);
             self.priority = priority;
         }
-        let written = ready!(match borrow(buf) {
-            Some(chunk) => pin!(self.stream.write_chunks(&mut [chunk]))
-                .poll(cx)
-                .map_ok(|written| written.bytes),
-            None => Pin::new(&mut self.stream).poll_write(cx, buf),
-        });
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
         self.of.wrote();
         Poll::Ready(written.map_err(io::Error::from))
     }

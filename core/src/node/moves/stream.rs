@@ -21,7 +21,6 @@ use super::pace::Pace;
 use crate::engine::io::Round;
 use crate::node::Node;
 use crate::transport::Stream;
-use crate::transport::lending::lend;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES, STREAM_DEADLINE};
 use crate::types::moves::Exported;
@@ -170,7 +169,7 @@ pub(super) async fn write_part(
         let piece;
         (piece, rest) = rest.split_at(pace.next_piece(rest.len()));
         let send = async {
-            lend(&part.bytes, stream.send.write_all(piece)).await?;
+            stream.send.write_all(piece).await?;
             stream.send.flush().await?;
             if pace.fills_window(piece.len()) {
                 read::<()>(stream).await?;
