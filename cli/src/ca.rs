@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use funk::NodeId;
 use funk::transport::TransportError;
-use funk_config::credentials::Layout;
-use funk_quic::{Authority, Issued, PeerName, Validity, files};
+use funk_config::internal::credentials::Layout;
+use funk_quic::internal::files;
+use funk_quic::{Authority, Issued, PeerName, Validity};
 
 use crate::arguments::node_name;
 use crate::failure::Failure;

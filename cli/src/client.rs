@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use funk::ids::ClusterName;
 use funk::{CallError, Client, NodeId, NodeStatus};
-use funk_config::credentials::{self, Identity};
+use funk_config::internal::credentials::{self, Identity};
 use funk_quic::QuicConfig;
 
 use crate::arguments::{CLIENT, CLUSTER, HostPort, cluster_name, node_name};

@@ -1,8 +1,16 @@
 //! What the program `funk` needs of this crate. Not covered by semantic versioning.
+//!
+//! `Config::load_beside` belongs here too, but needs the private parts of `layers.rs`.
 
 use std::time::Duration;
 
 pub use crate::host_port::{HostPort, host_port, host_port_or_port};
+pub use crate::passwords::hide_passwords;
+
+/// Certificates from files, for the commands that are no nodes.
+pub mod credentials {
+    pub use crate::credentials::*;
+}
 
 /// Seconds, with a fraction if need be; at most a day.
 pub fn seconds(text: &str) -> Result<Duration, String> {

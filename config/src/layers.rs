@@ -5,7 +5,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use funk_quic::files;
+use funk_quic::internal::files;
 use serde_json::{Map, Value};
 
 use crate::error::SetupError;

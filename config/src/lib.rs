@@ -17,8 +17,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[doc(hidden)]
-pub mod credentials;
+mod credentials;
 mod discovery;
 mod error;
 mod host_port;
@@ -31,10 +30,6 @@ mod settings;
 mod validation;
 
 pub use error::{SetupError, SetupProblem};
-#[doc(hidden)]
-pub use host_port::{HostPort, host_port, host_port_or_port};
 pub use layers::{Loaded, Origin, Setting};
 pub use node::{PreparedNode, local_node};
-#[doc(hidden)]
-pub use passwords::hide_passwords;
 pub use settings::Config;

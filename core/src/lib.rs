@@ -147,8 +147,8 @@ pub use types::{call, ids, key, limits, moves, state, time, timing, versions};
 // For the other crates of this workspace. Not covered by semantic versioning.
 #[doc(hidden)]
 pub use {
+    api::internal,
     engine::log::entry as log_message,
-    node::extension,
     testing::{fuzzing, mutants, observer},
     types::{settings, timeout_scale},
     wal as store,

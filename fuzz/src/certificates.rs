@@ -1,6 +1,7 @@
 //! Who a peer says it is: names in its certificate, and its introduction on a new connection.
 
-use funk_quic::{DnsSuffixes, fuzzing};
+use funk_quic::DnsSuffixes;
+use funk_quic::internal::fuzzing;
 
 use crate::allocation::Bound;
 

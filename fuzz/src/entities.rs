@@ -1,6 +1,6 @@
 //! What entities read: from stores, from other nodes, from exports and from settings.
 
-use funk_state::fuzzing;
+use funk_state::internal::fuzzing;
 
 use crate::allocation::Bound;
 

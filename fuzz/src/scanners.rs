@@ -1,6 +1,6 @@
 //! The scanners that find the boundaries in WebSockets, gRPC streams and event streams.
 
-use funk_http::Scanner;
+use funk_http::internal::Scanner;
 
 use crate::allocation::Bound;
 

@@ -75,8 +75,7 @@ fn probes(cluster: Cluster) -> Router {
 }
 
 /// Rejects requests whose host is not an IP address, `localhost` or one of `hosts`.
-#[doc(hidden)]
-pub fn for_own_hosts(routes: Router, hosts: &[&str]) -> Router {
+pub(crate) fn for_own_hosts(routes: Router, hosts: &[&str]) -> Router {
     let hosts: Arc<[String]> = hosts.iter().map(|host| host.to_lowercase()).collect();
     routes.layer(from_fn_with_state(hosts, only_for_own_hosts))
 }

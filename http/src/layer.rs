@@ -8,8 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Worked;
-use funk::runtime::boxed_in_place;
+use funk::internal::extension::Worked;
 use funk::transport::BoxFuture;
 use funk::{Cluster, Metadata};
 use http::request::Parts;
@@ -19,7 +18,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tower::{Layer, Service};
 use tracing::Instrument;
 
-use crate::identity::{CALL, Follow, Follower, Identify, MAX_TIMEOUT, mark_repeated};
+use crate::internal::identity::{CALL, Follow, Follower, Identify, MAX_TIMEOUT, mark_repeated};
+use crate::internal::proxy::{Chosen, Interim, TryNextOwner};
 use crate::key::Key;
 use crate::message::body::{Body, BoxError, Buffered, boxed, either};
 use crate::message::grpc::Flavor;
@@ -34,7 +34,6 @@ use crate::owner::application::{Application, Erased, Lent};
 use crate::owner::running::Running;
 use crate::owner::shard::Shard;
 use crate::owner::{Owner, handle};
-use crate::proxy::{Chosen, Interim, TryNextOwner};
 use crate::streams::Streams;
 use crate::wire::head::remove_hops;
 
@@ -119,27 +118,6 @@ impl ShardLayer {
         self.manages_streams = true;
         self
     }
-
-    /// Gives each request an identity, and repeats it on a new owner whatever its method.
-    #[doc(hidden)]
-    pub fn identify(mut self, identify: Arc<Identify>) -> Self {
-        self.identify = Some(identify);
-        self
-    }
-
-    /// Lets the node that has accepted a request replace its response.
-    #[doc(hidden)]
-    pub fn follow(mut self, hook: impl FnOnce(&Cluster) -> Arc<Follow>) -> Self {
-        self.follow = Some(hook(&self.cluster));
-        self
-    }
-
-    /// Keeps small requests of any method, for an application that responds with [`TryNextOwner`].
-    #[doc(hidden)]
-    pub fn try_next_owner(mut self) -> Self {
-        self.tries_next_owner = true;
-        self
-    }
 }
 
 impl<S, B> Layer<S> for ShardLayer
@@ -162,9 +140,27 @@ where
     }
 }
 
+#[doc(hidden)]
 impl ShardLayer {
+    /// Gives each request an identity, and repeats it on a new owner whatever its method.
+    pub fn identify(mut self, identify: Arc<Identify>) -> Self {
+        self.identify = Some(identify);
+        self
+    }
+
+    /// Lets the node that has accepted a request replace its response.
+    pub fn follow(mut self, hook: impl FnOnce(&Cluster) -> Arc<Follow>) -> Self {
+        self.follow = Some(hook(&self.cluster));
+        self
+    }
+
+    /// Keeps small requests of any method, for an application that responds with [`TryNextOwner`].
+    pub fn try_next_owner(mut self) -> Self {
+        self.tries_next_owner = true;
+        self
+    }
+
     /// Like [`layer`](Layer::layer), for an application that does not need to own the heads of its requests.
-    #[doc(hidden)]
     pub fn around(&self, application: Arc<dyn Application>) -> Sharded {
         let environment = self.cluster.environment();
         let exchanges = Exchanges::new(environment.next_seed());
@@ -230,7 +226,7 @@ impl Sharded {
         chosen: Chosen,
     ) -> BoxFuture<'a, Response<Body>> {
         remove_own_headers(&mut head.headers);
-        boxed_in_place(|| self.0.serve(head, body, chosen))
+        Box::pin(self.0.serve(head, body, chosen))
     }
 }
 
@@ -280,7 +276,7 @@ impl Shared {
         self: Arc<Self>,
         request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        boxed_in_place(|| async move {
+        Box::pin(async move {
             let (mut head, body) = request.into_parts();
             remove_own_headers(&mut head.headers);
             let chosen = match self.key.try_of(&head) {
@@ -353,8 +349,7 @@ impl Shared {
         }
         let request = Lent::new(head, body, interim);
         // Boxed, because this future is far larger than that of a request that is handled locally.
-        let mut answer =
-            boxed_in_place(|| forward(self, key, request, expiry, &mut was_begun)).await;
+        let mut answer = Box::pin(forward(self, key, request, expiry, &mut was_begun)).await;
         if was_begun {
             answer = answer.and_then(|response| mark_repeated(response, self.identify.is_some()));
         }

@@ -37,27 +37,20 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "health")]
-#[doc(hidden)]
-pub mod console;
+mod console;
 #[cfg(feature = "health")]
 pub mod health;
 #[doc(hidden)]
-pub mod identity;
+pub mod internal;
 pub mod key;
 mod layer;
 mod message;
 mod origin;
 mod owner;
-#[doc(hidden)]
-pub mod proxy;
 mod streams;
 mod wire;
 
 pub use layer::{DEFAULT_DEADLINE, ShardLayer, Sharded};
 pub use message::body::{Body, BoxError, WHOLE_BYTES};
 pub use message::outcome::{EPOCH, EXECUTED, OWNER, SHARD};
-#[doc(hidden)]
-pub use origin::forward::splice;
 pub use owner::shard::Shard;
-#[doc(hidden)]
-pub use streams::scanner::Scanner;

@@ -10,8 +10,10 @@ use bytes::Bytes;
 use funk::OwnedShard;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
-use funk_http::identity::{Buffered, CALL, at_once, boxed, either, error_response, is_grpc};
-use funk_http::proxy::TryNextOwner;
+use funk_http::internal::identity::{
+    Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
+};
+use funk_http::internal::proxy::TryNextOwner;
 use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded, WHOLE_BYTES};
 use http::header::CONTENT_LENGTH;
 use http::request::Parts;

@@ -60,9 +60,6 @@
 #[cfg(test)]
 mod access_tests;
 pub mod backup;
-#[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod blob;
 mod call_ids;
 mod client;
 mod collections;
@@ -71,11 +68,11 @@ mod entities;
 mod entity;
 mod error;
 mod export;
-#[doc(hidden)]
-pub mod fuzzing;
 mod head;
 #[cfg(feature = "http")]
 mod http;
+#[doc(hidden)]
+pub mod internal;
 mod items;
 mod job;
 mod json;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk_http::identity::{boxed, is_grpc};
+use funk_http::internal::identity::{boxed, is_grpc};
 use funk_http::{Body, BoxError};
 use http::Version;
 use http::header::{CONTENT_LENGTH, UPGRADE};

@@ -494,7 +494,7 @@ mod tests {
         let golden = b"\x01\x01\x00\x03\xff\x00\n\x00\x00";
         assert_eq!(record.encode().unwrap(), &golden[..]);
         assert_eq!(Record::decode(golden).unwrap(), record);
-        let key = RecordKey::entity(crate::blob::KIND, b"ann").unwrap();
+        let key = RecordKey::entity(crate::internal::blob::KIND, b"ann").unwrap();
         assert_eq!(key.0, &b"\x00\x05proxyann"[..]);
     }
 

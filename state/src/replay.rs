@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
-use funk_http::identity::Buffered;
+use funk_http::internal::identity::Buffered;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, COOKIE, VARY};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -180,7 +180,7 @@ fn decode(recorded: &Bytes) -> Option<(Response<Body>, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use funk_http::identity::at_once;
+    use funk_http::internal::identity::at_once;
 
     use super::*;
 

@@ -24,7 +24,7 @@ mod certificates;
 mod connection;
 mod endpoint;
 #[doc(hidden)]
-pub mod fuzzing;
+pub mod internal;
 mod runtime;
 mod udp;
 
@@ -33,8 +33,4 @@ pub use api::config::QuicConfig;
 pub use api::transport::QuicTransport;
 pub use certificates::authority::{Authority, Issued, Validity};
 pub use certificates::credentials::Credentials;
-#[doc(hidden)]
-pub use certificates::development::directory as development_dir;
-#[doc(hidden)]
-pub use certificates::files;
 pub use certificates::names::{DnsSuffixes, NameMapping, PeerName};

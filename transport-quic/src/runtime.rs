@@ -133,7 +133,7 @@ impl Runtime for Tasks {
         let span = at.saturating_duration_since(self.environment.instant());
         Box::pin(Timer {
             environment: self.environment.clone(),
-            sleep: Box::pin(funk::runtime::Timer::new(self.environment.sleep(span))),
+            sleep: Box::pin(funk::internal::Timer::new(self.environment.sleep(span))),
             wakes_at: Some(at),
             due: at,
         })
@@ -154,7 +154,7 @@ impl Runtime for Tasks {
 
 struct Timer {
     environment: Environment,
-    sleep: Pin<Box<funk::runtime::Timer>>,
+    sleep: Pin<Box<funk::internal::Timer>>,
     /// When `sleep` ends. Never after `due`. `None` once it has ended.
     wakes_at: Option<Instant>,
     due: Instant,

@@ -7,8 +7,7 @@ use std::time::Duration;
 use axum::serve::ListenerExt;
 use funk::{Cluster, Cordon, NodeId};
 use funk_cluster::internal::web::listen;
-use funk_http::console::{Stage, pages};
-use funk_http::health::for_own_hosts;
+use funk_http::internal::{Stage, console};
 use tokio::sync::{Mutex, mpsc};
 
 use super::fleet::{Callers, Fleet, LiveNode};
@@ -105,7 +104,7 @@ pub(crate) async fn run(options: &Options, host_port: &HostPort) -> Result<u8, F
     ))?;
     // In a task, so that the page and its buttons work while the cluster forms. The finished task keeps the load.
     let _load = tokio::spawn(start_load(options.clone(), callers));
-    let routes = for_own_hosts(pages(Arc::new(arena)), &[]);
+    let routes = console(Arc::new(arena));
     let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let fleet = Arc::new(Mutex::new(fleet));

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use funk::extension::Watched;
 use funk::ids::{Epoch, ShardId};
+use funk::internal::extension::Watched;
 use funk::typed::Message;
 use funk::{
     Applied, Builder, Cluster, ReplicatedState, RestoreError, Service, ServiceError,

@@ -12,7 +12,8 @@ use funk::runtime::Environment;
 use funk::{Builder, Cluster, Ending, Event, Events, Notice, Signals};
 use funk_cluster::internal::web::Web;
 use funk_cluster::internal::{open_files, supervisor};
-use funk_config::{Config, HostPort, Loaded, host_port_or_port};
+use funk_config::internal::{HostPort, host_port_or_port};
+use funk_config::{Config, Loaded};
 
 use crate::counter::{Counter, CounterState};
 use crate::failure::{ERROR, Failure, NOT_LEFT, SUPERSEDED};

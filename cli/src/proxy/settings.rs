@@ -11,7 +11,8 @@ use std::sync::LazyLock;
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
-use funk_config::{Config, Loaded, Origin, hide_passwords};
+use funk_config::internal::hide_passwords;
+use funk_config::{Config, Loaded, Origin};
 use serde_json::Value;
 
 use super::ProxyArgs;

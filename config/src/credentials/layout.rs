@@ -13,6 +13,7 @@ const ANY_NODE: &str = "nodes";
 pub struct Layout(PathBuf);
 
 impl Layout {
+    /// The files in `dir`.
     pub fn new(dir: &Path) -> Self {
         Self(dir.to_owned())
     }

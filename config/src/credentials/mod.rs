@@ -10,7 +10,8 @@ use std::sync::Arc;
 use funk::NodeId;
 use funk::runtime::Environment;
 use funk::transport::TransportError;
-use funk_quic::{Authority, Credentials, PeerName, QuicConfig, QuicTransport, files};
+use funk_quic::internal::files;
+use funk_quic::{Authority, Credentials, PeerName, QuicConfig, QuicTransport};
 
 use crate::error::SetupError;
 pub use layout::Layout;

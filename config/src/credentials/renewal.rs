@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use funk::runtime::Environment;
-use funk_quic::{Credentials, PeerName, QuicTransport, files};
+use funk_quic::internal::files;
+use funk_quic::{Credentials, PeerName, QuicTransport};
 use tracing::{info, warn};
 
 use super::Layout;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use funk::Cluster;
-use funk_quic::{development_dir, files};
+use funk_quic::internal::{development_dir, files};
 
 /// Most files that are read. More than these can only be leftovers of failed tests.
 const MAX_FILES: usize = 256;

@@ -40,7 +40,7 @@ impl Discovery {
 }
 
 async fn search(
-    cluster: funk::extension::Watched,
+    cluster: funk::internal::extension::Watched,
     here: Option<address_file::AddressFile>,
     network: Option<mdns::Announcement>,
 ) {

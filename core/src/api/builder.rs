@@ -11,17 +11,14 @@ use crate::node::config::{Checked, Parts};
 use crate::node::driver;
 use crate::node::moves::Mover;
 use crate::storage::Storage;
-use crate::testing::observer::Observer;
 use crate::transport::Transport;
 use crate::types::call::DEFAULT_SERVICE;
-use crate::types::conditions::{Condition, Effect};
 use crate::types::ids::{BootId, ClusterName, MemberKind, NodeId};
 use crate::types::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_WORKERS};
 use crate::types::settings::{Balance, Settings};
 use crate::types::state::ReplicatedState;
 use crate::types::tags::{PREPARES_TAG, Tags, VERSION_TAG};
 use crate::types::timing::Timing;
-use crate::types::versions::VersionRange;
 
 pub use crate::node::config::{ConfigError, StartError};
 pub use crate::types::settings::{
@@ -63,8 +60,8 @@ pub struct Builder {
     node: String,
     transport: Option<Arc<dyn Transport>>,
     tags: Vec<(String, String)>,
-    settings: Settings,
-    parts: Parts,
+    pub(super) settings: Settings,
+    pub(super) parts: Parts,
 }
 
 impl fmt::Debug for Builder {
@@ -267,35 +264,9 @@ impl Builder {
         self
     }
 
-    /// Keeps shards away from the node until its services have been [ready](Service::ready) once (rule M10a). For `funk proxy`.
-    #[doc(hidden)]
-    pub fn starts_unready(mut self) -> Self {
-        self.settings.starts_unready = true;
-        self
-    }
-
-    /// Starts the node with a condition, which lasts until [`Cluster::set_condition`] clears it. If it excludes shards, the node
-    /// gets none until then, unless no other node works either (rule M12).
-    #[doc(hidden)]
-    pub fn condition(mut self, name: &'static str, effect: Effect, reason: &str) -> Self {
-        self.settings.starts_impaired |= effect >= Effect::NoShards;
-        self.parts
-            .conditions
-            .insert(name, Condition::new(name, effect, reason));
-        self
-    }
-
     /// Sets the application's replicated state machine: a full copy of the state on every node that has a log.
     pub fn state(mut self, state: impl ReplicatedState) -> Self {
         self.parts.state = Some(Box::new(state));
-        self
-    }
-
-    /// Sets the state that applies the entries of [`Cluster::propose_extension`], beside the application's. For `funk-state`.
-    /// Two snapshots of the same state must have the same length.
-    #[doc(hidden)]
-    pub fn extension_state(mut self, state: impl ReplicatedState) -> Self {
-        self.parts.extension_state = Some(Box::new(state));
         self
     }
 
@@ -324,21 +295,6 @@ impl Builder {
         self
     }
 
-    /// Claims other protocol versions than this program speaks, like an earlier or a later release. For tests of
-    /// upgrades: nothing but the numbers differs.
-    #[doc(hidden)]
-    pub fn versions(mut self, versions: VersionRange) -> Self {
-        self.settings.versions = versions;
-        self
-    }
-
-    /// Sets an observer that sees every step of the node's engine, for simulators and for debugging.
-    #[doc(hidden)]
-    pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
-        self.parts.observer = Some(observer);
-        self
-    }
-
     /// Starts the node on the caller's tokio runtime.
     ///
     /// Returns as soon as the node runs. It joins the cluster in the background: [`Cluster::operational`] waits for
@@ -359,13 +315,6 @@ impl Builder {
             hook(&Cluster::for_service(cluster.node()));
         }
         Ok(cluster)
-    }
-
-    /// Calls `hook` once the node runs, with a handle that does not keep it running. For `funk-state`.
-    #[doc(hidden)]
-    pub fn on_start(mut self, hook: impl FnOnce(&Cluster) + Send + Sync + 'static) -> Self {
-        self.parts.on_start.push(Box::new(hook));
-        self
     }
 
     fn check(self) -> Result<Checked, Vec<ConfigError>> {

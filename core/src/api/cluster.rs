@@ -512,16 +512,6 @@ impl Cluster {
         self.node.failure.get().map(String::as_str)
     }
 
-    /// Spawns a task that the program cannot do without: if it panics, the node stops with a [`failure`](Self::failure).
-    #[doc(hidden)]
-    pub fn spawn_supervised(
-        &self,
-        what: &'static str,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) -> crate::runtime::Task<()> {
-        self.node.spawn_supervised(what, task)
-    }
-
     /// Waits until the node is operational: it knows the leader and the committed shard map, holds a valid lease, and serves the
     /// shards that the map gives it.
     ///
@@ -582,13 +572,6 @@ impl Cluster {
     /// which, and how long that took. `funk ctl history` shows them.
     pub fn history(&self) -> Vec<crate::telemetry::map_history::MapChange> {
         self.node.history.latest(usize::MAX)
-    }
-
-    /// Adds the other nodes' phase times to the latest `count` changes of the [history](Self::history). For the console.
-    #[doc(hidden)]
-    pub async fn collect_phase_times(&self, count: usize) {
-        let asked = crate::node::rpc::history::collect_phase_times(&self.node, count);
-        self.node.environment.scope(asked).await
     }
 
     /// Counters of rare events since this node started, by name, for metrics and for troubleshooting: dropped or

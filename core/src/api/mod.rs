@@ -4,11 +4,12 @@ pub mod builder;
 pub mod client;
 pub mod cluster;
 pub(crate) mod endpoints;
-mod extension;
 pub(crate) mod fenced_dir;
 pub mod guard;
 pub(crate) mod handle;
 mod health;
+#[doc(hidden)]
+pub mod internal;
 pub mod service;
 pub(crate) mod shutdown;
 #[cfg(feature = "signal")]

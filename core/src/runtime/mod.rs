@@ -34,18 +34,16 @@ pub(crate) mod dns;
 mod essential;
 pub(crate) mod raft;
 mod spawn_on_drop;
-mod standby;
+pub(crate) mod standby;
 mod time_slice;
-mod timer;
+pub(crate) mod timer;
 mod worker;
 
 pub(crate) use essential::Supervisor;
 use essential::{TaskGroup, panic_message};
 pub(crate) use spawn_on_drop::SpawnOnDrop;
-#[doc(hidden)]
-pub use standby::{is_on_standby, on_local_reactor};
-#[doc(hidden)]
-pub use timer::Timer;
+use standby::on_local_reactor;
+pub(crate) use timer::Timer;
 pub(crate) use worker::Worker;
 
 tokio::task_local! {
@@ -540,13 +538,6 @@ impl<F: Future> Future for Gated<F> {
             Poll::Pending
         })
     }
-}
-
-/// Boxes the future that `make` returns. `Box::pin` would build it on the stack and copy all of it, also what is not initialised yet.
-#[doc(hidden)]
-#[inline(always)]
-pub fn boxed_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
-    Box::into_pin(Box::write(Box::new_uninit(), make()))
 }
 
 /// The span on a clock that runs at this rate, to the nearest nanosecond. Exact for a hundred days; simulations read

@@ -15,7 +15,6 @@ const REPLACE_FROM: Duration = Duration::from_secs(1);
 
 pin_project_lite::pin_project! {
     /// A sleep that follows its task to the standby thread and back. One that stayed on an overloaded runtime would fire late.
-    #[doc(hidden)]
     #[derive(Debug)]
     pub struct Timer {
         #[pin]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Extension;
+use funk::internal::extension::Extension;
 use funk::runtime::Environment;
 use funk::transport::{BoxFuture, Stream};
 use funk::{Answer, CallError, Cluster, Request, ServiceError, ServiceRequest};

@@ -62,7 +62,7 @@ struct Console {
 }
 
 /// The page at `/console`, and all that belongs to it.
-pub fn pages(stage: Arc<dyn Stage>) -> Router {
+pub(crate) fn pages(stage: Arc<dyn Stage>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         let headers = [
             (CONTENT_TYPE, kind),

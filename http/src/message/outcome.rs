@@ -6,7 +6,7 @@ use funk::{CallError, Epoch, NodeId, ShardId};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use crate::identity::CALL;
+use crate::internal::identity::CALL;
 use crate::message::body::{Body, boxed, empty};
 use crate::message::grpc;
 pub use crate::message::grpc::is_grpc;

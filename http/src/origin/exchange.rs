@@ -9,7 +9,7 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use funk::transport::Stream;
 
-use crate::proxy::Interim;
+use crate::internal::proxy::Interim;
 use crate::wire::head::read_response;
 
 /// Most tunnels that wait to be handled for one request. Each owner that tried to respond opens one.

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use crate::identity::CALL;
+use crate::internal::identity::CALL;
 use crate::layer::Shared;
 use crate::message::body::{Body, Buffered, boxed, empty};
 use crate::message::outcome::{Failure, is_grpc, sign};
@@ -382,7 +382,7 @@ impl Forward<'_> {
 }
 
 /// Connects both sides once they speak the new protocol.
-pub async fn splice(outer: OnUpgrade, inner: OnUpgrade) {
+async fn splice(outer: OnUpgrade, inner: OnUpgrade) {
     if let Ok((outer, inner)) = tokio::try_join!(outer, inner) {
         let (mut outer, mut inner) = (TokioIo::new(outer), TokioIo::new(inner));
         // Errors of the upgraded protocol do not concern the layer.

@@ -2,17 +2,16 @@
 
 use std::panic::AssertUnwindSafe;
 
-use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
 use futures_util::FutureExt;
 use http::request::Parts;
 use http::{Request, Response};
 use tower::ServiceExt;
 
+use crate::internal::proxy::Interim;
 use crate::message::body::{Body, BoxError, boxed};
 use crate::message::outcome::{Failure, is_grpc};
 use crate::owner::shard::Shard;
-use crate::proxy::Interim;
 
 /// Answers requests.
 pub trait Application: Send + Sync + 'static {
@@ -89,7 +88,7 @@ where
             tracing::error!(failure, "a request was not answered by the application");
             Failure::Broken(failure).response(is_grpc)
         };
-        boxed_in_place(|| {
+        Box::pin({
             let answered = self.0.clone().oneshot(request.into_request());
             AssertUnwindSafe(answered).catch_unwind().map(finish)
         })

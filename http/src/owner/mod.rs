@@ -8,16 +8,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Extension;
-use funk::runtime::{Task, boxed_in_place};
+use funk::internal::extension::Extension;
+use funk::runtime::Task;
 use funk::transport::{BoxFuture, Stream};
 use funk::{ServiceError, ServiceRequest};
 use http::Response;
 
+use crate::internal::proxy::{Interim, TryNextOwner};
 use crate::message::body::{Body, Buffered, at_once, boxed, either};
 use crate::message::trace::continue_trace;
 use crate::origin::exchange::Exchanges;
-use crate::proxy::{Interim, TryNextOwner};
 use crate::streams::{Gate, Guarded, Streams, credit, is_event_source};
 use crate::wire::head::{
     Accepts, Received, RequestContent, ResponseContent, read_request, write_notice, write_response,
@@ -45,7 +45,7 @@ impl Extension for Owner {
         self: Arc<Self>,
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
-        boxed_in_place(|| self.answer(request))
+        Box::pin(self.answer(request))
     }
 
     fn stream(self: Arc<Self>, head: Bytes, stream: Stream) -> BoxFuture<'static, ()> {
@@ -127,7 +127,7 @@ impl Owner {
             };
             let shard = Shard::new(call.guard, call.key);
             let (owner, held) = (self.clone(), shard.clone());
-            let future = boxed_in_place(|| owner.serve(received, origin, held, accepts, time_left));
+            let future = Box::pin(owner.serve(received, origin, held, accepts, time_left));
             Handler { future, shard }
         };
         let suspend_after = accepts.suspension.then_some(time_left / 2);

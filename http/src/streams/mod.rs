@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use funk::extension::Watched;
+use funk::internal::extension::Watched;
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk::{Cluster, NodeId, NodeState};

@@ -61,7 +61,7 @@ pub(crate) enum ResponseContent {
     Suspended,
     /// There is no response: the request was cancelled, or cannot be resumed. It is no longer running.
     Gone,
-    /// Behind the head, and the application asks for [the next owner](crate::proxy::TryNextOwner). Only if the origin
+    /// Behind the head, and the application asks for [the next owner](crate::internal::proxy::TryNextOwner). Only if the origin
     /// [accepts](Accepts) that.
     Declined,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::any;
 use bytes::Bytes;
-use funk_http::proxy::Chosen;
+use funk_http::internal::proxy::Chosen;
 use funk_http::{Body, BoxError, EXECUTED};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};

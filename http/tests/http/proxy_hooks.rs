@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use axum::routing::any;
 use axum::{Extension, Router};
-use funk_http::proxy::{Chosen, Failure, Interim, TryNextOwner};
+use funk_http::internal::proxy::{Chosen, Failure, Interim, TryNextOwner};
 use funk_http::{EXECUTED, OWNER};
 use http::{Request, Response, StatusCode};
 use tower::ServiceExt;

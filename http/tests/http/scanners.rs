@@ -1,6 +1,6 @@
 //! The scanners find exactly the boundaries that an encoder made, however the bytes are split.
 
-use funk_http::Scanner;
+use funk_http::internal::Scanner;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;

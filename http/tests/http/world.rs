@@ -12,7 +12,7 @@ use funk::runtime::Environment;
 use funk::transport::Transport;
 use funk::transport::memory::{MemoryNetwork, MemoryTransport};
 use funk::{Cluster, NodeState};
-use funk_http::proxy::Chosen;
+use funk_http::internal::proxy::Chosen;
 use funk_http::{Body, ShardLayer, Sharded, key};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};

@@ -9,9 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
-use funk_http::proxy::{is_grpc, remove_hops};
+use funk_http::internal::proxy::{is_grpc, remove_hops};
 use funk_http::{Body, BoxError};
 use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -117,7 +116,7 @@ impl<H: Handler> hyper::service::Service<Request<Incoming>> for Exchanges<H> {
     type Future = BoxFuture<'static, Result<Response<Outgoing>, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        boxed_in_place(|| exchange(self.peer.clone(), self.handler.clone(), request))
+        Box::pin(exchange(self.peer.clone(), self.handler.clone(), request))
     }
 }
 

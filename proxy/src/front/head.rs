@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use funk_http::Body;
-use funk_http::proxy::{
+use funk_http::internal::proxy::{
     FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, error_response, remove_hops,
 };
 use http::header::{

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use funk_http::proxy::{Interim, remove_hops};
+use funk_http::internal::proxy::{Interim, remove_hops};
 use http::header::CONTENT_LENGTH;
 use http::{Response, StatusCode};
 

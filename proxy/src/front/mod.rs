@@ -18,7 +18,7 @@ use std::time::Duration;
 use clap::Args;
 use funk_config::internal::{HostPort, host_port, seconds};
 use funk_http::Body;
-use funk_http::proxy::Interim;
+use funk_http::internal::proxy::Interim;
 use http::Response;
 use http::request::Parts;
 use socket2::{SockRef, TcpKeepalive};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk_http::identity::boxed;
-use funk_state::blob::Admission;
+use funk_http::internal::identity::boxed;
+use funk_state::internal::blob::Admission;
 use http::Request;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::{BodyExt, Full};
@@ -47,7 +47,7 @@ impl Program {
             .as_deref()
             .ok_or_else(|| format!("this proxy was started without {flag}"))?;
         let guard = admission.entity.guard().ok_or("the shard is moving")?;
-        let shard = funk_http::proxy::shard(guard, admission.entity.key().clone());
+        let shard = funk_http::internal::proxy::shard(guard, admission.entity.key().clone());
         let request = Request::post(path)
             .header(header, value)
             .header(CONTENT_LENGTH, body.len())

@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use funk_state::blob::Blob;
+use funk_state::internal::blob::Blob;
 use funk_state::{Error, Log, Map, Readable};
 use percent_encoding::percent_encode;
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! Why a use of the state failed, as the program and the client see it.
 
 use funk_http::Body;
-use funk_http::identity::error_response;
+use funk_http::internal::identity::error_response;
 use http::{Response, StatusCode};
 
 #[derive(Clone, Debug)]
@@ -14,7 +14,7 @@ pub(super) struct Fault {
 
 impl From<funk_state::Error> for Fault {
     fn from(error: funk_state::Error) -> Self {
-        let (status, grpc) = funk_state::blob::statuses(&error);
+        let (status, grpc) = funk_state::internal::blob::statuses(&error);
         Self::new(status, grpc, error.to_string())
     }
 }

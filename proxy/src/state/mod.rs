@@ -31,14 +31,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use funk::runtime::boxed_in_place;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
-use funk_http::proxy::{Application, Lent};
+use funk_http::internal::proxy::{Application, Lent};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
-use funk_state::blob::Uploads;
+use funk_state::internal::blob::Uploads;
 use funk_state::limits::MAX_LOG_LIMIT_BYTES;
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
@@ -270,7 +269,7 @@ impl Application for State {
                 let (serial, upstream) = (serial.clone(), self.upstream.clone());
                 Box::pin(serial.forward(upstream, shard.clone(), request.into_request()))
             }
-            (_, shard) => boxed_in_place(|| {
+            (_, shard) => Box::pin({
                 let guard = Guard::held(shard);
                 self.upstream
                     .forward_head(request.head, request.body, guard, request.interim)

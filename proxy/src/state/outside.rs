@@ -10,7 +10,7 @@ use bytes::Bytes;
 use funk::Cluster;
 use funk_http::EPOCH;
 use funk_state::Entities;
-use funk_state::blob::{Admitted, BlobRef};
+use funk_state::internal::blob::{Admitted, BlobRef};
 use http::StatusCode;
 use http::header::LOCATION;
 use tokio::sync::Semaphore;
@@ -93,7 +93,7 @@ impl Outside {
         };
         let session = self
             .program
-            .session(admission, funk_http::proxy::shard(guard, key));
+            .session(admission, funk_http::internal::proxy::shard(guard, key));
         let headers = [(LOCATION, session.url.header()), (EPOCH, epoch.into())];
         self.cluster.environment().spawn(async move {
             session.serve_one_transaction().await;

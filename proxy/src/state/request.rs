@@ -6,11 +6,11 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk_http::identity::{Buffering, at_once, boxed, either};
-use funk_http::proxy::{TryNextOwner, is_grpc, with_duplicate};
+use funk_http::internal::identity::{Buffering, at_once, boxed, either};
+use funk_http::internal::proxy::{TryNextOwner, is_grpc, with_duplicate};
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
-use funk_state::blob::{
+use funk_state::internal::blob::{
     self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, Upload, Uploads,
 };
 use futures_util::stream::try_unfold;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::runtime::Environment;
-use funk_http::proxy::{Failure, is_grpc};
+use funk_http::internal::proxy::{Failure, is_grpc};
 use funk_http::{Body, Shard};
-use funk_state::blob::{Upload, Uploads};
+use funk_state::internal::blob::{Upload, Uploads};
 use http::{Request, Response};
 use tokio::sync::oneshot;
 use tracing::Instrument;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk_http::Shard;
-use funk_state::blob::{Admission, Blob, Upload};
+use funk_state::internal::blob::{Admission, Blob, Upload};
 use tokio::sync::oneshot;
 
 use super::collections::{self, hash};
@@ -290,7 +290,7 @@ impl Session {
         }
         let renewed = || {
             let guard = self.admission.entity.guard()?;
-            Some(funk_http::proxy::shard(
+            Some(funk_http::internal::proxy::shard(
                 guard,
                 self.admission.entity.key().clone(),
             ))

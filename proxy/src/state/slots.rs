@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use funk_http::proxy::Failure;
+use funk_http::internal::proxy::Failure;
 use funk_state::limits::MAX_WAITING;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -9,7 +9,7 @@ pub(crate) mod own_headers;
 use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
-use funk_http::proxy::{
+use funk_http::internal::proxy::{
     Failure, Interim, TryNextOwner, error_response, is_grpc, remove_hops, with_duplicate,
 };
 use funk_http::{Body, EXECUTED, Shard};

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Extension;
 use funk::health::Effect;
 use funk::ids::MemberKind;
+use funk::internal::extension::Extension;
 use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::status::MemberStatus;

@@ -39,7 +39,7 @@ mod work;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use funk::extension::Watched;
+use funk::internal::extension::Watched;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk::{Cluster, NodeId};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Worked;
+use funk::internal::extension::Worked;
 use funk::{OwnedShard, ShardGuard, ShardId};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};

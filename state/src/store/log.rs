@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use funk::extension::Watched;
+use funk::internal::extension::Watched;
 use funk::{
     Applied, Cluster, ProposeError, ReplicatedState, RestoreError, ShardId, SnapshotWriter,
 };

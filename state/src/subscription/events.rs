@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum_core::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_http::identity::{Follower, boxed};
+use funk_http::internal::identity::{Follower, boxed};
 use funk_http::{Body, EXECUTED, ShardLayer};
 use futures_util::stream::{BoxStream, StreamExt, iter, unfold};
 use http::header::{self, HeaderName, HeaderValue};
@@ -132,7 +132,7 @@ fn respond(
         (Some(id), _) => match id.to_str().unwrap_or_default().parse::<Position>() {
             Ok(position) => Start::After(position),
             Err(error) => {
-                return funk_http::identity::error_response(
+                return funk_http::internal::identity::error_response(
                     StatusCode::BAD_REQUEST,
                     None,
                     true,

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::extension::Extension;
+use funk::internal::extension::Extension;
 use funk::runtime::Environment;
 use funk::transport::{BoxFuture, Stream};
 use funk::versions::VersionRange;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use funk_quic::files;
+use funk_quic::internal::files;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use rustls::pki_types::CertificateDer;

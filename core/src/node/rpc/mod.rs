@@ -23,7 +23,6 @@ use tokio::io::AsyncWriteExt;
 
 use super::routing::{self, EXACT_CALLS_VERSION, relay};
 use super::{Node, moves};
-use crate::runtime::boxed_in_place;
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::wire::{self, Encoded, FrameError, StreamKind, decode, encode};
@@ -161,11 +160,11 @@ async fn respond(
         | StreamKind::Relay
         | StreamKind::Relayed
         | StreamKind::Move => boxed(ready(None)),
-        StreamKind::Call => boxed_in_place(|| routing::serve(node, from, request)),
+        StreamKind::Call => Box::pin(routing::serve(node, from, request)),
         StreamKind::Propose => boxed(proposals::serve(node, from.version, request)),
         StreamKind::Tags => boxed(ready(Some(tags::serve(node)))),
         StreamKind::Observe => boxed(observe::serve(node, request)),
-        StreamKind::ClientCall => boxed_in_place(|| routing::serve_client(node, from, request)),
+        StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
         StreamKind::Weights => boxed(weights::serve(node, request)),
         StreamKind::Cordon => boxed(cordon::serve(node, from.kind, request)),
         StreamKind::Status => boxed(ready(Some(status::serve(node, from.version)))),

@@ -65,13 +65,11 @@ thread_local! {
 }
 
 /// Whether the caller runs on a standby thread.
-#[doc(hidden)]
 pub fn is_on_standby() -> bool {
     REACTOR.try_with(|own| own.get().is_some()) == Ok(true)
 }
 
 /// Creates a timer or a socket on the reactor that serves the calling thread.
-#[doc(hidden)]
 pub fn on_local_reactor<T>(create: impl FnOnce() -> T) -> T {
     let own = REACTOR.try_with(|own| own.get().cloned()).ok().flatten();
     let _entered = own.as_ref().map(Handle::enter);

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use funk_http::proxy::Interim;
+use funk_http::internal::proxy::Interim;
 use funk_http::{Body, BoxError};
 use futures_util::FutureExt;
 use h2::client::{Builder, ResponseFuture, SendRequest};

@@ -13,7 +13,7 @@ use std::{fmt, io};
 use clap::Args;
 use funk_config::internal::seconds;
 use funk_http::Body;
-use funk_http::proxy::{Interim, is_grpc};
+use funk_http::internal::proxy::{Interim, is_grpc};
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::{Request, Response};

@@ -80,7 +80,7 @@ async fn a_store_keeps_to_its_schema_and_does_not_replace_tables_that_vanish() {
 fn record(version: u32, data: &[u8]) -> Vec<u8> {
     let bytes = postcard::to_allocvec(&(1_u8, Some((version, data)), [0_u8; 2])).unwrap();
     assert_eq!(
-        funk_state::fuzzing::reencode_record(&bytes).as_ref(),
+        funk_state::internal::fuzzing::reencode_record(&bytes).as_ref(),
         Some(&bytes)
     );
     bytes

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use funk_http::Body;
-use funk_http::proxy::Interim;
+use funk_http::internal::proxy::Interim;
 use http::header::{
     AsHeaderName, CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE,
 };

@@ -15,8 +15,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use funk_http::identity::Buffering;
-use funk_http::proxy::remove_hops;
+use funk_http::internal::identity::Buffering;
+use funk_http::internal::proxy::remove_hops;
 use funk_http::{Body, BoxError};
 use futures_util::FutureExt;
 use http::header::UPGRADE;

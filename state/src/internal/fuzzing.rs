@@ -69,7 +69,13 @@ pub fn reencode_response(bytes: &[u8]) -> Option<Vec<u8>> {
     let bytes = bytes::Bytes::copy_from_slice(bytes);
     let caller = Caller::new(&Default::default(), &Default::default());
     let response = replay(&bytes, Some(&caller)).or_else(|_| replay(&bytes, None));
-    Some(record(&response.ok()?.map(funk_http::identity::at_once), None)?.into())
+    Some(
+        record(
+            &response.ok()?.map(funk_http::internal::identity::at_once),
+            None,
+        )?
+        .into(),
+    )
 }
 
 /// A line of an export: it is imported, and exported again.

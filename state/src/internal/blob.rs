@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 use funk::{OwnedShard, ShardGuard, ShardId};
-use funk_http::identity::Buffered;
+use funk_http::internal::identity::Buffered;
 use funk_http::{Body, Shard};
 use http::Response;
 use http::request::Parts;

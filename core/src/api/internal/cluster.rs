@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::Cluster;
-use super::guard::ShardGuard;
+use crate::api::cluster::Cluster;
+use crate::api::guard::ShardGuard;
 use crate::node::extension::{Extension, Watched, Worked};
 use crate::node::routing::open_extension_stream;
 use crate::node::rpc::proposals;
@@ -32,19 +32,33 @@ const MANY_STREAMS_VERSION: u8 = 4;
 /// How long a node that has left the raft group is expected to restart.
 const RESTART_GRACE: Duration = Duration::from_secs(60);
 
+#[doc(hidden)]
 impl Cluster {
+    /// Spawns a task that the program cannot do without: if it panics, the node stops with a [`failure`](Self::failure).
+    pub fn spawn_supervised(
+        &self,
+        what: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> crate::runtime::Task<()> {
+        self.node().spawn_supervised(what, task)
+    }
+
+    /// Adds the other nodes' phase times to the latest `count` changes of the [history](Self::history). For the console.
+    pub async fn collect_phase_times(&self, count: usize) {
+        let asked = crate::node::rpc::history::collect_phase_times(self.node(), count);
+        self.node().environment.scope(asked).await
+    }
+
     /// Registers an extension under a service name. Returns `false` if that name is taken.
     ///
     /// The node holds the extension until it stops. If the extension holds a handle to the node in turn, only
     /// [`shutdown`](Self::shutdown) and [`stop`](Self::stop) end the node.
-    #[doc(hidden)]
     pub fn extend(&self, name: &str, extension: Arc<dyn Extension>) -> bool {
         let node = self.node();
         !node.services.contains_key(name) && node.extensions.add(name, &extension)
     }
 
     /// Replaces the addresses at which the node looks for peers. Do not use it on a node that has hostnames as seeds.
-    #[doc(hidden)]
     pub fn look_at(&self, addresses: Vec<SocketAddr>) {
         let _ = self
             .node()
@@ -53,27 +67,23 @@ impl Cluster {
     }
 
     /// Proposes an entry for the [extension's state](crate::Builder::extension_state).
-    #[doc(hidden)]
     pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
         let propose = proposals::propose(self.node(), None, extension_entry(bytes));
         self.environment().scope(propose).await
     }
 
     /// The cluster's protocol version, as far as this node has applied the log.
-    #[doc(hidden)]
     pub fn cluster_version(&self) -> u8 {
         self.node().status.load().cluster_version
     }
 
     /// This node's copy of the cluster's register (rule P8). `None` until all nodes speak protocol version 5.
-    #[doc(hidden)]
     pub fn register(&self) -> Option<Register> {
         let status = self.node().status.load();
         (status.cluster_version >= register::SINCE_VERSION).then(|| status.register.clone())
     }
 
     /// Sets the register if it has this revision. Either way, this node's copy is current afterwards. It needs a node with a log.
-    #[doc(hidden)]
     pub async fn swap_register(&self, revision: u64, value: Bytes) -> Result<(), ProposeError> {
         let propose =
             proposals::propose(self.node(), Some((register::SHARD, Epoch(revision))), value);
@@ -89,7 +99,6 @@ impl Cluster {
     }
 
     /// A node that applies the log, or will when it has restarted, and is not known to have this tag (rule V2).
-    #[doc(hidden)]
     pub fn member_without_tag(&self, tag: &str) -> Option<NodeId> {
         let (status, map, now) = (
             self.node().status.load(),
@@ -116,13 +125,11 @@ impl Cluster {
     }
 
     /// Whether the node has a data directory.
-    #[doc(hidden)]
     pub fn is_durable(&self) -> bool {
         self.node().is_durable
     }
 
     /// Sets what the node's status shows about entities.
-    #[doc(hidden)]
     pub fn report_entities(&self, counts: EntityCounts) {
         self.node().entities.store(Some(Arc::new(counts)));
     }
@@ -130,7 +137,6 @@ impl Cluster {
     /// Sets a condition (rule M19) or, without a reason, clears it. Returns whether it began, ended or changed its effect.
     ///
     /// The caller logs it. While a condition makes the node unready, failures of `acquire` hooks are not logged as warnings.
-    #[doc(hidden)]
     pub fn set_condition(
         &self,
         name: &'static str,
@@ -141,13 +147,11 @@ impl Cluster {
     }
 
     /// Returns a weak reference to the node.
-    #[doc(hidden)]
     pub fn watch(&self) -> Watched {
         Watched(Arc::downgrade(self.node()))
     }
 
     /// The node's clock, task spawner and source of randomness.
-    #[doc(hidden)]
     pub fn environment(&self) -> &Environment {
         &self.node().environment
     }
@@ -156,7 +160,6 @@ impl Cluster {
     ///
     /// If the route to the node changes before its first byte has arrived, the stream is opened again. The extension may then
     /// get the same `head` twice, and only one of its two streams works.
-    #[doc(hidden)]
     pub async fn open_stream(
         &self,
         to: &NodeId,
@@ -194,7 +197,6 @@ impl Cluster {
     }
 
     /// The number of byte streams that are open to a node, and the limit at which [`open_stream`](Self::open_stream) waits.
-    #[doc(hidden)]
     pub fn stream_usage(&self, to: &NodeId) -> (usize, usize) {
         let node = self.node();
         let usage = |(addr, limit)| (node.rpc.open_streams(addr), limit);
@@ -202,21 +204,18 @@ impl Cluster {
     }
 
     /// Runs a future. A node that has handed its shards over waits for it before it stops, as it does for open calls.
-    #[doc(hidden)]
     pub async fn finish_before_stop<F: Future>(&self, future: F) -> F::Output {
         let _open = self.node().open_calls.enter();
         future.await
     }
 
     /// Like [`finish_before_stop`](Self::finish_before_stop), and the node accepts new calls meanwhile.
-    #[doc(hidden)]
     pub async fn keep_calls_open<F: Future>(&self, future: F) -> F::Output {
         let _open = self.node().open_calls.enter_as_parent();
         future.await
     }
 
     /// Completes when the node has left and waits only for its open calls, or has ended.
-    #[doc(hidden)]
     pub async fn departed(&self) {
         let node = self.node();
         let mut changes = node.changes.subscribe();
@@ -229,7 +228,6 @@ impl Cluster {
 
     /// Runs a future under a guard, as the library does for a [`Service`](crate::Service). It starts once the shard's open
     /// writes are settled, and is cancelled when the lease expires, the shard's drain times out, or `timeout` has passed.
-    #[doc(hidden)]
     pub async fn work<F: Future>(
         &self,
         guard: ShardGuard,

@@ -1,0 +1,55 @@
+//! Hidden methods of [`Builder`].
+
+use std::sync::Arc;
+
+use crate::api::builder::Builder;
+use crate::api::cluster::Cluster;
+use crate::testing::observer::Observer;
+use crate::types::conditions::{Condition, Effect};
+use crate::types::state::ReplicatedState;
+use crate::types::versions::VersionRange;
+
+#[doc(hidden)]
+impl Builder {
+    /// Keeps shards away from the node until its services have been [ready](crate::Service::ready) once (rule M10a). For `funk proxy`.
+    pub fn starts_unready(mut self) -> Self {
+        self.settings.starts_unready = true;
+        self
+    }
+
+    /// Starts the node with a condition, which lasts until [`Cluster::set_condition`] clears it. If it excludes shards, the node
+    /// gets none until then, unless no other node works either (rule M12).
+    pub fn condition(mut self, name: &'static str, effect: Effect, reason: &str) -> Self {
+        self.settings.starts_impaired |= effect >= Effect::NoShards;
+        self.parts
+            .conditions
+            .insert(name, Condition::new(name, effect, reason));
+        self
+    }
+
+    /// Sets the state that applies the entries of [`Cluster::propose_extension`], beside the application's. For `funk-state`.
+    /// Two snapshots of the same state must have the same length.
+    pub fn extension_state(mut self, state: impl ReplicatedState) -> Self {
+        self.parts.extension_state = Some(Box::new(state));
+        self
+    }
+
+    /// Claims other protocol versions than this program speaks, like an earlier or a later release. For tests of
+    /// upgrades: nothing but the numbers differs.
+    pub fn versions(mut self, versions: VersionRange) -> Self {
+        self.settings.versions = versions;
+        self
+    }
+
+    /// Sets an observer that sees every step of the node's engine, for simulators and for debugging.
+    pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
+        self.parts.observer = Some(observer);
+        self
+    }
+
+    /// Calls `hook` once the node runs, with a handle that does not keep it running. For `funk-state`.
+    pub fn on_start(mut self, hook: impl FnOnce(&Cluster) + Send + Sync + 'static) -> Self {
+        self.parts.on_start.push(Box::new(hook));
+        self
+    }
+}

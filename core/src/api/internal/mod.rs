@@ -1,0 +1,20 @@
+//! What the other crates of this workspace need beyond the public API. Not covered by semantic versioning.
+//!
+//! The files of this folder add hidden methods to `Builder` and `Cluster`. These others need private fields, and so are defined
+//! beside their types:
+//!
+//! | hook | for |
+//! | --- | --- |
+//! | `ShardGuard::successor` | streams of `funk-http` that outlast a lease |
+//! | `Environment::{candidate, promote, or_current_candidate}` | the tasks of new connections in `funk-quic` |
+//! | `ShardMap::{worker, assignment, apply_assignment, next}`, `Client::go_through_any_node` | tests |
+//!
+//! Simulators and fuzzers also use `transport::pipes`, `recover::force_new_cluster_on` and the hidden modules at the crate's root.
+//! Those keep their paths, because code for the first release names some of them.
+
+mod builder;
+mod cluster;
+
+pub use crate::node::extension;
+pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
+pub use crate::runtime::timer::Timer;

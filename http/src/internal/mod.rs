@@ -1,0 +1,17 @@
+//! What the other crates of this workspace need beyond the public API. Not covered by semantic versioning.
+//!
+//! [`identity`] is for `funk-state`, [`proxy`] for `funk-proxy`, and [`Scanner`] for the fuzzer. The methods that take their types
+//! need private fields, and so are in `layer.rs`: the hidden `impl ShardLayer`, and `Sharded::serve`.
+
+pub mod identity;
+pub mod proxy;
+
+#[cfg(feature = "health")]
+pub use crate::console::Stage;
+pub use crate::streams::scanner::Scanner;
+
+/// The console alone, for `funk demo`. It accepts only IP addresses and `localhost` as the host.
+#[cfg(feature = "health")]
+pub fn console(stage: std::sync::Arc<dyn Stage>) -> axum::Router {
+    crate::health::for_own_hosts(crate::console::pages(stage), &[])
+}

@@ -1,0 +1,7 @@
+//! What `funk-proxy` and the fuzzer need beyond the public API. Not covered by semantic versioning.
+//!
+//! `Entities::serve_logs` and `Store::control` are hidden too, and defined beside the private code that they use.
+
+#[cfg(feature = "http")]
+pub mod blob;
+pub mod fuzzing;
