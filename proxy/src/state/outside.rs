@@ -43,7 +43,7 @@ pub(super) fn publish(path: &Path, url: &[u8]) -> io::Result<()> {
 
 pub(super) struct Outside {
     cluster: Cluster,
-    entities: Entities,
+    pub(super) entities: Entities,
     program: Arc<Program>,
     open: Arc<Semaphore>,
 }

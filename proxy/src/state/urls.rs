@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
@@ -37,6 +37,8 @@ pub(super) struct Urls {
     /// The token of `--state-url-file`. Without that flag nobody learns it.
     pub(super) secret: u128,
     files: Arc<Files>,
+    /// Weak, because it holds these URLs.
+    outside: OnceLock<Weak<Outside>>,
     sessions: Mutex<BTreeMap<u128, mpsc::Sender<Call>>>,
 }
 
@@ -76,6 +78,7 @@ impl Urls {
             handlers,
             secret: new_token(),
             files,
+            outside: OnceLock::new(),
             sessions: Mutex::default(),
         };
         Ok((Arc::new(urls), listener))
@@ -98,6 +101,7 @@ impl Urls {
     }
 
     pub(super) async fn serve(self: Arc<Self>, mut listener: TcpListener, outside: Arc<Outside>) {
+        self.outside.get_or_init(|| Arc::downgrade(&outside));
         loop {
             // This method of axum retries after errors, with backoff.
             let (stream, _) = Listener::accept(&mut listener).await;
@@ -133,9 +137,17 @@ impl Urls {
             .expect("an address and digits are valid")
     }
 
+    /// The time since 1970 from which delays count: that of the entities, which ignore a wrong wall clock (rule E20).
+    fn now(&self) -> Duration {
+        match self.outside.get().and_then(Weak::upgrade) {
+            Some(outside) => funk_state::internal::blob::now(&outside.entities),
+            None => Duration::from_nanos(Environment::current().wall_nanos()),
+        }
+    }
+
     pub(super) fn batch(&self, json: &[u8]) -> Operation {
         self.handlers
-            .batch(json, now())
+            .batch(json, self.now())
             .unwrap_or_else(Operation::Fail)
     }
 }
@@ -146,10 +158,6 @@ impl Urls {
 )]
 fn new_token() -> u128 {
     rand::random()
-}
-
-fn now() -> Duration {
-    Duration::from_nanos(Environment::current().wall_nanos())
 }
 
 async fn respond(
@@ -195,7 +203,7 @@ async fn respond(
         Ok(body) if is_batch => Ok(urls.batch(&body)),
         body => body.and_then(|body| {
             urls.handlers
-                .operation(parts.method.as_str(), target, body, now())
+                .operation(parts.method.as_str(), target, body, urls.now())
         }),
     };
     let result = call(&session, operation.unwrap_or_else(Operation::Fail)).await;

@@ -74,6 +74,11 @@ impl Handle for Inbox {
     }
 }
 
+/// The time since 1970 that timers follow. The node must have started.
+pub fn now(entities: &Entities) -> Duration {
+    Duration::from_millis(entities.0.now_ms())
+}
+
 impl EntitiesBuilder {
     /// Lets entities of the kind [`KIND`] send each other messages.
     #[doc(hidden)]
