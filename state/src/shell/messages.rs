@@ -30,7 +30,8 @@ use crate::wire::{Call, SERVICE, Wake};
 const MESSAGES_PER_STEP: usize = 256;
 /// After this time an inbox gives up its place in the schedule.
 const TURN: Duration = Duration::from_secs(1);
-const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Longer than a stall of a busy owner, because a lost wake-up can cost ten seconds.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a backlog is measured on average while it grows to its limit.
 const SAMPLES_PER_LIMIT: u64 = 32;
 const MAX_FULL_INBOXES: usize = 4_096;

@@ -94,6 +94,7 @@ fn e17_a_new_owners_messages_follow_those_that_still_wait() {
         world.stop(world.owner("a")).await;
         world.send("a", "b", 3, 4).await.unwrap().unwrap();
         tap.hides_rows.store(false, Relaxed);
+        assert_eq!(world.await_posts("b", 1).await[0], 0);
         assert_eq!(world.await_posts("b", 4).await, [0, 1, 2, 3]);
     });
 }
