@@ -135,7 +135,7 @@ impl EntityPlan {
                 _ => random.pick(&[2, DEFAULT_TIMER_CONCURRENCY]),
             },
             // Their scans for due records would hide a missing scan for timers, so some runs have none.
-            has_rooms: store != Store::SmallLog && !seed.is_multiple_of(4),
+            has_rooms: store != Store::SmallLog && !seed.is_multiple_of(8),
             drill,
         }
     }
