@@ -137,7 +137,7 @@ impl Connection {
         (self.stays_open, self.keep_alive) = (stays_open, head::keep_alive(response.headers()));
         // The rest of the upload must proceed whether or not the response is read.
         if Arc::strong_count(&self.uploads) > 1 || !self.is_flushed.load(Ordering::Relaxed) {
-            self.uploader = self.driver.take().map(tokio::spawn);
+            self.uploader = self.driver.take().map(detach);
         }
         Ok(response.map(|body| self.body = Some(body).filter(|body| !body.is_end_stream())))
     }
@@ -179,6 +179,15 @@ impl Connection {
         let body = self.body.as_mut();
         body.map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
     }
+}
+
+/// Runs a driver until its exchange is complete and its sender is dropped.
+fn detach(mut driver: BoxFuture<'static, ()>) -> JoinHandle<()> {
+    // Hyper watches its sender only in a poll that begins with an empty write buffer, and schedules none after the last write.
+    tokio::spawn(poll_fn(move |cx| match driver.poll_unpin(cx) {
+        Poll::Pending => driver.poll_unpin(cx),
+        done => done,
+    }))
 }
 
 /// Cancels the upload, unless the program has responded completely and still wants it.
