@@ -67,10 +67,9 @@ mod tests {
     fn e20_only_a_majority_moves_the_estimate() {
         // Each node is right, ahead, behind or silent.
         for (panel, case) in
-            (1..=5).flat_map(|panel| (0..1 << (2 * panel)).map(move |case| (panel, case)))
+            (1..=5).flat_map(|panel| (0..1_usize << (2 * panel)).map(move |case| (panel, case)))
         {
-            let wall =
-                |node| [Some(0), Some(HOUR), Some(-HOUR), None][(case >> (2 * node)) & 3_usize];
+            let wall = |node| [Some(0), Some(HOUR), Some(-HOUR), None][(case >> (2 * node)) & 3];
             let walls: Vec<i64> = (0..panel).filter_map(wall).collect();
             let has_majority =
                 |time: &i64| 2 * walls.iter().filter(|wall| *wall == time).count() > panel;

@@ -16,7 +16,7 @@ const FAULTS_LAST: Duration = Duration::from_secs(7);
 /// Any number of clocks may be this far apart. Beyond the 30 s of rule E6 only a minority may be, as in the drill `clock-ahead`.
 const MAX_WALL_SPREAD: Duration = Duration::from_secs(20);
 const DEFAULT_TIMER_CONCURRENCY: usize = 2_048;
-/// The drills that seeds draw, each with its probability. The cluster fails the others: they run only on request.
+/// The drills that seeds draw, each with its probability.
 const DRILLS: [(Drill, f64); 10] = [
     (Drill::HangingTimers, 0.04),
     (Drill::TimerLimit, 0.06),

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::examples::Example;
-use super::postgres_server::{Postgres, find};
+use super::postgres_server::{PASSWORD, Postgres, find};
 use super::puppet::send;
 use crate::common::{Node, Ran, Scratch, until};
 
@@ -227,4 +227,47 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
     proxy.rejects("waits for `funk state restore`");
     site.state(&proxy, &["restore", &file]).succeeds();
     assert_eq!([proxy.add("b"), proxy.add("e")], ["2", "3"]);
+}
+
+#[test]
+fn a_wrong_password_and_failing_commits_are_conditions() {
+    let Some(site) = Site::new("store-conditions") else {
+        return;
+    };
+    let url = site.postgres.url();
+    let condition = |proxy: &Proxy, text: &str| {
+        let find = || {
+            let status =
+                site.scratch
+                    .funk(&["status", "--json", "--connect", &proxy.0.addr.to_string()]);
+            let status: serde_json::Value = serde_json::from_str(&status.out).ok()?;
+            status["warnings"]
+                .as_array()?
+                .iter()
+                .find(|warning| warning.to_string().contains(text))
+                .cloned()
+        };
+        until(find, Option::is_some);
+    };
+    let good = site.proxy("n1", &url);
+    assert_eq!(good.add("a"), "1");
+    let mut bad = site.proxy(
+        "n2",
+        &format!(
+            "{} --join {} --bootstrap-expect 0",
+            url.replace(PASSWORD, "wrong"),
+            good.0.addr
+        ),
+    );
+    condition(&bad, "password authentication failed");
+    bad.0.logs(&["is unavailable"]);
+    for key in 0..20 {
+        let read = || send(&bad.1, &format!("GET /counters/{key}"), "", b"").read();
+        until(read, |response| {
+            response.status() == 200 && response.header("funk-owner") == Some("n1")
+        });
+    }
+    site.sql("ALTER TABLE funk_state ADD CONSTRAINT frozen CHECK (shard = 1048576) NOT VALID");
+    send(&good.1, "POST /counters/ann", "", b"").read();
+    condition(&good, "the last commit of entities has failed");
 }
