@@ -9,7 +9,7 @@ use funk::{CallError, Epoch, NodeId};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-use crate::demo::{Histogram, Ticker, milliseconds};
+use crate::demo::{Latency, Ticker, milliseconds};
 use crate::failure::{ERROR, Failure};
 
 /// Exit status: no call failed, but some are ambiguous.
@@ -58,7 +58,7 @@ struct Counts {
     ok: u64,
     failed: u64,
     ambiguous: u64,
-    latency: Histogram,
+    latency: sketches_ddsketch::DDSketch,
     /// For the rate on the progress line: the time of the last sample, and the number of responses until then.
     drawn: (Duration, u64),
     began: Option<Duration>,
@@ -138,7 +138,7 @@ impl Report {
         let complaint = match &record.outcome {
             Outcome::Ok { .. } => {
                 counts.ok += 1;
-                counts.latency.record(record.latency().as_micros() as u64);
+                counts.latency.add(record.latency().as_micros() as f64);
                 None
             }
             Outcome::Failed(error) => {
@@ -207,7 +207,7 @@ impl Report {
         let counts = self.counts();
         let seconds = span.as_secs_f64();
         let rate = counts.ok as f64 / seconds.max(1e-6);
-        let quantile = |part| counts.latency.quantile(part);
+        let latency = Latency::from(&counts.latency);
         let stall = self.ticker.as_ref().map(Ticker::longest).map(milliseconds);
         let text = if self.json {
             json!({"summary": {
@@ -216,11 +216,7 @@ impl Report {
                 "ambiguous": counts.ambiguous,
                 "seconds": seconds,
                 "rate": rate,
-                "latency_us": {
-                    "p50": quantile(0.5),
-                    "p99": quantile(0.99),
-                    "max": counts.latency.max(),
-                },
+                "latency_us": latency,
                 "machine_stall_ms": stall,
             }})
             .to_string()
@@ -235,9 +231,9 @@ impl Report {
                 counts.ok,
                 counts.failed,
                 counts.ambiguous,
-                ms(quantile(0.5)),
-                ms(quantile(0.99)),
-                ms(counts.latency.max()),
+                ms(latency.p50),
+                ms(latency.p99),
+                ms(latency.max),
                 stall.unwrap_or_default(),
             )
         };

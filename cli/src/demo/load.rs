@@ -18,6 +18,7 @@ use funk::ids::ShardId;
 use funk::key::shard_of;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use sketches_ddsketch::DDSketch;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -25,7 +26,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::counter::Add;
 use super::fleet::{Callers, LiveNode};
 use super::measure::counts::Counts;
-use super::measure::histogram::Histogram;
 use super::measure::now;
 use super::measure::windows::Windows;
 use super::options::Options;
@@ -64,8 +64,8 @@ pub(crate) struct Results {
     pub(crate) skipped: u64,
     /// Times that a request was sent again because it was certainly not executed.
     pub(crate) asked_again: u64,
-    pub(crate) get: Histogram,
-    pub(crate) increment: Histogram,
+    pub(crate) get: DDSketch,
+    pub(crate) increment: DDSketch,
     /// Why the first few failed.
     pub(crate) reasons: Vec<String>,
 }
@@ -149,14 +149,14 @@ impl Requests {
                 self.counts.observed(key, floor, value);
                 let mut results = self.locked();
                 results.ok += 1;
-                results.get.record(latency_us);
+                results.get.add(latency_us as f64);
             }
             (Outcome::Ok(_), Kind::Increment) => {
                 self.counts.acked(key);
                 self.windows.note_ack(end);
                 let mut results = self.locked();
                 results.ok += 1;
-                results.increment.record(latency_us);
+                results.increment.add(latency_us as f64);
             }
             (Outcome::Abandoned, Kind::Increment) => {
                 self.counts.ambiguous(key);

@@ -22,7 +22,6 @@ use rand_chacha::ChaCha8Rng;
 use faults::{FaultError, Faults};
 use fleet::{Fleet, FleetError};
 use load::{Load, Requests};
-pub(crate) use measure::histogram::Histogram;
 use measure::ledger::Ledger;
 pub(crate) use measure::machine::Ticker;
 pub(crate) use measure::milliseconds;
@@ -31,6 +30,7 @@ use measure::windows::Windows;
 pub(crate) use options::{DemoArgs, OptionError, Options};
 use probe::Probes;
 use progress::Progress;
+pub(crate) use report::Latency;
 use report::{Evidence, FaultReport, Latencies, Report, RequestCounts};
 
 /// Why the demo could not run at all.

@@ -1,10 +1,10 @@
 //! The demo's result as a JSON object, and the checks that it must pass.
 
 use serde::Serialize;
+use sketches_ddsketch::DDSketch;
 
 use super::faults::{Fault, FaultError, Kind};
 use super::load::Results;
-use super::measure::histogram::Histogram;
 use super::measure::milliseconds;
 use super::measure::windows::Stalls;
 use super::options::Options;
@@ -43,7 +43,7 @@ pub(crate) struct Latencies {
     pub(crate) increment: Latency,
 }
 
-/// In microseconds.
+/// In microseconds. The quantiles are exact to 1 %.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50: u64,
@@ -51,13 +51,11 @@ pub(crate) struct Latency {
     pub(crate) max: u64,
 }
 
-impl From<&Histogram> for Latency {
-    fn from(latencies: &Histogram) -> Self {
-        Self {
-            p50: latencies.quantile(0.5),
-            p99: latencies.quantile(0.99),
-            max: latencies.max(),
-        }
+impl From<&DDSketch> for Latency {
+    fn from(latencies: &DDSketch) -> Self {
+        let quantile = |part| latencies.quantile(part).ok().flatten().unwrap_or(0.0) as u64;
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| quantile(part).min(quantile(1.0)));
+        Self { p50, p99, max }
     }
 }
 

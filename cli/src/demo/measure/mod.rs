@@ -1,7 +1,6 @@
 //! The demo's measurements, which use their own clock and ledger instead of trusting the library.
 
 pub(crate) mod counts;
-pub(crate) mod histogram;
 pub(crate) mod ledger;
 
 use std::time::Duration;
