@@ -4,7 +4,6 @@ pub(crate) mod buffers;
 pub(crate) mod moving_socket;
 pub(crate) mod mtu;
 pub(crate) mod own_address;
-pub(crate) mod readiness;
 pub(crate) mod socket;
 pub(crate) mod system_socket;
 pub(crate) mod unknown_senders;

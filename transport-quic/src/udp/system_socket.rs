@@ -4,14 +4,13 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use quinn::{AsyncUdpSocket, UdpPoller};
+use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tracing::debug;
 
 use crate::udp::mtu::SmallMtus;
-use crate::udp::readiness::Watched;
 
 /// `EMSGSIZE`, for which the standard library has no [`ErrorKind`].
 const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "android")) {
@@ -24,7 +23,8 @@ const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "andr
 
 #[derive(Debug)]
 pub(crate) struct SystemSocket {
-    watched: Arc<Watched>,
+    socket: Arc<UdpSocket>,
+    quinn: Arc<dyn AsyncUdpSocket>,
     state: UdpSocketState,
     small_mtus: Arc<SmallMtus>,
 }
@@ -38,7 +38,8 @@ impl SystemSocket {
         // Also makes the socket non-blocking.
         let state = UdpSocketState::new((&*socket).into())?;
         Ok(Arc::new(Self {
-            watched: Watched::new(socket)?,
+            quinn: TokioRuntime.wrap_udp_socket(socket.try_clone()?)?,
+            socket,
             state,
             small_mtus,
         }))
@@ -47,16 +48,18 @@ impl SystemSocket {
 
 impl AsyncUdpSocket for SystemSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.watched.clone().poller()
+        self.quinn.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let send = |socket: &UdpSocket| self.state.try_send(socket.into(), transmit);
         let to = transmit.destination;
         let bytes = transmit.segment_size.unwrap_or(transmit.contents.len());
-        match self.watched.try_send(send) {
+        match self.state.try_send((&*self.socket).into(), transmit) {
             Ok(()) => self.small_mtus.sent(to, bytes),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(error),
+            // Quinn's socket must meet the full buffer itself, or its pollers would not wait.
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                return self.quinn.try_send(transmit);
+            }
             Err(error) if error.raw_os_error() == Some(MESSAGE_TOO_LONG) => {
                 self.small_mtus.rejected(to, bytes);
             }
@@ -72,26 +75,11 @@ impl AsyncUdpSocket for SystemSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        loop {
-            let mut received = None;
-            // An error is about one earlier packet, and must not end the endpoint.
-            ready!(self.watched.poll_receive(cx, |socket| {
-                let count = self.state.recv(socket.into(), buffers, meta)?;
-                received = Some(count);
-                // This clears the readiness, and saves the system call that would find the queue empty.
-                match is_alone(&meta[..count], buffers.len()) {
-                    true => Err(ErrorKind::WouldBlock.into()),
-                    false => Ok(()),
-                }
-            }))?;
-            if let Some(count) = received {
-                return Poll::Ready(Ok(count));
-            }
-        }
+        self.quinn.poll_recv(cx, buffers, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.watched.socket().local_addr()
+        self.socket.local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
@@ -105,12 +93,4 @@ impl AsyncUdpSocket for SystemSocket {
     fn may_fragment(&self) -> bool {
         self.state.may_fragment()
     }
-}
-
-/// Whether a single packet was all that had arrived. Linux fills as many buffers as it can. After several packets more are likely
-/// to follow, and looking again is quicker than waiting for the reactor.
-fn is_alone(received: &[RecvMeta], buffers: usize) -> bool {
-    cfg!(target_os = "linux")
-        && buffers > 1
-        && matches!(received, [only] if only.len <= only.stride)
 }
