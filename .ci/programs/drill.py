@@ -55,7 +55,7 @@ class Drill:
 
     def manual(self, heading: str, block: int = 0) -> None:
         section = (HERE / "../../docs/backups.md").read_text().split(f"\n## {heading}\n")[1]
-        funk = f'funk() {{ "$0" "$@" --connect 127.0.0.1:{self.cluster.nodes[0].peer_port}; }}\n'
+        funk = f'funk() {{ XDG_DATA_HOME=$PWD "$0" "$@" --connect 127.0.0.1:{self.cluster.nodes[0].peer_port}; }}\n'
         commands = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block]
         subprocess.run(["bash", "-ec", funk + commands, self.cluster.funk], cwd=self.cluster.folder, timeout=TIMEOUT, check=True)
 

@@ -222,6 +222,18 @@ impl World {
         self.shared.lock().unnoticed_at(period * 2);
         self.sim.simulation().cut_one_way(&one, &other);
         self.sim.simulation().cut_one_way(&other, &one);
+        // Only a call starts the search for a relay, and takes half a second for it. Runs with entities may make none in time.
+        for shard in (0..self.plan.shards).filter(|_| self.plan.entities.is_some()) {
+            for end in [&one, &other] {
+                let probe = funk::Request::shard(funk::ShardId(shard), "")
+                    .service("none")
+                    .deadline(period);
+                self.sim.spawn(
+                    end,
+                    |cluster| async move { drop(cluster.call(probe).await) },
+                );
+            }
+        }
         self.run_for(period)?;
         let from = self.sim.elapsed();
         self.run_for(period)?;

@@ -26,7 +26,7 @@ pub struct Mode {
     /// Use the seed's plan with entities: a short run with dense faults, on the log or on an external store
     #[arg(long)]
     pub entities: bool,
-    /// End the run with this lasting fault; `docs/simulation.md` says which of them the cluster fails
+    /// End the run with this lasting fault
     #[arg(long, value_enum, requires = "entities")]
     pub drill: Option<Drill>,
 }

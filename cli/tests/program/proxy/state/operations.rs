@@ -83,7 +83,7 @@ impl Proxy {
     fn rejects(&mut self, reason: &str) {
         self.0.logs(&[reason]);
         assert_eq!(
-            send(&self.1, "POST /counters/ann", "", b"").read().status(),
+            send(&self.1, "GET /counters/ann", "", b"").read().status(),
             503
         );
     }
