@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
-use crate::engine::membership::Rival;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, NodeId};
+use crate::types::peer::Rival;
 
 /// Capacity of the queue of refused peers for the node. Overflow is dropped: those peers dial again.
 const REFUSED_QUEUE: usize = 64;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::Instance;
+use super::ids::{ClusterId, Instance, NodeId};
 
 /// Whether a peer is a node or a client.
 #[derive(
@@ -40,4 +40,24 @@ pub struct Peer {
     pub version: u8,
     /// The address that the message came from. Responses go there.
     pub addr: SocketAddr,
+}
+
+/// A node of another cluster with the same name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Rival {
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterId,
+    /// Its cluster's rank; 0 if the node does not serve, or is too old to have one.
+    pub(crate) rank: u64,
+}
+
+impl fmt::Display for Rival {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "node {} serves another cluster with the same name (id {}), which is older or was recovered; save what was written \
+             here, then restart this cluster's nodes with empty data directories and --bootstrap-expect 0",
+            self.node, self.cluster
+        )
+    }
 }

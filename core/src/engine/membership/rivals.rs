@@ -1,15 +1,13 @@
 //! Of two clusters with one name that both serve, the one with the lower rank is not ready (rule B4b).
 
-use std::fmt;
 use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
 
 use super::Membership;
 use super::identity::Identity;
 use super::packet::Packet;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::ids::{ClusterId, NodeId};
+use crate::types::ids::ClusterId;
+pub(crate) use crate::types::peer::Rival;
 use crate::types::time::Time;
 
 /// First protocol version with [`Packet::Rival`].
@@ -19,26 +17,6 @@ const EXPIRY_PROBES: u32 = 100;
 const MIN_EXPIRY: Duration = Duration::from_secs(30);
 /// Minimum time between two notices to the members, in probe intervals.
 const RELAY_PROBES: u32 = 10;
-
-/// A node of another cluster with the same name.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Rival {
-    pub(crate) node: NodeId,
-    pub(crate) cluster: ClusterId,
-    /// Its cluster's rank; 0 if the node does not serve, or is too old to have one.
-    pub(crate) rank: u64,
-}
-
-impl fmt::Display for Rival {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "node {} serves another cluster with the same name (id {}), which is older or was recovered; save what was written \
-             here, then restart this cluster's nodes with empty data directories and --bootstrap-expect 0",
-            self.node, self.cluster
-        )
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Rivals {
