@@ -107,7 +107,7 @@ pub fn dropped() -> impl Iterator<Item = (&'static str, u64)> {
     queues().map(|(name, queue)| (name, queue.state().dropped))
 }
 
-/// Flushes the queues when it is dropped, for at most [`FLUSH_TIMEOUT`].
+/// Flushes the queues when it is dropped, for at most `FLUSH_TIMEOUT`.
 pub struct FlushAtExit;
 
 impl Drop for FlushAtExit {
