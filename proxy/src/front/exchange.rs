@@ -199,7 +199,7 @@ pub(super) struct Outgoing {
     entry: Option<Box<Entry>>,
     /// What is left of a frame that is sent in pieces.
     rest: Bytes,
-    /// The failure of the body, until hyper is told of it.
+    /// The failure of the body, until it is returned to hyper.
     error: Option<BoxError>,
     stream: Option<Arc<OpenStream>>,
     _responding: Option<Responding>,

@@ -42,7 +42,7 @@ impl<T> Drop for Served<T> {
     }
 }
 
-/// Values by key, for as long as somebody else holds them.
+/// Values by key, for as long as they are referenced elsewhere.
 struct WeakMap<K, T> {
     values: BTreeMap<K, Weak<T>>,
     /// The size after the last purge.
