@@ -1,10 +1,13 @@
 import js from '@eslint/js';
 import globals from 'globals';
+import typescript from 'typescript-eslint';
 
-const PAGES = ['http/src/console/*.js', 'state/examples/chatroom/*.js'];
+// Scripts for Node end in .mjs.
+const PAGES = ['**/*.js'];
 
 export default [
   js.configs.recommended,
+  ...typescript.configs.strict.map((config) => ({ ...config, files: ['**/*.ts'] })),
   { files: PAGES, languageOptions: { globals: globals.browser } },
   { ignores: PAGES, languageOptions: { globals: globals.node } },
 ];
