@@ -1,0 +1,190 @@
+// Uses only web APIs, so that it can be bundled for a browser.
+import { json, type Codec } from './codecs.js';
+import { FunkError } from './error.js';
+
+export { bytes, json, text, type Codec } from './codecs.js';
+export { FunkError };
+
+const RETRIED_STATUSES = [502, 503, 504];
+const FIRST_BACKOFF_MS = 50;
+const MAX_BACKOFF_MS = 1000;
+/** Three times the interval of the proxy's keep-alive comments. */
+const STREAM_IDLE_TIMEOUT_MS = 45_000;
+/** The event of the largest entry fits, even if that has only line breaks. */
+const MAX_EVENT_CHARACTERS = 4 << 20;
+
+export interface ClientOptions {
+  /** Sent with each request. */
+  headers?: Record<string, string>;
+  /** Seconds for a request with all its retries: 60. Keep it below the proxy's `--keep-idempotency-keys`. */
+  timeout?: number;
+  /** Seconds for one attempt: 35, which is above the proxy's default deadline. */
+  attemptTimeout?: number;
+}
+
+export interface FollowOptions<T> {
+  /** The id of the last entry that the caller has. */
+  after?: string;
+  codec?: Codec<T>;
+  signal?: AbortSignal;
+  /** Called if entries were deleted before they were read; the oldest entry follows. Without it, that is an error with status 410. */
+  onTrimmed?: () => void;
+}
+
+/** A signal that aborts with its parent, or after a timeout that can be set anew. */
+function watchdog(parent?: AbortSignal | null) {
+  parent?.throwIfAborted();
+  const controller = new AbortController();
+  const abort = () => controller.abort(parent?.reason);
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  parent?.addEventListener('abort', abort);
+  return {
+    signal: controller.signal,
+    set(ms: number) {
+      clearTimeout(timer);
+      // A longer delay would overflow, and fire at once.
+      timer = setTimeout(() => controller.abort(new DOMException('the request timed out', 'TimeoutError')), Math.min(ms, 2 ** 31 - 1));
+    },
+    stop() {
+      clearTimeout(timer);
+      parent?.removeEventListener('abort', abort);
+    },
+  };
+}
+
+const backoffMs = (failures: number) => Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
+
+async function sleep(ms: number, signal?: AbortSignal | null): Promise<void> {
+  const alarm = watchdog(signal);
+  alarm.set(ms);
+  await new Promise((resolve) => alarm.signal.addEventListener('abort', resolve));
+  alarm.stop();
+}
+
+/** Parses an event as the proxy writes it. */
+function parseEvent(block: string) {
+  const lines = block.split('\n');
+  const field = (name: string) => lines.filter((line) => line.startsWith(name)).map((line) => line.slice(name.length).replace(/^ /, ''));
+  return { type: field('event:')[0], id: field('id:')[0], data: field('data:') };
+}
+
+/** An HTTP client whose requests take effect once, whichever nodes fail meanwhile. */
+export class Client {
+  readonly #url: string;
+  readonly #options: Required<ClientOptions>;
+
+  /** `url` is that of a proxy or a load balancer. Paths are appended to it. */
+  constructor(url: string, { headers = {}, timeout = 60, attemptTimeout = 35 }: ClientOptions = {}) {
+    if (!/^https?:\/\/[^/]/.test(url)) throw new TypeError(`the client needs a URL such as http://127.0.0.1:8080, not ${url}`);
+    this.#url = url.replace(/\/$/, '');
+    this.#options = { headers, timeout, attemptTimeout };
+  }
+
+  /**
+   * Like `fetch`, but retries after network errors, 502, 503 and 504, with one `Idempotency-Key`. Both bodies are buffered.
+   *
+   * At the timeout it throws the last failure. The request may then have taken effect.
+   */
+  async fetch(path: string, init: RequestInit = {}): Promise<Response> {
+    const request = this.#request(path, init);
+    const { url, method, headers } = request;
+    const body = request.body && (await request.blob());
+    if (!['GET', 'HEAD', 'OPTIONS'].includes(method) && !headers.has('idempotency-key')) headers.set('idempotency-key', crypto.randomUUID());
+    const deadline = performance.now() + this.#options.timeout * 1000;
+    for (let failures = 0; ; failures++) {
+      const attempt = watchdog(init.signal);
+      const backoff = backoffMs(failures);
+      try {
+        attempt.set(Math.min(this.#options.attemptTimeout * 1000, deadline - performance.now()));
+        const response = await fetch(url, { ...init, headers, body, signal: attempt.signal });
+        if (RETRIED_STATUSES.includes(response.status)) throw new FunkError(response.status, await response.text());
+        // A body that breaks needs a retry too.
+        return response.body ? new Response(await response.arrayBuffer(), response) : response;
+      } catch (error) {
+        if (performance.now() + backoff >= deadline) throw error;
+      } finally {
+        attempt.stop();
+      }
+      await sleep(backoff, init.signal);
+    }
+  }
+
+  /** This and the next three send and return JSON, and throw a `FunkError` for any status but 2xx. An empty body is `undefined`. */
+  get<T>(path: string): Promise<T> {
+    return this.#json('GET', path);
+  }
+
+  post<T>(path: string, body?: unknown): Promise<T> {
+    return this.#json('POST', path, body);
+  }
+
+  put<T>(path: string, body?: unknown): Promise<T> {
+    return this.#json('PUT', path, body);
+  }
+
+  delete<T>(path: string): Promise<T> {
+    return this.#json('DELETE', path);
+  }
+
+  /** The entries of the log that `path` follows, each once and in order. It reconnects until the loop is left or `signal` aborts. */
+  async *follow<T>(path: string, { after, codec = json, signal, onTrimmed }: FollowOptions<T> = {}): AsyncGenerator<{ id: string; value: T }> {
+    for (let failures = 0; ; failures++) {
+      const request = this.#request(path, { headers: { accept: 'text/event-stream', ...(after && { 'last-event-id': after }) } });
+      for await (const { type, id, data } of this.#events(request, signal)) {
+        after = id ?? after;
+        if (type === 'trimmed') {
+          if (!onTrimmed) throw new FunkError(410, 'the log was trimmed past this position; follow it anew, or pass onTrimmed');
+          onTrimmed();
+        } else if (id && data.length > 0) {
+          failures = 0;
+          const stored = data.join('\n');
+          yield { id, value: codec.decode(type === 'base64' ? Uint8Array.from(atob(stored), (byte) => byte.charCodeAt(0)) : stored) };
+        }
+      }
+      await sleep(backoffMs(failures), signal);
+    }
+  }
+
+  /** The events of one connection. Throws only if a retry would not help. */
+  async *#events(request: Request, signal?: AbortSignal) {
+    const attempt = watchdog(signal);
+    try {
+      attempt.set(this.#options.attemptTimeout * 1000);
+      const response = await fetch(request.url, { headers: request.headers, signal: attempt.signal });
+      if (!response.ok) throw new FunkError(response.status, await response.text());
+      if (!response.body || !response.headers.get('content-type')?.startsWith('text/event-stream')) {
+        throw new FunkError(response.status, 'the response is no event stream; call entity.follow() in its handler');
+      }
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+      for (let rest = ''; rest.length <= MAX_EVENT_CHARACTERS; ) {
+        attempt.set(STREAM_IDLE_TIMEOUT_MS);
+        const { done, value } = await reader.read();
+        if (done) return;
+        const blocks = (rest + value).split('\n\n');
+        rest = blocks.pop() ?? '';
+        yield* blocks.map(parseEvent);
+      }
+      throw new FunkError(413, 'an event is larger than any entry of a log; check the path');
+    } catch (error) {
+      if (error instanceof FunkError && !RETRIED_STATUSES.includes(error.status)) throw error;
+    } finally {
+      attempt.stop();
+      // Closes the connection.
+      attempt.set(0);
+    }
+  }
+
+  #request(path: string, init: RequestInit): Request {
+    const headers = new Headers(this.#options.headers);
+    new Headers(init.headers).forEach((value, name) => headers.set(name, value));
+    return new Request(`${this.#url}/${path.replace(/^\//, '')}`, { ...init, headers, signal: null });
+  }
+
+  async #json<T>(method: string, path: string, body?: unknown): Promise<T> {
+    const content = body === undefined ? {} : { body: json.encode(body), headers: { 'content-type': 'application/json' } };
+    const response = await this.fetch(path, { method, ...content });
+    const text = await response.text();
+    if (!response.ok) throw new FunkError(response.status, text);
+    return text ? json.decode(text) : (undefined as T);
+  }
+}

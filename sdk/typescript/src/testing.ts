@@ -1,0 +1,114 @@
+// A real cluster for tests, with any test runner: a thin wrapper of `funk dev --json`.
+import { spawn } from 'node:child_process';
+import { mkdtemp, rm } from 'node:fs/promises';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { createInterface } from 'node:readline';
+import { Client, FunkError } from './client.js';
+import { findProgram, INSTALL_HINT } from './program.js';
+
+const MAX_LOG_CHARACTERS = 64 << 10;
+
+export interface ClusterOptions {
+  /** The program and its arguments. It must listen on `PORT`. */
+  command: string[];
+  /** For `funk dev` and the proxy, such as `['--key', 'path:1']`. */
+  flags?: string[];
+  /** 1 by default. */
+  nodes?: number;
+  cwd?: string | URL;
+  /** Added to this process's environment. */
+  env?: Record<string, string>;
+}
+
+export interface Status {
+  /** How many faults `--chaos` has caused. */
+  faults: number;
+  /** How many rounds `--chaos` has completed. Each kills every node. */
+  rounds: number;
+  nodes: { name: string; state: string; url: string }[];
+}
+
+export class Cluster {
+  readonly client: Client;
+
+  private constructor(
+    readonly url: string,
+    readonly console: string,
+    /** Ends the processes that `start` has started, and deletes their data. */
+    readonly stop: () => Promise<void> = async () => {},
+    /** The end of their output. */
+    readonly logs: () => string = () => '',
+  ) {
+    this.client = new Client(url);
+  }
+
+  /** Starts nodes on free ports with temporary data, and returns once they serve. */
+  static async start({ command, flags = [], nodes = 1, cwd, env }: ClusterOptions): Promise<Cluster> {
+    const data = await mkdtemp(join(tmpdir(), 'funk-test-'));
+    const parameters = ['dev', '--json', '--nodes', String(nodes), '--http', '127.0.0.1:0', '--data-dir', data, ...flags, '--', ...command];
+    const child = spawn(findProgram() ?? 'funk', parameters, { cwd, env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
+    let logs = '';
+    child.stderr.setEncoding('utf8').on('data', (chunk: string) => (logs = (logs + chunk).slice(-MAX_LOG_CHARACTERS)));
+    child.on('error', (error) => (logs += `${error.message}; ${INSTALL_HINT}`));
+    const closed = new Promise<void>((resolve) => child.on('close', () => resolve()));
+    const terminate = () => child.kill();
+    process.on('exit', terminate);
+
+    async function stop() {
+      process.off('exit', terminate);
+      terminate();
+      await closed;
+      await rm(data, { recursive: true, force: true });
+    }
+
+    const ready = new Promise<Cluster>((resolve) => {
+      createInterface(child.stdout).on('line', (line) => {
+        const { event, url, console } = JSON.parse(line) as Record<'event' | 'url' | 'console', string>;
+        if (event === 'ready') resolve(new Cluster(url, console, stop, () => logs));
+      });
+    });
+    const cluster = await Promise.race([ready, closed]);
+    if (cluster) return cluster;
+    await stop();
+    throw new Error(`funk dev did not start:\n${logs}`);
+  }
+
+  /** The cluster of the `funk dev --test` that runs this process. */
+  static attach(): Cluster {
+    const { FUNK_URL, FUNK_CONSOLE } = process.env;
+    if (!FUNK_URL || !FUNK_CONSOLE) throw new Error('FUNK_URL or FUNK_CONSOLE is not set; run this test with "funk dev --test"');
+    return new Cluster(FUNK_URL, FUNK_CONSOLE);
+  }
+
+  /** Sends SIGKILL to a node's program and proxy. A response names its node in the header `funk-owner`. */
+  kill(node = 'all'): Promise<void> {
+    return this.#act(node, 'kill');
+  }
+
+  /** Starts a node again, and returns once it serves. One that is running first leaves gracefully. */
+  restart(node = 'all'): Promise<void> {
+    return this.#act(node, 'restart');
+  }
+
+  pause(node = 'all'): Promise<void> {
+    return this.#act(node, 'pause');
+  }
+
+  resume(node = 'all'): Promise<void> {
+    return this.#act(node, 'resume');
+  }
+
+  status(): Promise<Status> {
+    return new Client(this.console).get('/status');
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stop();
+  }
+
+  async #act(node: string, action: string): Promise<void> {
+    const response = await fetch(`${this.console}/nodes/${encodeURIComponent(node)}/${action}`, { method: 'POST' });
+    if (!response.ok) throw new FunkError(response.status, await response.text());
+  }
+}
