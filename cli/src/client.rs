@@ -31,6 +31,16 @@ pub(crate) struct ClientArgs {
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClientArgs {
+    /// For a cluster on this machine that runs without `--tls`.
+    #[cfg(unix)]
+    pub(crate) fn local(cluster: ClusterName) -> Self {
+        Self {
+            cluster,
+            tls: None,
+            client: node_name(CLIENT).expect("the default is valid"),
+        }
+    }
+
     /// Starts the client, which connects on first use, and returns it with the resolved addresses.
     pub(crate) fn start(
         &self,

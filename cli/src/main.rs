@@ -18,6 +18,8 @@ mod cordon;
 mod counter;
 mod ctl;
 mod demo;
+#[cfg(unix)]
+mod dev;
 mod failure;
 mod inspect;
 mod node;
@@ -67,6 +69,10 @@ struct Program {
 enum Command {
     /// Run a cluster in this process under load, kill and restart its nodes, and check its guarantees
     Demo(demo::DemoArgs),
+    /// Run copies of your program as a cluster on this machine, behind one address, and test it under faults
+    #[cfg(unix)]
+    #[command(after_help = dev::EXAMPLES, mut_args = dev::adapt_help)]
+    Dev(Box<dev::DevArgs>),
     /// Run one node of a cluster, with a built-in service of counters
     #[command(after_help = node::EXAMPLES)]
     Node(Box<node::CountingNodeArgs>),
@@ -154,6 +160,8 @@ fn main() -> ExitCode {
     };
     let status = match command {
         Command::Demo(arguments) => run_demo(&arguments, &runtime),
+        #[cfg(unix)]
+        Command::Dev(arguments) => finish("dev", runtime.block_on(dev::run(*arguments))),
         Command::Node(arguments) => finish("node", runtime.block_on(node::run(*arguments))),
         Command::Proxy(arguments) => finish("proxy", runtime.block_on(proxy::run(*arguments))),
         Command::Call(arguments) => finish("call", runtime.block_on(call::run(arguments))),

@@ -270,6 +270,60 @@ impl EntityClient {
         stream::once(rows).try_flatten()
     }
 
+    /// For `funk dev`: up to `limit` rows of an entity's inbox, of its other messages, of each map, and of the end of each log.
+    #[doc(hidden)]
+    pub async fn preview(
+        &self,
+        kind: &str,
+        key: Bytes,
+        limit: usize,
+        mut visit: impl FnMut(ExportedPart),
+    ) -> Result<(), Error> {
+        let (entity, content) = (
+            RecordKey::entity(kind, &key)?,
+            self.content(kind, &key).await?,
+        );
+        let read = |range| {
+            self.pages(Address::Key(key.clone()), range)
+                .map_ok(|rows| stream::iter(rows).map(Ok::<_, Error>))
+                .try_flatten()
+                .take(limit)
+                .boxed()
+                .try_collect::<Vec<Row>>()
+        };
+        let (inbox, mut ranges) = (entity.part(INBOX, b""), Vec::new());
+        for (_, value) in read(prefixed(inbox.0.clone())).await? {
+            let record =
+                Record::decode(&value).map_err(|why| Error::new(ErrorKind::Unreadable, why))?;
+            ranges.push((None, None, entries(&inbox, record.content.messages())));
+        }
+        ranges.push((None, None, prefixed(entity.part(ARRIVAL, b"").0)));
+        for (name, map) in &content.head().maps {
+            let rows = prefixed(Owner::of(&entity).row(map.id, b""));
+            ranges.push((Some(name.clone()), None, rows));
+        }
+        for (name, log) in &content.head().logs {
+            let first = log.first.max(log.next.saturating_sub(limit as u64));
+            let newest = entries(&entity, Collection { first, ..*log });
+            ranges.push((None, Some(name.clone()), newest));
+        }
+        for (map, log, range) in ranges {
+            let convert = match (&map, &log) {
+                (Some(_), _) => ExportedRow::of_item,
+                (_, Some(_)) => ExportedRow::of_entry,
+                _ => ExportedRow::of_message,
+            };
+            let rows = read(range).await?.iter().map(convert).collect();
+            visit(ExportedPart {
+                map,
+                log,
+                first: false,
+                rows,
+            });
+        }
+        Ok(())
+    }
+
     /// Lists the messages that block the inboxes of a shard.
     ///
     /// # Errors

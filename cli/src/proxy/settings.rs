@@ -101,7 +101,7 @@ impl FromArgMatches for GivenFlags {
 pub(crate) struct Settings {
     pub(crate) node: Loaded,
     /// The proxy's own settings that were given, each with its values.
-    own: BTreeMap<&'static str, (Vec<OsString>, Origin)>,
+    pub(crate) own: BTreeMap<&'static str, (Vec<OsString>, Origin)>,
 }
 
 impl Settings {
@@ -178,7 +178,7 @@ impl Settings {
         rows
     }
 
-    fn as_flags(&self, include: impl Fn(&Origin) -> bool) -> Vec<OsString> {
+    pub(crate) fn as_flags(&self, include: impl Fn(&Origin) -> bool) -> Vec<OsString> {
         let included = self.own.iter().filter(|(_, (_, origin))| include(origin));
         included
             .flat_map(|(name, (values, _))| as_flags(name, values))

@@ -15,6 +15,8 @@ mod data_directory;
 mod demo;
 mod deploy;
 #[cfg(target_os = "linux")]
+mod dev;
+#[cfg(target_os = "linux")]
 mod disk_full;
 mod entities;
 mod examples;

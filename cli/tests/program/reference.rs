@@ -23,6 +23,8 @@ fn each_command_has_a_manual_page_with_its_examples() {
     assert!(page("funk").contains("funk\\-node(1)"));
     let node = page("funk-node");
     assert!(node.contains("\\-\\-bootstrap\\-expect") && node.contains("Exit status:"));
+    let dev = page("funk-dev");
+    assert!(dev.contains("\\-\\-chaos") && !dev.contains("\\-\\-join"));
     page("funk-ca-issue");
     scratch
         .funk(&["man", "/dev/null/man1"])

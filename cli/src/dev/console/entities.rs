@@ -1,0 +1,133 @@
+//! Bounded views of the stored state, read as `funk state` reads it.
+
+use std::sync::Arc;
+
+use axum::extract::{RawQuery, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use bytes::Bytes;
+use funk::{Client, ShardId};
+use funk_state::internal::blob::KIND;
+use funk_state::{EntityClient, Error, ExportedPart};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+
+use super::{Rejection, respond};
+use crate::arguments::HostPort;
+use crate::client::ClientArgs;
+use crate::dev::fleet::Fleet;
+
+const MAX_KEYS: usize = 200;
+/// Of each map and log, and of the pending messages.
+const MAX_ROWS: usize = 50;
+const MAX_VALUE_BYTES: usize = 64 << 10;
+const MAX_ROW_BYTES: usize = 1 << 10;
+/// Shards that are listed at once.
+const CONCURRENCY: usize = 16;
+
+/// A new client, which has no connections to killed nodes, and the number of shards.
+async fn connect(fleet: &Fleet) -> Result<(Client, u32), Rejection> {
+    if !fleet.launch.settings.has_state {
+        return Err(Rejection(
+            StatusCode::NOT_FOUND,
+            "with --one-at-a-time the proxies keep no state".to_owned(),
+        ));
+    }
+    for node in &fleet.nodes {
+        if let Some(status) = node.status().await
+            && status.ready().is_ok()
+        {
+            let started =
+                ClientArgs::local(status.cluster).start(&[HostPort::Address(node.listen)]);
+            let (client, _) = started.map_err(|failure| Rejection::unavailable(failure.message))?;
+            return Ok((client, status.shards));
+        }
+    }
+    Err(Rejection::unavailable(
+        "no node serves: state can be read once a majority is running",
+    ))
+}
+
+pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Rejection> {
+    let (client, shards) = connect(&fleet).await?;
+    let entities = EntityClient::from(client.clone());
+    let keys = stream::iter(0..shards)
+        .flat_map_unordered(CONCURRENCY, |shard| entities.list(ShardId(shard)).boxed())
+        .try_filter_map(|entity| std::future::ready(Ok(entity.key)))
+        .take(MAX_KEYS + 1)
+        .boxed();
+    let keys = keys.try_collect::<Vec<_>>().await;
+    client.close().await;
+    let mut keys = keys.map_err(Rejection::unavailable)?;
+    let has_more = keys.len() > MAX_KEYS;
+    keys.sort();
+    keys.truncate(MAX_KEYS);
+    Ok(respond(&json!({"keys": keys, "more": has_more})))
+}
+
+pub(super) async fn entity(
+    State(fleet): State<Arc<Fleet>>,
+    RawQuery(query): RawQuery,
+) -> Result<Response, Rejection> {
+    let key = form_urlencoded::parse(query.unwrap_or_default().as_bytes())
+        .find_map(|(name, key)| (name == "key" && !key.is_empty()).then(|| key.into_owned()))
+        .ok_or_else(|| {
+            Rejection(
+                StatusCode::BAD_REQUEST,
+                "name the entity: /entity?key=KEY".to_owned(),
+            )
+        })?;
+    let (client, shards) = connect(&fleet).await?;
+    let view = view(&client.clone().into(), &key, shards).await;
+    client.close().await;
+    Ok(respond(&view.map_err(Rejection::unavailable)?))
+}
+
+/// The line of `funk state get`, with `parts`, `messages`, and why the first of these fails.
+async fn view(entities: &EntityClient, key: &str, shards: u32) -> Result<Value, Error> {
+    let bytes = Bytes::from(key.to_owned());
+    let entity = entities.get(KIND, bytes.clone()).await?;
+    let mut view = entity.map_or(json!({"kind": KIND, "key": key}), |entity| {
+        clip(json!(entity), MAX_VALUE_BYTES)
+    });
+    let (mut parts, mut messages) = (Vec::new(), Vec::new());
+    let visit = |part: ExportedPart| {
+        let rows: Vec<_> = part
+            .rows
+            .iter()
+            .map(|row| clip(json!(row), MAX_ROW_BYTES))
+            .collect();
+        match (part.map, part.log) {
+            (Some(map), _) => parts.push(json!({"map": map, "rows": rows})),
+            (_, Some(log)) => parts.push(json!({"log": log, "rows": rows})),
+            _ => messages.extend(rows),
+        }
+    };
+    entities.preview(KIND, bytes, MAX_ROWS, visit).await?;
+    messages.truncate(MAX_ROWS);
+    if !messages.is_empty() {
+        let failing = entities
+            .failing_messages(funk::key::shard_of(key.as_bytes(), shards))
+            .await?;
+        let own = failing
+            .into_iter()
+            .find(|message| message.entity.key.as_deref() == Some(key));
+        view["message_error"] = own.map(|message| message.last_error).into();
+    }
+    view["max_rows"] = MAX_ROWS.into();
+    (view["parts"], view["messages"]) = (parts.into(), messages.into());
+    Ok(view)
+}
+
+/// Shortens the value of an entity or a row, and then marks it as `truncated`.
+fn clip(mut stored: Value, max_bytes: usize) -> Value {
+    for field in ["text", "base64"] {
+        if let Some(Value::String(text)) = stored.get_mut(field)
+            && text.len() > max_bytes
+        {
+            *text = text[..text.floor_char_boundary(max_bytes)].to_owned();
+            stored["truncated"] = true.into();
+        }
+    }
+    stored
+}

@@ -1,0 +1,158 @@
+// The console of `funk dev`. Stored data becomes text nodes, never markup.
+
+const STATUS_INTERVAL = 500;
+const ENTITY_INTERVAL = 2000;
+const KEYS_INTERVAL = 5000;
+const TIMELINE_ENTRIES = 30;
+
+const byId = (id) => document.getElementById(id);
+const time = (ms) => new Date(ms).toLocaleString();
+const note = (text) => make('small', {}, text);
+const problem = (text) => make('p', { className: 'error' }, text);
+const button = (label, onclick) => make('button', { type: 'button', onclick }, label);
+
+/** The key whose entity is shown. */
+let chosen = null;
+/** Listing reads every shard, so it repeats only until it has found a key. */
+let isListed = false;
+const drawn = new WeakMap();
+
+function make(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children);
+  return element;
+}
+
+/** Redraws only after a change, so that focus and selection survive polling. */
+function draw(element, data, render) {
+  const json = JSON.stringify(data);
+  if (drawn.get(element) === json) return;
+  drawn.set(element, json);
+  const offsets = [...element.children].map((child) => child.scrollTop);
+  element.replaceChildren(...render(data));
+  [...element.children].forEach((child, at) => child.scrollTo(0, offsets[at] ?? 0));
+}
+
+/** The response's JSON, or `{ error }`. */
+async function call(path, method = 'GET') {
+  try {
+    const response = await fetch(path, { method });
+    if (!response.ok) return { error: await response.text() };
+    return response.status === 204 ? {} : await response.json();
+  } catch {
+    return { error: 'funk dev is not running.' };
+  }
+}
+
+async function act(node, action) {
+  byId('failure').textContent = '';
+  const { error } = await call(`nodes/${node}/${action}`, 'POST');
+  if (error) byId('failure').textContent = error;
+}
+
+function card(node) {
+  const runs = node.state === 'running';
+  const details = runs ? make('a', { href: node.console, target: '_blank' }, `${node.shards} shards`) : '';
+  return [
+    make('div', { className: 'state' }, make('span', { className: 'name' }, node.name), node.leader ? 'leader' : ''),
+    make('div', { className: 'state' }, make('span', { className: 'said' }, node.state), details),
+    make('div', { className: 'acts' }, ...node.actions.map((action) => button(action, () => act(node.name, action)))),
+    problem(runs ? (node.problem ?? '') : ''),
+  ];
+}
+
+function summary({ error, nodes }) {
+  if (error) return ['bad', error];
+  const serving = nodes.filter((node) => node.state === 'running' && !node.problem).length;
+  if (serving === nodes.length) return ['', 'All nodes serve.'];
+  const count = `${serving} of ${nodes.length} nodes serve.`;
+  return serving > nodes.length / 2 ? ['busy', count] : ['bad', `${count} The cluster needs a majority.`];
+}
+
+async function showStatus() {
+  const status = await call('status');
+  const [className, words] = summary(status);
+  byId('summary').className = className;
+  draw(byId('summary'), words, () => [words]);
+  if (status.error) return;
+  byId('url').href = status.url;
+  draw(byId('url'), status.url, (url) => [url]);
+  for (const node of status.nodes) {
+    const root = byId(node.name) ?? byId('nodes').appendChild(make('article', { id: node.name }));
+    root.className = `node ${{ running: '', killed: 'gone', crashed: 'gone' }[node.state] ?? 'busy'}`;
+    draw(root, node, card);
+  }
+  byId('calm').hidden = status.timeline.length > 0;
+  const line = (entry) => make('li', {}, note(`${(entry.at_ms / 1000).toFixed(1)} s`), `${entry.action} ${entry.node}`);
+  draw(byId('timeline'), status.timeline.slice(-TIMELINE_ENTRIES).reverse(), (entries) => entries.map(line));
+}
+
+function stored({ text, base64, error, truncated }) {
+  const notes = [text === '' && 'empty', base64 && 'binary, in Base64', truncated && 'truncated', error];
+  return make('span', {}, text ?? base64 ?? '', note(notes.filter(Boolean).join('; ')));
+}
+
+function table(title, rows, remark = '') {
+  if (!rows.length) return [];
+  const lines = rows.map((cells) => make('tr', {}, ...cells.map((cell) => make('td', {}, cell))));
+  return [make('h3', {}, title, note(remark)), make('div', { className: 'rows' }, make('table', {}, ...lines))];
+}
+
+function collection(entity, { map, log, rows }) {
+  const cells = rows.map((row) => [row.index ?? row.key ?? `0x${row.key_hex}`, stored(row)]);
+  const count = (end, total) => (total > rows.length ? `the ${end} ${rows.length} of ${total}` : rows.length);
+  if (map !== undefined) return table(`Map ${map}`, cells, count('first', entity.maps?.[map]));
+  const range = entity.logs?.[log];
+  return table(`Log ${log}`, cells.reverse(), count('newest', range && range.end - range.start));
+}
+
+function sections(entity) {
+  if (entity.error) return [problem(entity.error)];
+  const messages = entity.messages.map((message) => [message.due ? time(message.due) : 'due', stored(message)]);
+  const all = [
+    ...table('Value', 'text' in entity || 'base64' in entity ? [[stored(entity)]] : []),
+    ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => [name, time(due)])),
+    ...table('Expiry', entity.expires ? [[time(entity.expires)]] : []),
+    ...table('Jobs', (entity.jobs ?? []).map((name) => [name])),
+    ...table('Pending messages', messages, `${messages.length < entity.max_rows ? '' : 'the first '}${messages.length}`),
+    ...(entity.message_error ? [problem(`The first message fails: ${entity.message_error}`)] : []),
+    ...entity.parts.flatMap((part) => collection(entity, part)),
+  ];
+  return [make('h2', {}, entity.key), ...(all.length ? all : [note('This key holds nothing.')])];
+}
+
+async function showEntity() {
+  const key = chosen;
+  if (key === null) return;
+  const entity = await call(`entity?${new URLSearchParams({ key })}`);
+  if (key === chosen) draw(byId('entity'), entity, sections);
+}
+
+function choose(key) {
+  chosen = byId('key').value = key;
+  showEntity();
+}
+
+async function showKeys() {
+  const listing = await call('keys');
+  isListed = listing.keys?.length > 0;
+  draw(byId('keys'), listing, ({ error, keys, more }) => {
+    if (error) return [problem(error)];
+    if (!keys.length) return [note('No key holds anything yet.')];
+    return [...keys.map((key) => button(key, () => choose(key))), note(more ? 'There are more: enter a key above.' : '')];
+  });
+}
+
+async function poll(show, interval) {
+  if (!document.hidden) await show();
+  setTimeout(poll, interval, show, interval);
+}
+
+byId('list').onclick = showKeys;
+byId('lookup').onsubmit = (event) => {
+  event.preventDefault();
+  choose(byId('key').value);
+};
+poll(showStatus, STATUS_INTERVAL);
+poll(showEntity, ENTITY_INTERVAL);
+poll(() => isListed || showKeys(), KEYS_INTERVAL);

@@ -1,0 +1,174 @@
+//! The console: its page in a real browser, the limits of its API, and who may use it.
+
+use funk_harness::browser::{Page, browser, line_with, word_with};
+use serde_json::{Value, json};
+
+use super::{Dev, Project, SERVER, ask, host, request, send};
+use crate::common::{heavy, until};
+
+const HANDLERS: [&str; 4] = ["--timer", "/timer", "--inbox", "/inbox"];
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+fn change(method: &str, path: &str, text: &str) -> Value {
+    json!({"method": method, "path": path, "text": text})
+}
+
+fn store(dev: &Dev, key: &str, changes: &[Value]) {
+    dev.post(&format!("/batch/{key}"), &json!(changes).to_string());
+}
+
+async fn press(page: &mut Page, parent: &str, label: &str) {
+    let buttons = format!("[...document.querySelectorAll('{parent} button')]");
+    page.until(&format!(
+        "{buttons}.some((button) => button.textContent === '{label}' && !button.click())"
+    ))
+    .await;
+}
+
+async fn shows(page: &mut Page, selector: &str, text: &str) {
+    page.until(&format!(
+        "document.querySelector('{selector}')?.textContent.includes('{text}')"
+    ))
+    .await;
+}
+
+#[test]
+fn the_page_shows_state_as_text_and_its_buttons_work() {
+    let _alone = heavy();
+    let (Some(project), Some((_browser, at))) = (Project::new("dev-page"), browser()) else {
+        return;
+    };
+    let dev = project.start(&HANDLERS, SERVER);
+    let changes = [
+        change("PUT", "", &format!("value {MARKUP}")),
+        change("PUT", "/maps/items/%3Cb%3Eapples", &format!("row {MARKUP}")),
+        json!({"method": "PUT", "path": "/maps/items/pears", "base64": "/wA="}),
+        change("POST", "/logs/events", &format!("entry {MARKUP}")),
+        change("PUT", "/timers/remind?after=3600", ""),
+        change("POST", "/send?key=%3Cb%3Eann", &format!("blocked {MARKUP}")),
+        change(
+            "POST",
+            "/send?key=%3Cb%3Eann&after=3600",
+            &format!("delayed {MARKUP}"),
+        ),
+    ];
+    store(&dev, "%3Cb%3Eann", &changes);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let page =
+            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
+        page.look(1280, 960, "light").await;
+        press(page, "#keys", "<b>ann").await;
+        for part in ["value", "row", "entry", "blocked", "delayed"] {
+            shows(page, "#entity", &format!("{part} {MARKUP}")).await;
+        }
+        for text in ["<b>apples", "/wA=", "remind", "The first message fails"] {
+            shows(page, "#entity", text).await;
+        }
+        assert_eq!(
+            page.evaluate("document.querySelectorAll('img, b').length")
+                .await,
+            Ok(0.into())
+        );
+        for (button, state) in [
+            ("pause", "paused"),
+            ("resume", "running"),
+            ("kill", "killed"),
+            ("restart", "running"),
+        ] {
+            press(page, "#n2", button).await;
+            shows(page, "#n2 .said", state).await;
+            page.picture(&format!("dev-{state}")).await;
+        }
+        shows(page, "#timeline", "kill n2").await;
+        store(&dev, "%3Cb%3Eann", &[change("PUT", "", "changed")]);
+        shows(page, "#entity", "changed").await;
+        page.look(380, 1200, "dark").await;
+        page.until("document.documentElement.scrollWidth <= innerWidth")
+            .await;
+        page.picture("dev-narrow").await;
+        // A read during an election may get 503.
+        page.errors
+            .retain(|error| !error.to_string().contains("status of 503"));
+        assert!(page.errors.is_empty(), "{:#?}", page.errors);
+    });
+}
+
+#[test]
+fn the_view_of_a_large_entity_is_bounded() {
+    let Some(project) = Project::new("dev-large") else {
+        return;
+    };
+    let dev = project.start(&[&HANDLERS[..], &["--nodes", "1"]].concat(), SERVER);
+    let mut changes = vec![change("PUT", "", &"€".repeat(50_000))];
+    for number in 0..200 {
+        changes.push(change(
+            "PUT",
+            &format!("/maps/items/{number:03}"),
+            &"€".repeat(400),
+        ));
+        changes.push(change("POST", "/logs/events", "entry"));
+    }
+    store(&dev, "large", &changes);
+    let view = dev.read("/entity?key=large");
+    assert!(view.to_string().len() < 128 << 10);
+    assert!(view["truncated"] == true && view["maps"]["items"] == 200);
+    let [map, log] = [0, 1].map(|at| view["parts"][at]["rows"].as_array().unwrap());
+    assert_eq!((map.len(), log.len()), (50, 50));
+    assert!(map[0]["key"] == "000" && map[0]["truncated"] == true);
+    assert_eq!(log[49]["index"], 199);
+
+    store(
+        &dev,
+        "large",
+        &vec![change("POST", "/send?key=receiver", "message"); 60],
+    );
+    until(
+        || dev.read("/entity?key=receiver"),
+        |view| view["messages"].as_array().unwrap().len() == 50,
+    );
+    assert_eq!(dev.read("/entity?key=receive")["messages"], json!([]));
+    assert_eq!(ask(&dev.console, "GET /entity").0, 400);
+}
+
+#[test]
+fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
+    let Some(project) = Project::new("dev-private") else {
+        return;
+    };
+    let dev = project.start(&["--nodes", "1"], SERVER);
+    store(&dev, "secret-key", &[change("PUT", "", "secret-value")]);
+    assert_eq!(dev.read("/entity?key=secret-key")["text"], "secret-value");
+    let production = host(&dev.read("/status")["nodes"][0]["console"]);
+    for line in [
+        "GET /entity?key=secret-key",
+        "GET /keys",
+        "POST /nodes/n1/kill",
+    ] {
+        for (headers, status) in [
+            ("host: other.example", 421),
+            ("host: localhost\r\norigin: http://other.example", 403),
+            ("host: localhost:1\r\norigin: http://localhost:2", 403),
+            ("host: localhost\r\norigin: null", 403),
+        ] {
+            assert_eq!(
+                request(&dev.console, line, headers, "").0,
+                status,
+                "{line} {headers}"
+            );
+        }
+        assert_eq!(ask(&production, line).0, 404);
+        assert_eq!(ask(&production, &line.replace(" /", " /console/")).0, 404);
+    }
+    assert_eq!(ask(&dev.console, "GET /nodes/n1/kill").0, 405);
+    assert_eq!(dev.read("/status")["faults"], 0);
+
+    let live = send(
+        &production,
+        "GET /console/live HTTP/1.0\r\nhost: localhost\r\n\r\n",
+    );
+    assert!(!line_with(live, "\"entities\"").unwrap().contains("secret"));
+    for path in ["/console", "/status", "/metrics"] {
+        let (status, body) = ask(&production, &format!("GET {path}"));
+        assert!(status == 200 && !body.contains("secret"), "{body}");
+    }
+}
