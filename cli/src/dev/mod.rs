@@ -159,8 +159,9 @@ async fn serve(
     tests: &mut Option<Process>,
 ) -> Result<u8, String> {
     fleet.start().await?;
-    if let Some(exit) = fleet.nodes.iter().find_map(Node::exit) {
-        return Err(format!("{exit} during the start; see its output above"));
+    if !fleet.is_complete() {
+        // A node has crashed, and `supervise` is about to return the reason.
+        return pending().await;
     }
     // Faults would prove nothing while the tests are still loading.
     let used = fleet.used.notified();

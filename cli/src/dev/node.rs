@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
 use funk::NodeStatus;
@@ -144,10 +144,9 @@ impl Node {
         let failed = |error| format!("cannot start the proxy of {}: {error}", self.name);
         let mut command = Command::new(&launch.funk);
         command
-            .args(["proxy", "--json", "--name", &self.name, "--join", join])
+            .args(["proxy", "--json", "--name", &self.name])
             .arg(format!("--cluster={}", launch.dir.cluster))
             .arg(format!("--bootstrap-expect={}", launch.dir.nodes))
-            .arg(format!("--listen={}", self.listen))
             .arg(format!("--http={}", self.http))
             .arg(format!("--node-http={}", self.node_http))
             .arg(format!("--upstream=http://{}", self.upstream))
@@ -155,6 +154,11 @@ impl Node {
             .arg(launch.dir.path.join(&self.name))
             // The directory stays locked for as long as any proxy runs.
             .stdin(launch.dir.lock.try_clone().map_err(failed)?);
+        match launch.dir.nodes {
+            // With a known address it would first wait for other nodes (rule B5).
+            1 => command.arg("--listen=127.0.0.1:0"),
+            _ => command.args(["--listen", &self.listen.to_string(), "--join", join]),
+        };
         if let Some(file) = self.state_url_file(launch) {
             command.arg("--state-url-file").arg(file);
         }
@@ -220,7 +224,9 @@ impl Node {
             "the program of {} does not listen on {}",
             self.name, self.upstream
         );
-        let (begun, mut has_hinted) = (Instant::now(), false);
+        // Once is enough for all copies and restarts.
+        static HINT: Once = Once::new();
+        let begun = Instant::now();
         while TcpStream::connect(self.upstream).await.is_err() {
             if let Some(exit) = self.exit() {
                 return Err(format!(
@@ -231,9 +237,8 @@ impl Node {
                     "{silent}. {PORT_HINT}. If it needs more than {:?}, raise --start-timeout",
                     launch.start_timeout
                 ));
-            } else if begun.elapsed() > HINT_AFTER && !has_hinted {
-                errln!("funk dev: {silent} yet. {PORT_HINT}");
-                has_hinted = true;
+            } else if begun.elapsed() > HINT_AFTER {
+                HINT.call_once(|| errln!("funk dev: {silent} yet. {PORT_HINT}"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

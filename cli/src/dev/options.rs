@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::{Arg, Args, value_parser};
@@ -87,13 +88,14 @@ pub(crate) struct DevArgs {
 
 /// Leaves the flags of a node to `funk proxy --help`.
 pub(crate) fn adapt_help(flag: Arg) -> Arg {
-    let node = Config::augment_args(clap::Command::new("node"));
+    static NODE: LazyLock<clap::Command> =
+        LazyLock::new(|| Config::augment_args(clap::Command::new("node")));
     match flag.get_long() {
         Some("data-dir") => flag.help(format!(
             "Directory that keeps the state of all nodes between runs (default: {DATA_DIR})"
         )),
         Some("config") => flag.help("TOML file with settings of `funk proxy`"),
-        name if node.get_arguments().any(|other| other.get_long() == name) => flag.hide(true),
+        name if NODE.get_arguments().any(|other| other.get_long() == name) => flag.hide(true),
         _ => flag,
     }
 }

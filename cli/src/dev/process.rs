@@ -8,12 +8,13 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 
 use super::{POLL_INTERVAL, lock};
 
-/// Kills the process groups in the last line of its input once that closes, as it does even if `funk dev` gets SIGKILL.
-const WATCHDOG: &str = "trap '' HUP INT TERM; while read -r line; do last=$line; done; for id in $last; do kill -s KILL -- -$id; done";
+/// Waits until its input closes, as it does even if `funk dev` gets SIGKILL. Then it kills the process groups in the last line, and
+/// its own. The command starts in that one, so it is never unguarded.
+const WATCHDOG: &str = "trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU; while read -r line; do last=$line; done; for id in $last; do kill -s KILL -- -$id; done; kill -s KILL 0";
 /// Longer lines of output are split.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 /// Limits the wait after SIGKILL, since a daemon that has escaped may keep the output open.
@@ -27,7 +28,7 @@ pub(super) struct Process {
 
 struct Tree {
     root: Child,
-    /// The root's process group, and those that its descendants have created.
+    /// The process groups besides the watchdog's: those that descendants have created, and the one that the root may create.
     groups: BTreeSet<i32>,
     watchdog: Watchdog,
 }
@@ -36,7 +37,8 @@ struct Watchdog(Child);
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        // This closes its input first.
+        // The command may have stopped the whole group. `wait` closes the input first.
+        let _ = kill_process(Pid::from_child(&self.0), Signal::CONT);
         let _ = self.0.wait();
     }
 }
@@ -53,7 +55,9 @@ impl Process {
             .spawn()
             .map(Watchdog)
             .map_err(|error| io::Error::other(format!("/bin/sh is required: {error}")))?;
-        let root = command.process_group(0).spawn()?;
+        let root = command
+            .process_group(watchdog.0.id().cast_signed())
+            .spawn()?;
         let group = root.id().cast_signed();
         let mut tree = Tree {
             root,
@@ -95,7 +99,14 @@ impl Process {
         let status = tree.root.try_wait().ok().flatten();
         let exists =
             |id: &i32| Pid::from_raw(*id).is_some_and(|id| test_kill_process_group(id).is_ok());
-        let groups = tree.groups.iter().copied().filter(exists).collect();
+        let root = status.is_none().then_some(tree.root.id().cast_signed());
+        let groups = tree
+            .groups
+            .iter()
+            .copied()
+            .filter(exists)
+            .chain(root)
+            .collect();
         tree.set_groups(groups);
         status
     }
@@ -104,12 +115,14 @@ impl Process {
     pub(super) fn find_descendants(&self) {
         let (all, mut tree) = (process_table(), lock(&self.tree));
         let (mut groups, mut found) = (tree.groups.clone(), BTreeSet::new());
+        let own = tree.watchdog.0.id().cast_signed();
         while let Some([id, _, group]) = all.iter().find(|[id, parent, group]| {
-            !found.contains(id) && (groups.contains(group) || found.contains(parent))
+            !found.contains(id)
+                && (*group == own || groups.contains(group) || found.contains(parent))
         }) {
             found.insert(*id);
             // A group that it has only joined may be somebody else's.
-            if group == id {
+            if group == id && *group != own {
                 groups.insert(*group);
             }
         }
@@ -118,13 +131,15 @@ impl Process {
 
     pub(super) fn signal(&self, signal: Signal) {
         self.find_descendants();
-        for group in lock(&self.tree)
-            .groups
-            .iter()
-            .filter_map(|id| Pid::from_raw(*id))
-        {
+        let tree = lock(&self.tree);
+        let watchdog = Pid::from_child(&tree.watchdog.0);
+        let others = tree.groups.iter().filter_map(|id| Pid::from_raw(*id));
+        for group in others.chain([watchdog]) {
             // It may have ended.
             let _ = kill_process_group(group, signal);
+        }
+        if signal == Signal::STOP {
+            let _ = kill_process(watchdog, Signal::CONT);
         }
     }
 

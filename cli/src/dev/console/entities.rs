@@ -38,7 +38,7 @@ async fn connect(fleet: &Fleet) -> Result<(Client, u32), Rejection> {
             && status.ready().is_ok()
         {
             let started =
-                ClientArgs::local(status.cluster).start(&[HostPort::Address(node.listen)]);
+                ClientArgs::local(status.cluster).start(&[HostPort::Address(status.addr)]);
             let (client, _) = started.map_err(|failure| Rejection::unavailable(failure.message))?;
             return Ok((client, status.shards));
         }

@@ -143,7 +143,7 @@ async fn describe(fleet: &Fleet, node: &Node) -> Value {
         "problem": status.and_then(|status| status.ready().err()),
         "url": node.url(&fleet.launch),
         "console": format!("http://{}/console", node.node_http),
-        "connect": node.listen,
+        "connect": status.map(|status| status.addr),
     })
 }
 

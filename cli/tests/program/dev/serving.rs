@@ -106,7 +106,7 @@ fn the_address_carries_http2_events_and_websockets() {
         return;
     };
     let dev = project.start(
-        &["--nodes", "1", "--failover", "10", "--access-log", "-"],
+        &["--nodes", "1", "--failover", "3", "--access-log", "-"],
         SERVER,
     );
     let events = send(&dev.address, "GET /follow/ann HTTP/1.1\r\nhost: a\r\n\r\n");
@@ -149,7 +149,7 @@ fn the_file_of_a_deployment_can_be_used() {
     project.write(
         "funk.toml",
         "name = 'shop-0'\njoin = ['127.0.0.1:1']\ntls = 'missing'\ndata-dir = 'production'\nupstream = 'unix:shop.sock'\n\
-         cluster = 'shop'\nshards = 5\nfailover = 2.5\ntag = ['zone=a']\nroute = ['/durable key=path:1', '/node key=none']",
+         cluster = 'shop'\nshards = 5\nshutdown-timeout = 7.5\ntag = ['zone=a']\nroute = ['/durable key=path:1', '/node key=none']",
     );
     let dev = project.start(&["--nodes", "1", "--http", "0", "--data-dir", "."], SERVER);
     logs(
