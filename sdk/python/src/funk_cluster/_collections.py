@@ -1,0 +1,174 @@
+"""Maps and logs. Writes are buffered, so only reads have a synchronous and an asynchronous form."""
+
+import json
+from dataclasses import dataclass
+from typing import Any, Generic
+
+from ._codec import load
+from ._session import Session
+from ._wire import FunkError, Steps, T, body_of, escape, named, query, unescape
+
+
+@dataclass(frozen=True)
+class Entry(Generic[T]):
+    """An entry of a log. A client that follows the log can continue after `id`."""
+
+    index: int
+    id: str
+    value: T
+
+
+class Collection(Generic[T]):
+    _resource: str
+
+    def __init__(self, session: Session, name: str, model: type[T], is_snapshot: bool = False) -> None:
+        self._session, self._model, self._is_snapshot = session, model, is_snapshot
+        self._path = ("/snapshot" if is_snapshot else "") + named(self._resource, name)
+
+    def clear(self) -> None:
+        """Deletes everything in it, at a cost that does not depend on its size."""
+        self._write("DELETE", "")
+        self._session.codec.forget_below(f"{self._path}/")
+
+    def _write(self, method: str, rest: str, body: bytes = b"") -> None:
+        if self._is_snapshot:
+            raise FunkError(400, "a snapshot cannot be changed; use the entity itself")
+        self._session.write(method, self._path + rest, body)
+
+    def _page(self, parameters: dict[str, Any]) -> Steps[Any]:
+        [page] = yield from self._session.read(self._path + query(parameters))
+        assert page, "a collection that was never written is empty"
+        return json.loads(page)
+
+
+class BaseMap(Collection[T]):
+    _resource = "maps"
+
+    def put(self, item: str, value: T) -> None:
+        """Stores the value as it is now. Unlike the entity's value, a row must be put again after a change."""
+        self._write("PUT", f"/{escape(item)}", self._session.codec.encode(self._model, value, self._row(item)))
+
+    def delete(self, item: str) -> None:
+        self._write("DELETE", f"/{escape(item)}")
+        self._session.codec.forget(self._row(item))
+
+    def _row(self, item: str) -> str:
+        return f"{self._path}/{escape(item)}"
+
+    def _decode(self, item: str, data: bytes) -> Any:
+        return load(self._model, data) if self._is_snapshot else self._session.codec.decode(self._model, data, self._row(item))
+
+    def _get(self, *items: str) -> Steps[list[T | None]]:
+        rows = yield from self._session.read(*map(self._row, items))
+        return [None if data is None else self._decode(item, data) for item, data in zip(items, rows)]
+
+    def _length(self) -> Steps[int]:
+        return int((yield from self._page({"limit": 0}))["length"])
+
+    def _range(self, prefix: str, after: str | None, before: str | None, reverse: bool, limit: int) -> Steps[dict[str, T]]:
+        rows: dict[str, T] = {}
+        bounds = {"prefix": prefix, "after": after, "before": before, "reverse": str(reverse).lower()}
+        # A page ends early at a size limit.
+        while len(rows) < limit and (page := (yield from self._page({**bounds, "limit": limit - len(rows)})))["rows"]:
+            for row in page["rows"]:
+                item = bounds["before" if reverse else "after"] = unescape(row["item"])
+                rows[item] = self._decode(item, body_of(row))
+            if len(page["rows"]) == page["length"] and not self._is_snapshot:
+                break
+        return rows
+
+
+class Map(BaseMap[T]):
+    """Rows of an entity, ordered by the UTF-8 of their items."""
+
+    def get(self, item: str) -> T | None:
+        return self._session.run(self._get(item))[0]
+
+    def length(self) -> int:
+        return self._session.run(self._length())
+
+    def range(
+        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int = 100
+    ) -> dict[str, T]:
+        """Rows in order, between exclusive bounds. Fewer than `limit` means that there are no more."""
+        return self._session.run(self._range(prefix, after, before, reverse, limit))
+
+
+class AsyncMap(BaseMap[T]):
+    """A `Map` whose reads are awaited."""
+
+    async def get(self, item: str) -> T | None:
+        return (await self._session.arun(self._get(item)))[0]
+
+    async def length(self) -> int:
+        return await self._session.arun(self._length())
+
+    async def range(
+        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int = 100
+    ) -> dict[str, T]:
+        return await self._session.arun(self._range(prefix, after, before, reverse, limit))
+
+
+class BaseLog(Collection[T]):
+    _resource = "logs"
+
+    def append(self, value: T) -> None:
+        """Followers get the entry once it is durable."""
+        self._write("POST", "", self._session.codec.encode(self._model, value))
+
+    def trim(self, before: int) -> None:
+        """Deletes the entries with a lower index."""
+        self._write("DELETE", f"?before={before:d}")
+
+    def keep_last(self, count: int) -> None:
+        self._write("DELETE", f"?keep={count:d}")
+
+    def _indexes(self) -> Steps[range]:
+        page = yield from self._page({"limit": 0})
+        return range(page["first"], page["next"])
+
+    def _entries(self, page: Any) -> list[Entry[T]]:
+        return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
+
+    def _read(self, start: int, limit: int) -> Steps[list[Entry[T]]]:
+        entries: list[Entry[T]] = []
+        while len(entries) < limit and (page := (yield from self._page({"from": start, "limit": limit - len(entries)})))["entries"]:
+            entries += self._entries(page)
+            if (start := entries[-1].index + 1) == page["next"]:
+                break
+        return entries
+
+    def _last(self, count: int, before: int | None) -> Steps[list[Entry[T]]]:
+        entries: list[Entry[T]] = []
+        while len(entries) < count and (page := (yield from self._page({"last": count - len(entries), "before": before})))["entries"]:
+            entries[:0] = self._entries(page)
+            if (before := entries[0].index) == page["first"]:
+                break
+        return entries
+
+
+class Log(BaseLog[T]):
+    """An append-only list of an entity. Reads return the oldest entry first."""
+
+    def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
+        return self._session.run(self._read(start, limit))
+
+    def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
+        return self._session.run(self._last(count, before))
+
+    def indexes(self) -> range:
+        """The indexes that have not been trimmed. The next entry gets `stop`."""
+        return self._session.run(self._indexes())
+
+
+class AsyncLog(BaseLog[T]):
+    """A `Log` whose reads are awaited."""
+
+    async def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
+        return await self._session.arun(self._read(start, limit))
+
+    async def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
+        return await self._session.arun(self._last(count, before))
+
+    async def indexes(self) -> range:
+        return await self._session.arun(self._indexes())

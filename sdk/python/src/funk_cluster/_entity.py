@@ -1,0 +1,204 @@
+"""The state of one key, as handlers see it."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, overload
+
+from ._codec import load
+from ._collections import AsyncLog, AsyncMap, Log, Map
+from ._session import OutsideSession, Session, initial
+from ._wire import FunkError, Steps, T, escape, named
+
+
+def _after(delay: float | timedelta) -> str:
+    return f"after={delay.total_seconds() if isinstance(delay, timedelta) else delay:f}"
+
+
+def _when(after: float | timedelta | None, at: datetime | None) -> str:
+    if after is not None and at is None:
+        return _after(after)
+    if at is not None and after is None:
+        return f"at={at.timestamp():f}"
+    raise ValueError("give either `after` or `at`")
+
+
+class View:
+    _is_snapshot = True
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    @property
+    def key(self) -> str:
+        return self._session.key
+
+    @property
+    def epoch(self) -> int:
+        """Rises when the key changes its owner. What is held in memory is valid for one epoch."""
+        return self._session.epoch
+
+    def _get(self, model: Any, default: Any) -> Steps[Any]:
+        if not self._is_snapshot:
+            return (yield from self._session.get(model, default))
+        [data] = yield from self._session.read("/snapshot")
+        return initial(model, default) if data is None else load(model, data)
+
+
+class Snapshot(View):
+    """Reads what is durable, without the lock."""
+
+    @overload
+    def get(self, model: type[T], default: None) -> T | None: ...
+    @overload
+    def get(self, model: type[T], default: T = ...) -> T: ...
+    def get(self, model: Any, default: Any = ...) -> Any:
+        """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
+        return self._session.run(self._get(model, default))
+
+    def map(self, name: str, model: type[T]) -> Map[T]:
+        return Map(self._session, name, model, self._is_snapshot)
+
+    def log(self, name: str, model: type[T]) -> Log[T]:
+        return Log(self._session, name, model, self._is_snapshot)
+
+
+class AsyncSnapshot(View):
+    """A `Snapshot` whose reads are awaited."""
+
+    @overload
+    async def get(self, model: type[T], default: None) -> T | None: ...
+    @overload
+    async def get(self, model: type[T], default: T = ...) -> T: ...
+    async def get(self, model: Any, default: Any = ...) -> Any:
+        """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
+        return await self._session.arun(self._get(model, default))
+
+    def map(self, name: str, model: type[T]) -> AsyncMap[T]:
+        return AsyncMap(self._session, name, model, self._is_snapshot)
+
+    def log(self, name: str, model: type[T]) -> AsyncLog[T]:
+        return AsyncLog(self._session, name, model, self._is_snapshot)
+
+
+class BaseEntity(View):
+    _is_snapshot = False
+
+    def set(self, value: object) -> None:
+        """Replaces the value. `bytes` are stored as they are, and all else as JSON."""
+        if value is None:
+            raise TypeError("None stands for a missing value; use delete() to remove an entity")
+        self._session.set(value)
+
+    def delete(self) -> None:
+        """Deletes the value, the collections, the timers and the jobs."""
+        self._session.delete()
+
+    def send(self, key: str, message: object, *, after: float | timedelta = 0) -> None:
+        """Commits a message with this transaction. It is posted to `--inbox` for `key`, and takes effect once."""
+        self._session.write("POST", f"/send?key={escape(key)}&{_after(after)}", self._session.codec.encode(type(message), message))
+
+    def set_timer(self, name: str, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
+        """Sets or replaces a timer, which is posted to `--timer`. A number is in seconds."""
+        self._session.write("PUT", f"{named('timers', name)}?{_when(after, at)}")
+
+    def cancel_timer(self, name: str) -> None:
+        self._session.write("DELETE", named("timers", name))
+
+    def set_expiry(self, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
+        """Deletes the entity at that time. A number is in seconds."""
+        self._session.write("PUT", f"/expiry?{_when(after, at)}")
+
+    def cancel_expiry(self) -> None:
+        self._session.write("DELETE", "/expiry")
+
+    def start_job(self, name: str) -> None:
+        """Starts a job anew. It is posted to `--job` until it succeeds, so store its input in this transaction."""
+        self._session.write("PUT", named("jobs", name))
+
+    def cancel_job(self, name: str) -> None:
+        self._session.write("DELETE", named("jobs", name))
+
+    def follow(self, log: str, *, last: int | None = None) -> None:
+        """Makes the proxy replace the body of a 2xx response by this log, as server-sent events."""
+        named("logs", log)
+        if self._session.headers is None:
+            raise FunkError(400, "follow() needs an HTTP request whose response has not begun")
+        self._session.headers = {"funk-follow": log} | ({} if last is None else {"funk-follow-last": f"{last:d}"})
+
+    def _time(self, path: str) -> Steps[datetime | None]:
+        [seconds] = yield from self._session.read(path)
+        return None if seconds is None else datetime.fromtimestamp(float(seconds), UTC)
+
+    def _has_job(self, name: str) -> Steps[bool]:
+        return (yield from self._session.read(named("jobs", name))) != [None]
+
+
+class Entity(BaseEntity, Snapshot):
+    """The state of one key. The first read locks it, and a response below 400 commits all changes together."""
+
+    @property
+    def snapshot(self) -> Snapshot:
+        return Snapshot(self._session)
+
+    def timer(self, name: str) -> datetime | None:
+        return self._session.run(self._time(named("timers", name)))
+
+    def expiry(self) -> datetime | None:
+        return self._session.run(self._time("/expiry"))
+
+    def has_job(self, name: str) -> bool:
+        return self._session.run(self._has_job(name))
+
+    def commit(self) -> None:
+        """Makes the changes durable and unlocks the key. Afterwards `get` the value again."""
+        self._session.run(self._session.end("commit"))
+
+    def rollback(self) -> None:
+        """Discards the changes and unlocks the key."""
+        self._session.run(self._session.end("rollback"))
+
+
+class AsyncEntity(BaseEntity, AsyncSnapshot):
+    """An `Entity` whose reads, `commit` and `rollback` are awaited."""
+
+    @property
+    def snapshot(self) -> AsyncSnapshot:
+        return AsyncSnapshot(self._session)
+
+    async def timer(self, name: str) -> datetime | None:
+        return await self._session.arun(self._time(named("timers", name)))
+
+    async def expiry(self) -> datetime | None:
+        return await self._session.arun(self._time("/expiry"))
+
+    async def has_job(self, name: str) -> bool:
+        return await self._session.arun(self._has_job(name))
+
+    async def commit(self) -> None:
+        await self._session.arun(self._session.end("commit"))
+
+    async def rollback(self) -> None:
+        await self._session.arun(self._session.end("rollback"))
+
+
+class transaction:
+    """An entity outside any request, for `with` or `async with`. The end of the block commits, and an exception rolls back.
+
+    Raises `FunkError` with 421 if another node owns the key, and with 412 if the key has changed its owner since `epoch`.
+    """
+
+    def __init__(self, key: str, epoch: int | None = None) -> None:
+        self._session, self._epoch = OutsideSession(key, 0, ""), epoch
+
+    def __enter__(self) -> Entity:
+        self._session.run(self._session.begin(self._epoch))
+        return Entity(self._session)
+
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self._session.run(self._session.finish(error is None))
+
+    async def __aenter__(self) -> AsyncEntity:
+        await self._session.arun(self._session.begin(self._epoch))
+        return AsyncEntity(self._session)
+
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        await self._session.arun(self._session.finish(error is None))

@@ -1,0 +1,46 @@
+"""What ASGI and WSGI share. The proxy commits at the head of a response and at its end, so the changes must arrive before each."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ._session import Session
+from ._wire import FunkError, Steps
+
+SESSION = "funk_cluster.session"
+
+
+def session_of(request: Mapping[str, Any]) -> Session:
+    if SESSION not in request:
+        raise FunkError(500, "the application lacks FunkMiddleware; add it")
+    session: Session | None = request[SESSION]
+    if session is None:
+        raise FunkError(500, "this request has no state; send it through `funk dev` or `funk proxy --state`, with a --key that it has")
+    return session
+
+
+class Response:
+    def __init__(self, session: Session, status: int, headers: Iterable[tuple[str, str]]) -> None:
+        lengths = (int(value) for name, value in headers if name.lower() == "content-length")
+        self.remaining_bytes = 0 if status in (204, 304) else next(lengths, None)
+        self._has_ended = status >= 400
+        self._session = session
+        if self._has_ended:
+            session.close()
+
+    def before_head(self, chunk: bytes, is_last: bool) -> Steps[dict[str, str]]:
+        """Returns the headers to add to the head, which leaves with `chunk`."""
+        headers, self._session.headers = self._session.headers or {}, None
+        if self._has_ended:
+            return {}
+        is_whole = self.ends_with(chunk, is_last)
+        # The later calls of a stream could overtake changes in its head.
+        return headers | (yield from self._session.flush(is_last=is_whole, may_use_header=is_whole))
+
+    def ends_with(self, chunk: bytes, is_last: bool) -> bool:
+        """Whether the proxy takes this chunk for the end, so that the last changes must precede it."""
+        if self._has_ended:
+            return False
+        if self.remaining_bytes is not None:
+            self.remaining_bytes -= len(chunk)
+        self._has_ended = is_last or self.remaining_bytes == 0
+        return self._has_ended

@@ -1,0 +1,25 @@
+"""The fixture `funk`. pytest loads this module once the package is installed."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from .testing import Cluster, start
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "funk(arguments, nodes=1, cwd=None, env=None): how the fixture `funk` runs `funk dev`")
+
+
+@pytest.fixture
+def funk(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """A new cluster as the marker `funk` describes it, or under `funk dev --test` the one that is running."""
+    if "FUNK_CONSOLE" in os.environ and "FUNK_URL" in os.environ:
+        with Cluster(os.environ["FUNK_URL"], os.environ["FUNK_CONSOLE"]) as cluster:
+            yield cluster
+    elif marker := request.node.get_closest_marker("funk"):
+        with start(*marker.args, **marker.kwargs) as cluster:
+            yield cluster
+    else:
+        pytest.fail('say what to run, as in @pytest.mark.funk("--key path:1 -- uvicorn app:app --port {port}")', pytrace=False)

@@ -1,0 +1,110 @@
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated, Any
+
+import actions
+from actions import Counter
+from anyio.to_thread import current_default_thread_limiter
+from fastapi import Depends, FastAPI, Header, Request, Response, WebSocket
+from fastapi.responses import StreamingResponse
+from funk_cluster import FunkError
+from funk_cluster.fastapi import AsyncEntity, Entity, FunkMiddleware, Message, Value
+
+
+@asynccontextmanager
+async def with_two_threads(_: FastAPI) -> AsyncIterator[None]:
+    current_default_thread_limiter().total_tokens = 2
+    yield
+
+
+api = FastAPI(lifespan=with_two_threads)
+api.add_middleware(FunkMiddleware)
+api.add_exception_handler(LookupError, lambda *_: Response("handled"))
+late_errors: asyncio.Queue[str] = asyncio.Queue()
+Count = Annotated[Counter, Value(Counter)]
+
+
+async def app(scope: Any, receive: Any, send: Any) -> None:
+    try:
+        await api(scope, receive, send)
+    except FunkError as error:
+        if not scope["path"].endswith("/late"):
+            raise
+        late_errors.put_nowait(error.message)
+
+
+@api.get("/late-error")
+async def late_error() -> str:
+    return await late_errors.get()
+
+
+@api.get("/url-file")
+async def url_file() -> str:
+    return os.environ["FUNK_STATE_URL_FILE"]
+
+
+async def write_on_exit(entity: AsyncEntity, counter: Count, how: str) -> AsyncIterator[None]:
+    yield
+    if how == "set":
+        entity.set(Counter(1))
+    else:
+        counter.count += 1
+
+
+@api.post("/{route}/{key}/late", dependencies=[Depends(write_on_exit)])
+async def late() -> None:
+    pass
+
+
+@api.post("/{route}/{key}/add_async", status_code=204)
+async def add_async(counter: Count) -> None:
+    counter.count += 1
+
+
+# FastAPI validates the result in a second thread, while the key is locked.
+@api.post("/{route}/{key}/add_twice")
+def add_twice(entity: Entity) -> int:
+    return actions.add_twice(entity)
+
+
+@api.post("/{route}/{key}/handled")
+def handled(entity: Entity) -> None:
+    actions.add(entity)
+    actions.counts(entity)
+    raise LookupError
+
+
+@api.websocket("/{route}/{key}/socket")
+async def socket(socket: WebSocket, entity: AsyncEntity) -> None:
+    entity.log("counts", int).append(0)
+    await socket.accept()
+    async for text in socket.iter_text():
+        entity.log("counts", int).append(int(text))
+        await entity.commit()
+        await socket.send_text(text)
+    entity.log("counts", int).append(-1)
+
+
+@api.post("/inbox")
+async def inbox(entity: AsyncEntity, message: Annotated[Counter, Message(Counter)]) -> None:
+    entity.set_timer(str(message.count), after=0)
+
+
+@api.post("/timer")
+async def timer(entity: AsyncEntity, funk_timer: Annotated[str, Header()]) -> None:
+    entity.start_job(funk_timer)
+
+
+@api.post("/job")
+def job(entity: Entity, funk_job: Annotated[int, Header()]) -> None:
+    entity.log("counts", int).append(funk_job)
+    entity.commit()
+    entity.log("counts", int).append(-funk_job)
+
+
+@api.api_route("/{route}/{key}/{name}", methods=["GET", "POST"])
+def act(name: str, entity: Entity, request: Request) -> Response:
+    body = actions.run(name, entity)
+    return Response(body) if isinstance(body, str) else StreamingResponse(body, headers=request.query_params)
