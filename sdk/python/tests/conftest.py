@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from funk_cluster.testing import Cluster, start
 
-FLAGS = "--key path:1 --route '/inline state=inline' --timer /timer --inbox /inbox --job /job --hang-timeout 60"
+# The tests do not retry, so a loaded machine must not cost the node its lease.
+PATIENT = "--failover 10 --hang-timeout 60"
+FLAGS = "--key path:1 --route '/inline state=inline' --timer /timer --inbox /inbox --job /job --shards 16"
 
 
 def serve(command: str) -> Iterator[Cluster]:
@@ -16,7 +18,7 @@ def serve(command: str) -> Iterator[Cluster]:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         env = {"http_proxy": f"http://127.0.0.1:{refusing.getsockname()[1]}", "no_proxy": ""}
-        with start(f"{FLAGS} -- {command}", cwd=Path(__file__).parent / "apps", env=env) as cluster:
+        with start(f"{FLAGS} {PATIENT} -- {command}", cwd=Path(__file__).parent / "apps", env=env) as cluster:
             cluster.post("/url/first/add").raise_for_status()
             # Retries would hide failures.
             cluster.retry_for = 0
