@@ -102,7 +102,7 @@ export class Entity<T = unknown> {
   }
 
   /** Sets the time at which the entity is deleted. */
-  expire(when: When): void {
+  setExpiry(when: When): void {
     this.#session.write('PUT', `/expiry?${time(when)}`);
   }
 

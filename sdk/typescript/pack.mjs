@@ -1,0 +1,47 @@
+// Builds the two npm packages: the SDK, and the program for this machine's platform.
+//
+// Neither depends on the other. npm would look such a dependency up in the registry, where anyone could own these names.
+import { execFileSync } from 'node:child_process';
+import { chmodSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join, resolve } from 'node:path';
+import { fileURLToPath } from 'node:url';
+
+function fail(message) {
+  console.error(message);
+  process.exit(2);
+}
+
+if (process.argv.length !== 4) fail('usage: node sdk/typescript/pack.mjs FUNK FOLDER, where FUNK is the path of the program');
+const [program, folder] = process.argv.slice(2).map((path) => resolve(path));
+if (!existsSync(program)) fail(`${program} does not exist: run cargo build --profile dist --package funk-cli`);
+process.chdir(fileURLToPath(new URL('.', import.meta.url)));
+
+const sdk = JSON.parse(readFileSync('package.json', 'utf8'));
+const [, version] = execFileSync(program, ['--version'], { encoding: 'utf8' }).split(/\s/);
+if (version !== sdk.version) fail(`the program is version ${version}, but the SDK is ${sdk.version}: build both from one commit`);
+
+const npm = (...parameters) => execFileSync('npm', ['--loglevel', 'error', ...parameters], { stdio: 'inherit' });
+
+function pack(manifest, addFiles) {
+  const stage = mkdtempSync(join(tmpdir(), 'funk-pack-'));
+  try {
+    writeFileSync(join(stage, 'package.json'), JSON.stringify(manifest, null, 2));
+    for (const licence of ['LICENSE-APACHE', 'LICENSE-MIT']) cpSync(join('../..', licence), join(stage, licence));
+    addFiles(stage);
+    npm('pack', stage, '--pack-destination', folder);
+  } finally {
+    rmSync(stage, { recursive: true });
+  }
+}
+
+mkdirSync(folder, { recursive: true });
+if (!existsSync('node_modules/typescript')) npm('ci', '--include', 'dev', '--ignore-scripts', '--no-audit', '--no-fund');
+pack({ ...sdk, scripts: undefined, devDependencies: undefined }, (stage) => npm('run', '--silent', 'build', '--', '--outDir', join(stage, 'dist')));
+
+const { platform, arch } = process;
+const native = { name: `${sdk.name}-${platform}-${arch}`, version, description: `The program funk for ${platform} on ${arch}`, license: sdk.license };
+pack({ ...native, os: [platform], cpu: [arch], preferUnplugged: true }, (stage) => {
+  cpSync(program, join(stage, 'funk'), { dereference: true });
+  chmodSync(join(stage, 'funk'), 0o755);
+});
