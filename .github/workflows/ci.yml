@@ -34,6 +34,11 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
 
+      # Debian's Node is older than the TypeScript SDK needs.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+
       - name: Prepare
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
