@@ -1,4 +1,4 @@
-// `npm test` runs this under `funk dev --chaos`.
+// `npm test` runs this under `funk dev --chaos`. It forces the exit, because a provider may reconnect after `destroy`.
 import assert from 'node:assert/strict';
 import { randomBytes, randomUUID } from 'node:crypto';
 import { test } from 'node:test';

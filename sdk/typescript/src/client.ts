@@ -52,6 +52,9 @@ function watchdog(parent?: AbortSignal | null) {
   };
 }
 
+// Browsers have `randomUUID` only on secure pages.
+const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join('-');
+
 const backoffMs = (failures: number) => Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
 
 async function sleep(ms: number, signal?: AbortSignal | null): Promise<void> {
@@ -89,7 +92,7 @@ export class Client {
     const request = this.#request(path, init);
     const { url, method, headers } = request;
     const body = request.body && (await request.blob());
-    if (!['GET', 'HEAD', 'OPTIONS'].includes(method) && !headers.has('idempotency-key')) headers.set('idempotency-key', crypto.randomUUID());
+    if (!['GET', 'HEAD', 'OPTIONS'].includes(method) && !headers.has('idempotency-key')) headers.set('idempotency-key', randomKey());
     const deadline = performance.now() + this.#options.timeout * 1000;
     for (let failures = 0; ; failures++) {
       const attempt = watchdog(init.signal);
@@ -99,7 +102,8 @@ export class Client {
         const response = await fetch(url, { ...init, headers, body, signal: attempt.signal });
         if (RETRIED_STATUSES.includes(response.status)) throw new FunkError(response.status, await response.text());
         // A body that breaks needs a retry too.
-        return response.body ? new Response(await response.arrayBuffer(), response) : response;
+        const content = await response.arrayBuffer();
+        return new Response(content.byteLength > 0 ? content : null, response);
       } catch (error) {
         if (performance.now() + backoff >= deadline) throw error;
       } finally {

@@ -67,6 +67,12 @@ for (const framework of ['node', 'express', 'hono']) {
     }
   });
 
+  test(`${framework}: a repeated request gets the first response`, async () => {
+    const { path } = newEntity(framework);
+    const send = async () => (await client.fetch(`${path}/increment`, { method: 'POST', headers: { 'idempotency-key': 'same' } })).text();
+    assert.deepEqual([await send(), await send()], ['1', '1']);
+  });
+
   test(`${framework}: a client follows a log`, async () => {
     const { run, path } = newEntity(framework);
     await run('append', [1, 2]);

@@ -37,7 +37,8 @@ app.get('/traffic', (request, response) => {
 });
 app.get('/keyless', nodeHandler((entity, request, response) => response.end()));
 app.post('/timer', nodeHandler((entity, request, response) => response.end(actions.append(entity, [entity.timerName]))));
-app.post('/inbox', nodeHandler(async (entity, request, response) => response.end(actions.append(entity, [await json(request)]))));
+app.use('/inbox', express.json({ type: '*/*', strict: false }));
+app.post('/inbox', nodeHandler((entity, request, response) => response.end(actions.append(entity, [request.body]))));
 app.post('/job', nodeHandler(async (entity, request, response) => {
   const attempt = await actions.increment(entity);
   actions.append(entity, [`${entity.jobName} ${attempt}`]);
