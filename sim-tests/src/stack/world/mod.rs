@@ -1,6 +1,8 @@
 //! A run of the whole stack: production nodes in the simulated network, a load, faults, and every invariant after every
 //! step.
 
+mod phases;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,8 +19,7 @@ use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig}
 
 use super::disk_faults::{self, Found};
 use super::entities::Workload;
-use super::faults::{Faults, start_what_is_down};
-use super::machine_faults::restart_if_hung;
+use super::faults::Faults;
 use super::operations::{self, Operation};
 use super::over_http;
 use super::plan::{NodePlan, Plan, Transport};
@@ -27,24 +28,9 @@ use super::service::{Registers, Replica};
 use super::trace::{Mark, Trace};
 use super::travellers::Journeys;
 use super::workload::{self, Caller, History};
-use crate::invariants::{Verdict, Violation, i9_nothing_lost};
+use crate::invariants::{Verdict, Violation};
 use crate::tally::Tally;
 use crate::watchdog::Watchdog;
-
-/// How long the cluster may take to recover, beside the longest timeout configured (I8).
-const RECOVERY: Duration = Duration::from_secs(10);
-/// How long a first map may take without faults.
-const FORMATION: Duration = Duration::from_secs(10);
-/// How often the end is looked for.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// For how long all must be well at least.
-const STEADY: Duration = Duration::from_millis(200);
-/// After this time a client that found no node has looked their names up again.
-const NAMES_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// For how long the load goes on once all is well: none of its calls may fail.
-const ENCORE: Duration = Duration::from_secs(2);
-/// How long the last calls may take to end after that, beside their deadline.
-const REST: Duration = Duration::from_secs(2);
 
 /// What a run that held came to.
 #[derive(Clone, Debug)]
@@ -298,189 +284,6 @@ impl World {
             self.step()?;
         }
         Ok(condition(self))
-    }
-
-    /// The whole plan: form, faults, calm, recovery, judgement.
-    pub fn run_to_the_end(&mut self) -> Result<Outcome, Failure> {
-        self.form()?;
-        let calm_at = self.began.unwrap_or_default() + self.plan.calm_at;
-        while self.sim.elapsed() < calm_at {
-            self.step()?;
-        }
-        self.conclude()
-    }
-
-    /// Calm, recovery, judgement.
-    pub fn conclude(&mut self) -> Result<Outcome, Failure> {
-        self.calm();
-        if self.plan.manners.slow_state > 0.0 {
-            // What the application has begun it ends at its old pace.
-            self.run_for(self.plan.manners.longest_state)?;
-        }
-        let recovered_in = self.recover()?;
-        if !self.plan.operations.is_empty() {
-            for operation in self.plan.operations.clone() {
-                self.operate(operation)?;
-            }
-            self.recover()?;
-        }
-        if self.plan.moves {
-            self.run_for(NAMES_TIMEOUT)?;
-        }
-        let left = self.plan.length.saturating_sub(self.sim.elapsed());
-        self.recover_entities()?;
-        self.judge(left)?;
-        self.judge_entities()?;
-        Ok(self.outcome(recovered_in))
-    }
-
-    /// Waits for a first map. With a plan whose faults begin at once this is part of them.
-    pub fn form(&mut self) -> Result<(), Failure> {
-        if !self.plan.forms_in_peace {
-            self.began = Some(self.sim.elapsed());
-            return Ok(());
-        }
-        let within = FORMATION * self.plan.distance();
-        let formed = self.run_until(within, |world| world.shared.lock().maps() > 0)?;
-        self.began = Some(self.sim.elapsed());
-        if formed {
-            return Ok(());
-        }
-        let what = format!("no map within {within:?} although nothing was wrong");
-        Err(self.failure(Violation::new("I8", what)))
-    }
-
-    /// All faults end: everything is repaired, what is down starts.
-    pub fn calm(&mut self) {
-        self.shared.set_calm();
-        let there: Vec<NodeId> = self
-            .there()
-            .into_iter()
-            .map(|at| self.names[at].clone())
-            .collect();
-        self.faults
-            .end(&mut self.sim, &there, &self.shared, &self.plan);
-        for (at, name) in self.names.iter().enumerate() {
-            restart_if_hung(&mut self.sim, name, at, &self.shared);
-        }
-        self.start_what_is_down();
-    }
-
-    /// Starts the nodes that should be there and are not: those that are down, and those that have left.
-    fn start_what_is_down(&mut self) {
-        let there = self.there();
-        start_what_is_down(&mut self.sim, &self.names, &there, &self.shared);
-    }
-
-    /// Waits until all is well, and stays so until no node serves under a lease from before (I8): one that a former leader gave may
-    /// still lapse.
-    pub fn recover(&mut self) -> Result<Duration, Failure> {
-        let since = self.sim.elapsed();
-        let bound = self.recovery_bound();
-        // An fsync that began on a slow disk stays slow after the faults have ended.
-        let sync_end = |(until, delay): (Duration, Duration)| until.min(since) + delay;
-        let syncs_end = self
-            .shared
-            .lock()
-            .slow_disks
-            .drain(..)
-            .map(sync_end)
-            .max()
-            .unwrap_or_default();
-        let (mut well, mut next) = (None, since);
-        loop {
-            self.step()?;
-            let now = self.sim.elapsed();
-            if now < next {
-                continue;
-            }
-            next = now + POLL_INTERVAL;
-            // One that was leaving when the faults ended has left by now, and comes back.
-            self.start_what_is_down();
-            match self.check_recovered() {
-                Ok(()) => {
-                    let (first, leases) = well.get_or_insert_with(|| (now, self.lease_ends()));
-                    if now >= (*first).max(syncs_end) + STEADY && self.have_passed(leases) {
-                        return Ok(*first - since);
-                    }
-                }
-                Err(_) if now < since + bound => well = None,
-                Err(violation) => return Err(self.failure(violation)),
-            }
-        }
-    }
-
-    /// How long the cluster may take to recover (I8).
-    pub(super) fn recovery_bound(&self) -> Duration {
-        RECOVERY * self.plan.distance() + self.plan.longest_timeout() + self.longest_back_off()
-    }
-
-    /// When the leases end under which the nodes serve at present, each by its own clock.
-    fn lease_ends(&self) -> Vec<Option<Time>> {
-        let record = self.shared.lock();
-        let runs = record.nodes.iter().map(|node| node.run.as_ref());
-        runs.map(|run| Some(run?.lease.until)).collect()
-    }
-
-    fn have_passed(&self, times: &[Option<Time>]) -> bool {
-        let clocks = self.clocks();
-        let mut both = clocks.iter().zip(times);
-        both.all(|(clock, time)| clock.is_none() || clock >= time)
-    }
-
-    /// What a shard that did not drain, or a hook that failed, makes the leader wait for.
-    fn longest_back_off(&self) -> Duration {
-        if self.shared.lock().pins() {
-            self.plan.timing.drain_timeout * 16
-        } else {
-            Duration::ZERO
-        }
-    }
-
-    /// The load goes on for a while, in which no call may fail; then it ends, and the history is judged (I9, I10).
-    pub fn judge(&mut self, longer: Duration) -> Result<(), Failure> {
-        let since = self.sim.elapsed();
-        self.run_for(ENCORE.max(longer))?;
-        self.load_ends = true;
-        self.end_load();
-        let rest = self.plan.load.deadline + REST;
-        self.run_for(rest)?;
-        let failed = self.history.unanswered_since(since);
-        if let Some(call) = failed.first() {
-            let what = format!("a call failed although all was well: {call:?}");
-            return Err(self.failure(Violation::new("I8", what)));
-        }
-        self.check_replicas()?;
-        let settled = self.journeys.check_nothing_is_prepared(&self.there());
-        settled.map_err(|violation| self.failure(violation))?;
-        match self.history.judge() {
-            Ok(keys) => {
-                let (calls, answered) = self.history.count();
-                let mut record = self.shared.lock();
-                let tally = &mut record.tally;
-                tally.add_many("keys found linearizable", keys as u64);
-                tally.add_many("calls", calls as u64);
-                tally.add_many("calls answered", answered as u64);
-                Ok(())
-            }
-            Err(violation) => Err(self.failure(violation)),
-        }
-    }
-
-    /// I9, on every replica that is there.
-    fn check_replicas(&mut self) -> Result<(), Failure> {
-        let there = self.there();
-        let replicas: Vec<_> = {
-            let replicas = lock(&self.replicas);
-            let contents = |&at: &usize| (self.names[at].to_string(), replicas[at].contents());
-            there.iter().map(contents).collect()
-        };
-        let verdict = i9_nothing_lost::check(&replicas, &self.history.increments());
-        verdict.map_err(|violation| self.failure(violation))
-    }
-
-    fn end_load(&mut self) {
-        self.history.stop();
     }
 
     /// What the run came to. Nothing can be asked of its nodes after that.
