@@ -1,4 +1,4 @@
-//! What entities read: from stores, from other nodes, from exports and from settings.
+//! What entities read: from stores, from other nodes, from programs, from exports and from settings.
 
 use funk_state::internal::fuzzing;
 
@@ -15,6 +15,11 @@ const BACKUP: Bound = Bound::linear(4 << 20, 512);
 /// For collections: `v` for a row's value, `m` for a durable message, `k` for a key in a store, and `i` for the id of an event.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
+}
+
+/// What a program sends to its state URL: see [`funk_proxy::parse_state_request`].
+pub fn state_request(bytes: &[u8]) {
+    DECODER.hold(bytes.len(), || funk_proxy::parse_state_request(bytes));
 }
 
 fn accepts(bytes: &[u8]) -> bool {
@@ -67,7 +72,12 @@ mod tests {
 
     #[test]
     fn every_seed_is_valid_and_may_be_cut_or_changed_anywhere() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus/entities");
+        vary("entities", accepts);
+        vary("state_protocol", funk_proxy::parse_state_request);
+    }
+
+    fn vary(target: &str, accepts: fn(&[u8]) -> bool) {
+        let folder = format!("{}/corpus/{target}", env!("CARGO_MANIFEST_DIR"));
         for entry in std::fs::read_dir(folder).expect("it has seeds") {
             let path = entry.expect("a readable folder").path();
             let seed = std::fs::read(&path).expect("a readable file");

@@ -19,7 +19,7 @@ pub mod wire;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets. The names are those of the files in `fuzz_targets/` and of the folders in `corpus/`.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     ("call_messages", wire::call_message),
     ("certificate_names", certificates::names),
     ("datagram", wire::datagram),
@@ -34,6 +34,7 @@ pub const TARGETS: [Target; 15] = [
     ("shard_map", maps::map),
     ("shard_map_delta", maps::delta),
     ("snapshot", maps::snapshot),
+    ("state_protocol", entities::state_request),
     ("stream_frames", wire::stream),
 ];
 

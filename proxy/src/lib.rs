@@ -39,3 +39,4 @@ mod upstream;
 pub use error::StartError;
 pub use front::{LineQueue, StartWriter};
 pub use start::{Options, Proxy, ProxyService};
+pub use state::fuzzing::parse_state_request;

@@ -17,6 +17,7 @@ mod background;
 mod collections;
 mod detached;
 mod fault;
+pub(crate) mod fuzzing;
 mod outside;
 mod protocol;
 mod request;
@@ -63,7 +64,7 @@ const STATE: HeaderName = HeaderName::from_static("funk-state");
 const TIMER: HeaderName = HeaderName::from_static("funk-timer");
 /// Request header: the name of the job that is to run.
 const JOB: HeaderName = HeaderName::from_static("funk-job");
-/// Request header: the key's value, on routes with `state=inline`.
+/// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
 /// Response header: a batch of operations.
 const CHANGES: HeaderName = HeaderName::from_static("funk-changes");

@@ -24,6 +24,7 @@ const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAM
 const TIME_USAGE: &str =
     "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
 
+#[derive(Debug)]
 pub(super) enum Operation {
     Get,
     Put(Vec<u8>),
@@ -45,6 +46,7 @@ pub(super) enum Operation {
 }
 
 /// Each with the name of its collection.
+#[derive(Debug)]
 pub(super) enum Read {
     Row(String, Vec<u8>),
     Rows(String, Items, usize),
@@ -53,6 +55,7 @@ pub(super) enum Read {
 }
 
 /// What needs all nodes to have collections.
+#[derive(Debug)]
 pub(super) enum Change {
     Row(String, Vec<u8>, Option<Bytes>),
     ClearMap(String),
@@ -162,6 +165,12 @@ fn require(has_flag: bool, text: &str) -> Result<(), Fault> {
 }
 
 impl Handlers {
+    pub(super) const ALL: Self = Self {
+        timers: true,
+        messages: true,
+        jobs: true,
+    };
+
     /// `target` is the path below the state URL with its query, and `now` the time since 1970.
     pub(super) fn operation(
         self,
@@ -376,12 +385,6 @@ impl IntoResponse for Reply {
 mod tests {
     use super::*;
 
-    const ALL: Handlers = Handlers {
-        timers: true,
-        messages: true,
-        jobs: true,
-    };
-
     #[test]
     fn a_timer_is_due_after_a_delay_or_at_a_time() {
         let due = |query| due_time(query, Duration::from_secs(100)).map(|due| due.as_millis());
@@ -413,9 +416,9 @@ mod tests {
                 .map(|digit| pieces[number / pieces.len().pow(digit) % pieces.len()])
                 .collect();
             for target in [format!("/maps/m{rest}"), format!("/logs/l{rest}")] {
-                drop(ALL.operation("GET", &target, Vec::new(), Duration::ZERO));
+                drop(Handlers::ALL.operation("GET", &target, Vec::new(), Duration::ZERO));
                 if let Ok(Operation::Change(Change::ClearMap(name) | Change::ClearLog(name))) =
-                    ALL.operation("DELETE", &target, Vec::new(), Duration::ZERO)
+                    Handlers::ALL.operation("DELETE", &target, Vec::new(), Duration::ZERO)
                 {
                     assert!(
                         target[6..].trim_end_matches('?') == name && !name.contains('/'),
