@@ -23,7 +23,7 @@ use ids::{IdIn, Ids};
 use json::JsonReader;
 use key::KeyIn;
 use routes::Route;
-pub(crate) use routes::Routes;
+pub(crate) use routes::{Delivery, Routes};
 
 /// The arguments that decide where a request goes.
 #[derive(Args, Clone, Debug)]
@@ -33,7 +33,8 @@ pub(crate) struct RoutingArgs {
     #[arg(long, value_name = "WHERE", value_parser = key::parse, required_unless_present = "route")]
     key: Option<KeyIn>,
     /// Another key or deadline for the paths below a prefix, such as '/orders key=json:customer deadline=5'. Can be repeated; the
-    /// longest prefix wins, and * matches any one segment. With state=inline the value of --state arrives with the request
+    /// longest prefix wins, and * matches any one segment. With state=inline or state=pipelined the value of --state arrives with
+    /// the request
     #[arg(long, value_name = "ROUTE", value_parser = routes::parse, value_delimiter = ',')]
     route: Vec<Route>,
     /// A key that the program chooses and sends in a response: cookie:NAME, header:NAME, or query:sid for Socket.IO. Clients get it

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use clap::ValueEnum;
 use funk_config::internal::seconds;
 use funk_http::key::{Ambiguous, Key, path_segment};
 use http::request::Parts;
@@ -14,12 +15,23 @@ use super::key::{self, KeyIn};
 /// In a prefix: any one segment.
 const ANY: &str = "*";
 
+/// How a key's value reaches the program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Delivery {
+    #[default]
+    Url,
+    /// With the request.
+    Inline,
+    /// With the request, even before it is durable.
+    Pipelined,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     prefix: Vec<String>,
     key: Option<KeyIn>,
     deadline: Option<Duration>,
-    is_inline: Option<bool>,
+    delivery: Option<Delivery>,
 }
 
 /// Parses `/prefix key=WHERE deadline=SECONDS`.
@@ -32,7 +44,7 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
         prefix: prefix.map(segment).collect::<Result<_, _>>()?,
         key: None,
         deadline: None,
-        is_inline: None,
+        delivery: None,
     };
     for word in words {
         match word.split_once('=') {
@@ -40,13 +52,16 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
             Some(("deadline", value)) if route.deadline.is_none() => {
                 route.deadline = Some(seconds(value)?)
             }
-            Some(("state", way @ ("inline" | "url"))) if route.is_inline.is_none() => {
-                route.is_inline = Some(way == "inline")
+            Some(("state", value)) if route.delivery.is_none() => {
+                route.delivery =
+                    Some(Delivery::from_str(value, false).map_err(|_| {
+                        format!("unexpected `{word}`: use url, inline or pipelined")
+                    })?)
             }
             _ => return Err(format!("unexpected `{word}`: {allowed}")),
         }
     }
-    if route.key.is_none() && route.deadline.is_none() && route.is_inline.is_none() {
+    if route.key.is_none() && route.deadline.is_none() && route.delivery.is_none() {
         return Err(allowed.to_owned());
     }
     Ok(route)
@@ -105,16 +120,15 @@ impl Routes {
             .chain([&self.key])
     }
 
-    /// Whether the key's value is sent with the request.
-    pub(crate) fn is_inline(&self, request: &Parts) -> bool {
+    pub(crate) fn delivery(&self, request: &Parts) -> Delivery {
         let (mut routes, mut segments) = (self.routes.iter(), Vec::new());
         routes
             .find_map(|route| {
                 route
-                    .is_inline
+                    .delivery
                     .filter(|_| route.matches(request, &mut segments).unwrap_or(false))
             })
-            .unwrap_or(false)
+            .unwrap_or_default()
     }
 
     /// The place of a request's key and its deadline, each from the most specific matching route that sets it.

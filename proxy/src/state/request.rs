@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk_http::internal::identity::{Buffering, at_once, boxed, either};
-use funk_http::internal::proxy::{TryNextOwner, is_grpc, with_duplicate};
+use funk_http::internal::proxy::{Interim, TryNextOwner, is_grpc, with_duplicate};
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
 use funk_state::internal::blob::{
@@ -27,7 +27,7 @@ use super::session::{Call, Phase, Session};
 use super::slots::{Slot, Slots};
 use super::urls::{self, Urls};
 use super::{CHANGES, STATE, VALUE};
-use crate::routing::Routes;
+use crate::routing::{Delivery, Routes};
 use crate::upstream::Upstream;
 use crate::upstream::extensions::StateLifetime;
 
@@ -35,10 +35,6 @@ use crate::upstream::extensions::StateLifetime;
 const BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
 /// A request with `funk-value` has a head of at most this size. Tomcat, Jetty and gRPC accept 8 KiB, and the proxy adds some more headers.
 const MAX_INLINE_HEAD_BYTES: usize = 7 << 10;
-
-/// Marks a request whose route has `state=inline`.
-#[derive(Clone)]
-struct Inline;
 
 pub(super) struct Program {
     pub(super) upstream: Upstream,
@@ -102,9 +98,8 @@ impl Program {
             },
             None => None,
         };
-        if self.routes.is_inline(&parts) {
-            parts.extensions.insert(Inline);
-        }
+        let delivery = self.routes.delivery(&parts);
+        parts.extensions.insert(delivery);
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
             Some(key) => {
@@ -181,10 +176,14 @@ impl Program {
         request.headers_mut().insert(STATE, session.url.header());
         request.extensions_mut().insert(lifetime.clone());
         let is_grpc = is_grpc(request.headers());
-        if request.extensions_mut().remove::<Inline>().is_some()
-            && let Some(value) = Box::pin(session.prefetch()).await
+        let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();
+        if delivery != Delivery::Url
+            && let Some(value) = Box::pin(session.prefetch(delivery == Delivery::Pipelined)).await
         {
             add_value(&mut request, session.entity_key_bytes(), value);
+        }
+        if session.pending.is_some() {
+            request.extensions_mut().remove::<Interim>();
         }
         let response = self.upstream.forward(request);
         let mut response = session.serve_until(response).await;
@@ -243,8 +242,21 @@ impl Attempt {
             && self.session.check().is_ok()
     }
 
-    /// Commits if the response reports success, and keeps the URL working if the response is a stream.
+    /// Returns the response once all that it may reveal is durable. The next request gets the lock before that.
     async fn finish(self, key: Option<&IdempotencyKey>) -> Result<Response<Body>, Fault> {
+        let pending = self.session.pending.clone();
+        let response = self.commit(key).await;
+        match pending {
+            Some(pending) => {
+                let durable = pending.await;
+                response.and_then(|response| Ok(durable.map(|()| response)?))
+            }
+            None => response,
+        }
+    }
+
+    /// Commits if the response reports success, and keeps the URL working if the response is a stream.
+    async fn commit(self, key: Option<&IdempotencyKey>) -> Result<Response<Body>, Fault> {
         let mut session = self.session;
         session.check()?;
         let (head, body) = self.response.into_parts();

@@ -8,8 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
+use funk::transport::BoxFuture;
 use funk_http::Shard;
 use funk_state::internal::blob::{Admission, Blob, Upload};
+use futures_util::FutureExt;
+use futures_util::future::Shared;
 use tokio::sync::oneshot;
 
 use super::collections::{self, hash};
@@ -59,6 +62,10 @@ pub(super) struct Session {
     pub(super) is_upgraded: bool,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
+    /// Ends when the value that the program has got with a pipelined request is durable.
+    pub(super) pending: Option<Shared<BoxFuture<'static, Result<(), funk_state::Error>>>>,
+    /// Set while that value is read.
+    is_early: bool,
     admission: Admission,
     /// The request's guard, until it expires. Unlike a new one, it can be used while the shard drains.
     shard: Option<Shard>,
@@ -88,6 +95,8 @@ impl Session {
             has_committed: false,
             is_upgraded: false,
             upload: None,
+            pending: None,
+            is_early: false,
             admission,
             shard: Some(shard),
             grace_until: None,
@@ -173,8 +182,14 @@ impl Session {
     }
 
     /// Locks the key and reads its value ahead of the program. `None` after an error, which the program meets only if it needs the state.
-    pub(super) async fn prefetch(&mut self) -> Option<Option<Bytes>> {
-        match self.guarded(Operation::Get).await {
+    pub(super) async fn prefetch(&mut self, is_early: bool) -> Option<Option<Bytes>> {
+        self.is_early = is_early;
+        let reply = self.guarded(Operation::Get).await;
+        self.is_early = false;
+        if let Transaction::Open(blob, _) = &self.transaction {
+            self.pending = blob.pending().map(FutureExt::shared);
+        }
+        match reply {
             Ok(Reply::Value(value)) => Some(value),
             _ => None,
         }
@@ -219,6 +234,12 @@ impl Session {
             mut reply,
         }: Call,
     ) {
+        if let Some(pending) = self.pending.clone()
+            && let Err(error) = pending.await
+        {
+            self.abort(error.clone().into());
+            return drop(reply.send(Err(error.into())));
+        }
         let result = self.run(operation, reply.closed()).await;
         _ = result.map(|result| reply.send(result));
     }
@@ -387,7 +408,11 @@ impl Session {
             upload.read_ahead().await;
         }
         if !self.is_locked() {
-            let blob = self.admission.lock().await?.ok_or_else(Fault::obsolete)?;
+            let blob = self
+                .admission
+                .lock(self.is_early)
+                .await?
+                .ok_or_else(Fault::obsolete)?;
             let until = self.environment.now() + self.lock_timeout;
             self.transaction = Transaction::Open(Box::new(blob), until);
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
 use funk::transport::BoxFuture;
 use funk::{OwnedShard, ShardGuard, ShardId};
 use funk_http::internal::identity::Buffered;
@@ -352,21 +353,22 @@ impl Admission {
     }
 
     /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
-    /// Cancel safe.
-    pub async fn lock(&mut self) -> Result<Option<Blob>, Error> {
+    /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
+    pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
         let (shell, key) = (
             &self.entity.shell,
             RecordKey::entity(KIND, &self.entity.key)?,
         );
-        let (held, stored) = loop {
+        let (held, view) = loop {
             let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
             // What another process reads has left the node, so it must be durable (rule E2).
             if let Ok(view) = held.read(shell)
-                && held.sync().await.is_ok()
+                && (is_early || held.sync().await.is_ok())
             {
-                break (held, view?.content);
+                break (held, view?);
             }
         };
+        let (stored, is_pending) = (view.content, is_early && !view.is_durable);
         check(&key, &stored)?;
         // The store has failed since the request arrived. It cannot wait for a timer now, since it has a worker.
         if let Some(Arrival { at_ms, generation }) = self.arrival
@@ -388,6 +390,7 @@ impl Admission {
             held,
             stored,
             content,
+            is_pending,
         }))
     }
 
@@ -404,7 +407,7 @@ impl Admission {
         response: Option<Bytes>,
     ) -> Result<(), Error> {
         let blob = match blob {
-            None if is_success && self.duty.is_some() => Box::pin(self.lock()).await?,
+            None if is_success && self.duty.is_some() => Box::pin(self.lock(false)).await?,
             blob => blob,
         };
         let result = self.write(blob, is_success, response).await;
@@ -472,9 +475,22 @@ pub struct Blob {
     held: Held,
     stored: Content,
     content: Content,
+    /// Whether `stored` was not durable when it was read.
+    is_pending: bool,
 }
 
 impl Blob {
+    /// Waits until what was loaded is durable, also after the lock is released. `None` if there is nothing to wait for.
+    pub fn pending(&self) -> Option<BoxFuture<'static, Result<(), Error>>> {
+        if !self.is_pending || mutated(Mutant::ReadsUncommitted) {
+            return None;
+        }
+        let (durable, shell) = (self.held.sync(), self.entity.shell.clone());
+        Some(Box::pin(async move {
+            durable.await.map_err(|_| shell.unavailable())
+        }))
+    }
+
     /// The value, with this transaction's changes.
     pub fn value(&self) -> Option<Bytes> {
         self.content.state.as_ref().map(|state| state.data.clone())

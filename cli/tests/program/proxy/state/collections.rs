@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::postgres_server::Postgres;
 use super::puppet::{Handler, Message, Peer, Puppet, send};
 use crate::common::{Scratch, free};
 
@@ -351,4 +352,47 @@ fn an_inline_value_and_its_changes_need_no_call_and_stay_hidden() {
     proxy.value("k").is(200, "new");
     proxy.store("k", [0; 6_000]);
     assert_eq!(exchange("/i/k", "[]", 200), None);
+}
+
+#[test]
+fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
+    let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-pipelined"))
+    else {
+        return;
+    };
+    postgres.start(&[]);
+    let flags = format!("{} --state {}", super::ALONE, postgres.url());
+    let proxy = Puppet::start_by(&scratch, &["env", "FUNK_ROUTE=/p state=pipelined"], &flags);
+    proxy.store("k", "old");
+    let stall = "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END';
+        CREATE TRIGGER stall BEFORE INSERT ON funk_state FOR EACH ROW WHEN (position('doomed' IN NEW.value) > 0) EXECUTE FUNCTION stall()";
+    postgres.write("stall.sql", stall);
+    postgres.restore(&postgres.dir.join("stall.sql"));
+
+    let (mut writer, mut handler) = proxy.call("POST /p/k", "");
+    respond_with(
+        &mut handler,
+        200,
+        r#"funk-changes: [{"method":"PUT","path":"","text":"doomed"}]"#,
+    );
+    let read = || {
+        let (client, handler) = proxy.call("GET /p/k", "");
+        assert_eq!(handler.request.header("funk-value"), Some(":ZG9vbWVk:"));
+        (client, handler)
+    };
+    let readers = [200, 404].map(|status| {
+        let (client, mut handler) = read();
+        handler
+            .peer
+            .write("HTTP/1.1 103 Early Hints\r\nLink: </doomed>\r\n\r\n");
+        handler.respond(status, "doomed");
+        client
+    });
+    let (last, mut handler) = read();
+    handler.state("GET", "").is(503, "unavailable");
+    handler.respond(200, "doomed");
+    for mut client in readers.into_iter().chain([last]) {
+        client.read().is(503, "unavailable");
+    }
+    writer.read().is(502, "");
 }
