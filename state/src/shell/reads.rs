@@ -27,6 +27,8 @@ use crate::store::{Scan, Scanned};
 const ROWS_VERSION: u8 = 5;
 const REQUESTS_IN_FLIGHT: usize = 3;
 pub(crate) const SCANS_PER_REQUEST: usize = 64;
+/// How long scans gather behind a request that is in flight. A database spends more on a request than on twenty small scans.
+const GATHER_TIMEOUT: Duration = Duration::from_millis(5);
 const BACKOFF: Duration = Duration::from_millis(20);
 const ROWS_PER_SCAN: usize = 1_024;
 /// With the largest rows, a commit then frees 128 MiB.
@@ -80,11 +82,26 @@ impl Shell {
     }
 
     pub(super) async fn scan_ranges(self: Arc<Self>, queue: UnboundedReceiver<Queued>) {
-        let next = |mut queue| async move {
-            Some((fill(Vec::new(), &mut queue, SCANS_PER_REQUEST).await, queue))
+        let shell = &*self;
+        let next = |(mut queue, previous): (_, oneshot::Receiver<()>)| async move {
+            let mut queued = fill(Vec::new(), &mut queue, SCANS_PER_REQUEST).await;
+            if queued.len() < SCANS_PER_REQUEST && shell.log.is_none() {
+                shell
+                    .node()
+                    .environment
+                    .timeout(GATHER_TIMEOUT, previous)
+                    .await;
+                queued = fill(queued, &mut queue, SCANS_PER_REQUEST).await;
+            }
+            let (in_flight, ended) = oneshot::channel();
+            Some(((queued, in_flight), (queue, ended)))
         };
-        unfold(queue, next)
-            .for_each_concurrent(REQUESTS_IN_FLIGHT, |queued| self.send_scans(queued))
+        let (_, ended) = oneshot::channel();
+        unfold((queue, ended), next)
+            .for_each_concurrent(REQUESTS_IN_FLIGHT, |(queued, in_flight)| async move {
+                shell.send_scans(queued).await;
+                drop(in_flight);
+            })
             .await;
     }
 

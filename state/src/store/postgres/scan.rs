@@ -13,17 +13,26 @@ use crate::store::{Scan, Scanned, StoreError};
 const SCAN: &str = "
     SELECT position, (SELECT epoch FROM {schema}.funk_fence WHERE shard = q.shard), key, CASE WHEN has_values THEN value END
     FROM unnest($1, $2, $3, $4, $5, $6, $7) WITH ORDINALITY q(shard, low, high, is_reverse, has_values, max_rows, max_bytes, position)
-    LEFT JOIN LATERAL (
-        (SELECT key, value, sum(size) OVER (ORDER BY key ROWS UNBOUNDED PRECEDING) - size AS earlier FROM (
-            SELECT key, value, octet_length(key) + has_values::int * octet_length(value) AS size FROM {schema}.funk_state
-            WHERE NOT is_reverse AND shard = q.shard AND key >= low AND key < high ORDER BY key LIMIT $8) s
-        ORDER BY key LIMIT max_rows)
-        UNION ALL
-        (SELECT key, value, sum(size) OVER (ORDER BY key DESC ROWS UNBOUNDED PRECEDING) - size FROM (
-            SELECT key, value, octet_length(key) + has_values::int * octet_length(value) AS size FROM {schema}.funk_state
-            WHERE is_reverse AND shard = q.shard AND key >= low AND key < high ORDER BY key DESC LIMIT $8) s
-        ORDER BY key DESC LIMIT max_rows)
-    ) r ON earlier < max_bytes";
+    LEFT JOIN LATERAL ({directions}) r ON earlier < max_bytes";
+
+/// Has only the directions that are needed, because planning one takes longer than running it.
+fn statement(scans: &[Scan]) -> String {
+    let directions = [(false, "ASC"), (true, "DESC")]
+        .into_iter()
+        .filter(|(is_reverse, _)| scans.iter().any(|scan| scan.is_reverse == *is_reverse))
+        .map(|(is_reverse, order)| {
+            format!(
+                "(SELECT key, value, sum(size) OVER (ORDER BY key {order} ROWS UNBOUNDED PRECEDING) - size AS earlier FROM (
+                    SELECT key, value, octet_length(key) + has_values::int * octet_length(value) AS size FROM {{schema}}.funk_state
+                    WHERE is_reverse = {is_reverse} AND shard = q.shard AND key >= low AND key < high ORDER BY key {order} LIMIT $8) s
+                ORDER BY key {order} LIMIT max_rows)"
+            )
+        });
+    SCAN.replace(
+        "{directions}",
+        &Vec::from_iter(directions).join(" UNION ALL "),
+    )
+}
 
 fn each<'a, T>(scans: &'a [Scan], field: impl Fn(&'a Scan) -> T) -> Vec<T> {
     scans.iter().map(field).collect()
@@ -31,6 +40,9 @@ fn each<'a, T>(scans: &'a [Scan], field: impl Fn(&'a Scan) -> T) -> Vec<T> {
 
 impl PostgresStore {
     pub(super) async fn scan_ranges(&self, scans: &[Scan]) -> Result<Vec<Scanned>, StoreError> {
+        if scans.is_empty() {
+            return Ok(Vec::new());
+        }
         let limits = each(scans, |scan| signed(scan.limit as u64));
         let parameters: [Parameter<'_>; 8] = [
             (&each(scans, |scan| scan.shard.0 as i32), Type::INT4_ARRAY),
@@ -49,7 +61,7 @@ impl PostgresStore {
             (&limits.iter().max(), Type::INT8),
         ];
         let mut results = vec![Scanned::default(); scans.len()];
-        for row in self.query(SCAN, &parameters).await? {
+        for row in self.query(&statement(scans), &parameters).await? {
             let result = &mut results[column::<i64>(&row, 0)? as usize - 1];
             result.epoch = Epoch(column::<Option<i64>>(&row, 1)?.unwrap_or(0) as u64);
             let bytes = |index| {
