@@ -75,6 +75,9 @@ enum Role {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Part {
+    /// Long logs, durable messages, subscribers and an entity of 1 GB
+    // First, because memory that other parts have freed would hide its growth.
+    Collections,
     Lookups,
     Maps,
     Departure,
@@ -85,8 +88,8 @@ enum Part {
     Entities,
     /// A million entities and 100,000 timers; measured only if it is named
     ManyEntities,
-    /// Long logs, durable messages, subscribers and an entity of 1 GB; measured only if it is named
-    Collections,
+    /// A counter with the TypeScript SDK, beside PostgreSQL
+    Node,
     Failover,
     Rollout,
     Idle,
@@ -96,12 +99,15 @@ enum Part {
 
 impl Arguments {
     fn wants(&self, part: Part) -> bool {
-        use Part::{Calls, Entities, Failover, Http, Idle, Sidecar};
+        use Part::{Calls, Entities, Failover, Http, Idle, Node, Sidecar};
         match self.only[..] {
             [] if self.overview => {
-                matches!(part, Calls | Http | Sidecar | Entities | Failover | Idle)
+                matches!(
+                    part,
+                    Calls | Http | Sidecar | Entities | Node | Failover | Idle
+                )
             }
-            [] => !matches!(part, Part::ManyEntities | Part::Collections),
+            [] => part != Part::ManyEntities,
             _ => self.only.contains(&part),
         }
     }
@@ -116,6 +122,7 @@ impl Arguments {
             Part::Sidecar => sidecar::run(bench).await,
             Part::Proposals => proposals::run(bench).await,
             Part::Entities => entities::run(bench).await,
+            Part::Node => entities::run_node(bench).await,
             Part::Failover => failover::run(bench).await,
             Part::Rollout => rollout::run(bench).await,
             Part::Idle => idle::run(bench).await,
@@ -151,7 +158,10 @@ impl Arguments {
             bench.table(overview::table(&bench));
         }
         if self.words.is_empty() {
-            page::write(&bench)?;
+            page::write(
+                &bench,
+                self.only.is_empty() && !self.overview && failed.is_empty(),
+            )?;
         }
         match failed.is_empty() {
             true => Ok(()),

@@ -3,7 +3,7 @@
 use crate::compare::{Bench, Section, Table};
 
 /// A question, and the two sides of the comparison that answers it.
-const COMPARISONS: [(&str, &str, &str); 9] = [
+const COMPARISONS: [(&str, &str, &str); 8] = [
     (
         "How many durable writes, over 1,000 keys?",
         "increments of 1,000 keys in the log",
@@ -20,6 +20,11 @@ const COMPARISONS: [(&str, &str, &str); 9] = [
         "transactions on 8 connections",
     ),
     (
+        "How many from a Node program behind the sidecar?",
+        "Node, `state=inline`, 64 clients, 1,000 keys",
+        "a locked row in PostgreSQL",
+    ),
+    (
         "How long is a call to another node?",
         "a call over one hop, 100 B, 1 in flight",
         "tonic over TLS",
@@ -30,22 +35,12 @@ const COMPARISONS: [(&str, &str, &str); 9] = [
         "a plain proxy",
     ),
     (
-        "How many requests pass the sidecar, one at a time?",
-        "funk proxy, owner here, 1 in flight",
-        "nginx",
-    ),
-    (
-        "How many if it forwards them?",
-        "funk proxy, forwarded, 1 in flight",
-        "two nginx in a row",
-    ),
-    (
-        "How many pass it, 32 at a time?",
+        "How many requests pass the sidecar, 32 at a time?",
         "funk proxy, owner here, 32 in flight",
         "nginx",
     ),
     (
-        "How many if it forwards those?",
+        "How many if it forwards them?",
         "funk proxy, forwarded, 32 in flight",
         "two nginx in a row",
     ),

@@ -10,19 +10,29 @@ use crate::processes::profile;
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/benchmarks.md");
 
 /// Writes the sections that the run has measured completely. A quick run prints the page instead.
-pub(crate) fn write(bench: &Bench) -> Result<(), Failure> {
+///
+/// A run that `is_whole` names its machine once, and any other below each section.
+pub(crate) fn write(bench: &Bench, is_whole: bool) -> Result<(), Failure> {
     let mut page = fs::read_to_string(PAGE)?;
     let version = env!("CARGO_PKG_VERSION");
     let origin = format!(
-        "Version {version}, profile `{}`, on {}.",
+        "\nVersion {version}, profile `{}`, on {}.\n",
         profile()?,
         machine()
     );
+    if is_whole {
+        replace(&mut page, "The machine", &origin);
+    }
+    let footer = if is_whole { "" } else { &origin };
     for section in bench.sections() {
         match section {
             Section::Group(group) if group.is_partial || group.rows.is_empty() => {}
-            Section::Group(group) => replace(&mut page, &comparisons(group), &origin),
-            Section::Table(table) => replace(&mut page, table, &origin),
+            Section::Group(group) => replace(
+                &mut page,
+                group.title,
+                &(markdown(&comparisons(group)) + footer),
+            ),
+            Section::Table(table) => replace(&mut page, table.title, &(markdown(table) + footer)),
         }
     }
     match bench.is_quick() {
@@ -32,12 +42,17 @@ pub(crate) fn write(bench: &Bench) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces the table's section, or appends it.
-fn replace(page: &mut String, table: &Table, origin: &str) {
-    let mut text = format!("\n## {}\n", table.title);
-    let start = page.find(&text).unwrap_or(page.len());
+/// Replaces a section, or appends it.
+fn replace(page: &mut String, title: &str, body: &str) {
+    let heading = format!("\n## {title}\n");
+    let start = page.find(&heading).unwrap_or(page.len());
     let mut headings = page.match_indices("\n## ").map(|(at, _)| at);
     let end = headings.find(|&at| at > start).unwrap_or(page.len());
+    page.replace_range(start..end, &(heading + body));
+}
+
+fn markdown(table: &Table) -> String {
+    let mut text = String::new();
     if !table.about.is_empty() {
         text += &format!("\n{}\n", table.about);
     }
@@ -46,7 +61,7 @@ fn replace(page: &mut String, table: &Table, origin: &str) {
     for row in &table.rows {
         text += &format!("| {} |\n", row.join(" | "));
     }
-    page.replace_range(start..end, &format!("{text}\n{origin}\n"));
+    text
 }
 
 fn comparisons(group: &Group) -> Table {

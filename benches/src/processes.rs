@@ -219,7 +219,7 @@ pub(crate) fn name(node: usize) -> String {
     format!("n{node}")
 }
 
-fn usage(node: &Child) -> Result<Usage, Failure> {
+pub(crate) fn usage(node: &Child) -> Result<Usage, Failure> {
     let id = node.id().ok_or("a node has ended")?;
     // The process's own count is in steps of 10 ms, too coarse for an idle node. Its threads last as long as it does.
     let threads = fs::read_dir(format!("/proc/{id}/task"))?.filter_map(|thread| {

@@ -18,7 +18,7 @@ use crate::processes::{free_addresses, program, spawn, until};
 const TURNS: usize = 15;
 
 /// One process that serves `location` at `addr`, and keeps connections to `upstream`.
-async fn nginx(
+pub(crate) async fn nginx(
     folder: &Folder,
     addr: SocketAddr,
     upstream: SocketAddr,

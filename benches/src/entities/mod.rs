@@ -1,6 +1,7 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
 mod nodes;
+mod proxies;
 mod rooms;
 mod scale;
 mod transfers;
@@ -16,6 +17,7 @@ use crate::Failure;
 use crate::compare::{Bench, Table};
 use funk_harness::postgres_server::Postgres;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
+pub(crate) use proxies::run_node;
 
 const IN_FLIGHT: u64 = 64;
 const KEYS: u64 = 1_000;
@@ -199,9 +201,12 @@ pub(crate) async fn run_collections(bench: &mut Bench) -> Result<(), Failure> {
         }
         nodes.stop().await;
     }
+    if bench.wants("subscribers over HTTP") {
+        rows.push(proxies::subscribers(bench, 10_000 / divisor).await?);
+    }
     bench.table(Table {
         title: "Large entities and many subscribers",
-        about: "Three nodes on PostgreSQL, in one process. *Memory* is the growth of its resident size. The streams have no HTTP connections.",
+        about: "Three nodes on PostgreSQL in one process, or three proxies on the log. *Memory* is the growth of their resident size.",
         head: &["what", "memory", "time"],
         rows,
     });
