@@ -3,6 +3,8 @@
 import socket
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -11,31 +13,38 @@ from funk_cluster.testing import Cluster, start
 # The tests do not retry, so a loaded machine must not cost the node its lease.
 PATIENT = "--failover 10 --hang-timeout 60"
 FLAGS = "--key path:1 --route '/inline state=inline' --timer /timer --inbox /inbox --job /job --shards 16"
-
-
-def serve(command: str) -> Iterator[Cluster]:
-    # A state call that obeyed HTTP_PROXY would be refused.
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        env = {"http_proxy": f"http://127.0.0.1:{refusing.getsockname()[1]}", "no_proxy": ""}
-        with start(f"{FLAGS} {PATIENT} -- {command}", cwd=Path(__file__).parent / "apps", env=env) as cluster:
-            cluster.post("/url/first/add").raise_for_status()
-            # Retries would hide failures.
-            cluster.retry_for = 0
-            yield cluster
+COMMANDS = {
+    "fastapi": "uvicorn on_fastapi:app --port {port} --log-level warning",
+    "flask": "gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
+    "django": "gunicorn on_django:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
+}
 
 
 @pytest.fixture(scope="session")
-def fastapi() -> Iterator[Cluster]:
-    yield from serve("uvicorn on_fastapi:app --port {port} --log-level warning")
+def servers() -> Iterator[dict[str, Cluster]]:
+    with socket.socket() as refusing, ExitStack() as cleanup, ThreadPoolExecutor() as pool:
+        # A state call that obeyed HTTP_PROXY would be refused.
+        refusing.bind(("127.0.0.1", 0))
+        env = {"http_proxy": f"http://127.0.0.1:{refusing.getsockname()[1]}", "no_proxy": ""}
+
+        def serve(command: str) -> Cluster:
+            cluster = cleanup.enter_context(start(f"{FLAGS} {PATIENT} -- {command}", cwd=Path(__file__).parent / "apps", env=env))
+            cluster.post("/url/first/add").raise_for_status()
+            # Retries would hide failures.
+            cluster.retry_for = 0
+            return cluster
+
+        yield dict(zip(COMMANDS, pool.map(serve, COMMANDS.values())))
 
 
-@pytest.fixture(scope="session", params=["fastapi", "flask", "django"])
-def server(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    if request.param == "fastapi":
-        yield request.getfixturevalue("fastapi")
-    else:
-        yield from serve(f"gunicorn on_{request.param}:app --threads 2 --bind 127.0.0.1:{{port}} --no-control-socket")
+@pytest.fixture
+def fastapi(servers: dict[str, Cluster]) -> Cluster:
+    return servers["fastapi"]
+
+
+@pytest.fixture(params=COMMANDS)
+def server(servers: dict[str, Cluster], request: pytest.FixtureRequest) -> Cluster:
+    return servers[request.param]
 
 
 @pytest.fixture
