@@ -11,13 +11,22 @@ const PASTE_BYTES = 2_200_000;
 const PASTES = 2;
 /** Enough for the server to compact its log. */
 const MIN_VISITS = 8;
+/** Providers retry without end if a document cannot be loaded. */
+const TIMEOUT_MS = 480_000;
 
 const cluster = Cluster.attach();
 const name = randomUUID();
 
+/** The provider removes its listeners before it closes a socket, which `ws` reports as an error if that is still connecting. */
+class Socket extends WebSocket {
+  constructor(url) {
+    super(url).on('error', () => {});
+  }
+}
+
 async function openEditor() {
   const url = `${cluster.url.replace('http', 'ws')}/documents/${name}`;
-  const websocketProvider = new HocuspocusProviderWebsocket({ url, WebSocketPolyfill: WebSocket, delay: 100, minDelay: 100, maxDelay: 500 });
+  const websocketProvider = new HocuspocusProviderWebsocket({ url, WebSocketPolyfill: Socket, delay: 100, minDelay: 100, maxDelay: 500 });
   const provider = new HocuspocusProvider({ name, websocketProvider });
   provider.attach();
   await new Promise((resolve) => provider.on('synced', resolve));
@@ -29,7 +38,7 @@ function assertHas({ paragraphs }, written) {
   assert.ok(paragraphs.toArray().sort().join() === written.toSorted().join(), 'an edit has changed');
 }
 
-test('no edit that another editor has seen is lost', async (t) => {
+test('no edit that another editor has seen is lost', { timeout: TIMEOUT_MS }, async (t) => {
   const written = [];
 
   /** New editors, who must find all that was written. */
