@@ -7,7 +7,7 @@ from typing import Annotated, assert_type
 
 import pytest
 from funk_cluster import FunkError, transaction
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field, SecretStr, ValidationError
 
 pytestmark = pytest.mark.usefixtures("outside")
 FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
@@ -68,6 +68,17 @@ def test_a_value_that_could_not_be_read_again_is_rejected(key: str) -> None:
         with pytest.raises(TypeError, match="delete"):
             entity.set(None)
         assert entity.get(Cart, None) is None
+
+
+def test_a_secret_is_not_replaced_by_its_mask(key: str) -> None:
+    class Account(BaseModel):
+        hint: str = "**********"
+        tokens: list[SecretStr] = []
+
+    with transaction(key) as entity:
+        entity.set(Account())
+    with pytest.raises(TypeError, match="asterisks"), transaction(key) as entity:
+        entity.get(Account).tokens.append(SecretStr("t0ken"))
 
 
 def test_late_changes_are_errors(key: str) -> None:

@@ -7,11 +7,13 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
-from pydantic import BaseModel, RootModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
 # The row and the field names that lead to an object. An element of a list has none, because it may move.
 Path = tuple[str, ...] | None
+# What Pydantic writes in place of a secret.
+MASK = "**********"
 
 
 @functools.lru_cache(maxsize=1024)
@@ -52,6 +54,14 @@ def _objects(value: Any, data: Any, path: Path) -> Iterator[tuple[Any, dict[str,
             yield from _objects(member, data.get(name), path and (*path, name))
 
 
+def _is_masked(value: Any) -> bool:
+    """Whether a value that was read back has the mask in place of a secret."""
+    if isinstance(value, Secret | SecretStr | SecretBytes):
+        return value.get_secret_value() in (MASK, MASK.encode())
+    members = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple | set | frozenset | deque) else ()
+    return any(map(_is_masked, members))
+
+
 class Codec:
     """Remembers unknown fields for one transaction, so that an older version of a program does not erase a newer one's."""
 
@@ -79,7 +89,9 @@ class Codec:
     def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
         data = dump(model, value)
         # Assignments are not validated, and a value that cannot be read would fail every later request.
-        load(model, data)
+        read_back = load(model, data)
+        if MASK.encode() in data and _is_masked(_adapter(model).dump_python(read_back)):
+            raise TypeError("a secret would be stored as asterisks; use `str`, or give its field a serializer")
         if model is bytes or row is None or not self._by_identity:
             return data
         merged = json.loads(data)
