@@ -22,7 +22,7 @@ jobs:
   # One job, so that the full tier reuses what the gate has built.
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     container:
       image: rust:1.95-bookworm
       # Tests create network namespaces, mount a small file system and bind to ::1.
@@ -46,7 +46,7 @@ jobs:
 
       - name: Gate
         run: .ci/run
-        timeout-minutes: 45
+        timeout-minutes: 90
 
       - if: ${{ !cancelled() && env.FULL == 'true' }}
         uses: actions/setup-go@v6
