@@ -121,7 +121,7 @@ impl Process {
                 && (*group == own || groups.contains(group) || found.contains(parent))
         }) {
             found.insert(*id);
-            // A group that it has only joined may be somebody else's.
+            // Only groups that a descendant leads: others may contain unrelated processes.
             if group == id && *group != own {
                 groups.insert(*group);
             }

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STEADY: Duration = Duration::from_millis(200);
 /// After this time a client that found no node has looked their names up again.
 const NAMES_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// For how long the load goes on once all is well: none of its calls may fail.
+/// How long the load continues after the recovery. None of its calls may fail.
 const ENCORE: Duration = Duration::from_secs(2);
 /// How long the last calls may take to end after that, beside their deadline.
 const REST: Duration = Duration::from_secs(2);
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// The load goes on for a while, in which no call may fail; then it ends, and the history is judged (I9, I10).
+    /// Continues the load, of which no call may fail. Then stops it, and checks the history (I9, I10).
     pub fn judge(&mut self, longer: Duration) -> Result<(), Failure> {
         let since = self.sim.elapsed();
         self.run_for(ENCORE.max(longer))?;
