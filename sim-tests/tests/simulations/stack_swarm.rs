@@ -61,6 +61,16 @@ fn a_seed_with_entities_repeats_on_each_store() {
     }
 }
 
+/// After the faults both keys have timers queued for longer than a nested call waits.
+#[test]
+fn a_backlog_of_timers_belongs_to_the_recovery() {
+    let plan = Plan {
+        transport: Transport::Quic,
+        ..Plan::with_entities(834_368_145, None)
+    };
+    stack::run(&plan).unwrap();
+}
+
 /// Tokio numbers the tasks of a process, and drops what is left of a runtime by the last two bits of their numbers. In this
 /// seed a node ends by itself, because of its disk, and leaves such tasks behind.
 #[allow(clippy::disallowed_methods, reason = "outside of any node")]

@@ -21,7 +21,7 @@ use crate::stack::record::Shared;
 /// The header in which a response names its execution.
 pub(super) const EXECUTION: &str = "x-execution";
 const LARGE_REPLY: &[u8] = &[b'x'; 4 << 10];
-const NESTED_DEADLINE: Duration = Duration::from_secs(1);
+pub(super) const NESTED_DEADLINE: Duration = Duration::from_secs(1);
 /// Hosts take turns within a step, so their readings of true time differ by up to a tick.
 const TIME_MARGIN: Duration = Duration::from_millis(10);
 /// Entities see whole milliseconds.

@@ -32,6 +32,8 @@ use crate::invariants::entities::{Action, Ledger, Outcome, Request, RequestId, R
 const TIMER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last requests may take once the load has ended: a connection to a dead node may have to time out.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the recovery waits for the queues of the entities before a failed request counts.
+const MAX_BACKLOG_ROUNDS: usize = 5;
 /// Holds all states and receipts of a run, but not its large replies.
 const SMALL_LOG_LIMIT_BYTES: usize = 256 << 10;
 
@@ -142,7 +144,14 @@ impl World {
     /// Waits until every entity has accepted a change (I8). From then on no request may fail.
     pub(super) fn recover_entities(&mut self) -> Result<(), Failure> {
         if let Some(plan) = self.plan.entities {
-            self.ask_every_entity(plan, Action::Write)?;
+            // The requests that an outage has queued set many timers at once, behind which a nested call would time out.
+            for _ in 0..MAX_BACKLOG_ROUNDS {
+                let begun = self.sim.elapsed();
+                self.ask_every_entity(plan, Action::Write)?;
+                if self.sim.elapsed() - begun < handlers::NESTED_DEADLINE {
+                    break;
+                }
+            }
             self.restore_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
         }
