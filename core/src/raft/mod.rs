@@ -446,6 +446,15 @@ impl RaftHandle {
         self.0.accepted.accept(cluster)
     }
 
+    /// Whether the log holds a change of the voters that this member does not know to be committed.
+    pub(crate) fn has_uncommitted_voters(&self) -> bool {
+        let metrics = self.0.raft.metrics();
+        let seen = metrics.borrow_watched();
+        let (last, committed) = (&seen.membership_config, &seen.committed_membership_config);
+        *last.log_id() > seen.local_committed
+            && last.membership().get_joint_config() != committed.membership().get_joint_config()
+    }
+
     /// Changes the membership, by one joint change if voters change. Reports the result as [`Input::MembersChanged`].
     pub(crate) fn change_members(&self, change: MemberChange) {
         let local = self.0.clone();

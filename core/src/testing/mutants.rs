@@ -221,6 +221,8 @@ mutants! {
     AbsentVotersKept = "absent-voters-kept",
     /// A cluster counts as settled regardless of its fault tolerance (rule M17).
     SettledWithoutTolerance = "settled-without-tolerance",
+    /// A cluster counts as settled although its new voters are not committed (rule M17).
+    SettledBeforeCommit = "settled-before-commit",
     /// Gossip keeps its pace although responses are late (rule M18).
     GossipWithoutBackoff = "gossip-without-backoff",
     /// Transports compare node names without comparing clusters first (rule B4).

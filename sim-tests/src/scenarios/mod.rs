@@ -97,6 +97,7 @@ pub const ALL: &[Scenario] = &[
     ordinary_operations::OLD_MACHINES,
     ordinary_operations::FOLLOWERS_CUT_APART,
     ordinary_operations::VOTERS_LOST,
+    ordinary_operations::LOST_AFTER_REPLACEMENT,
     ordinary_operations::STOPPED_IN_TURN,
     ordinary_operations::RETURN_TO_SOLE_VOTER,
     ordinary_operations::CUT_FROM_LEADER,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::NodeStatus;
+use funk::{NodeStatus, Role};
 
 use super::Scenario;
 use super::stage::{choice, coarse, cut, followers, form, leader, ms};
@@ -12,6 +12,8 @@ use crate::stack::{Failure, Outcome, Plan, World};
 
 /// Longer than a node waits before it reports what it waits for.
 const DIAGNOSIS: Duration = Duration::from_secs(10);
+/// The non-voter of [`LOST_AFTER_REPLACEMENT`].
+const OBSERVER: usize = 4;
 
 const REPLACE: Operation = Operation::Replace {
     node: 0,
@@ -79,6 +81,23 @@ pub(super) const VOTERS_LOST: Scenario = Scenario {
     about: "three of five voters are lost in turn: status and probes report the margin that is left",
     plan: |seed| coarse(seed, 5),
     play: lose_voters,
+};
+
+pub(super) const LOST_AFTER_REPLACEMENT: Scenario = Scenario {
+    name: "leader-lost-after-replacement",
+    about: "a dead voter is replaced, and the leader dies as soon as a non-voter reports the cluster settled: another is elected",
+    plan: |seed| {
+        let mut plan = coarse(seed, OBSERVER + 1);
+        (plan.voters, plan.bootstrap_expect) = (3, 3);
+        plan.timing.replace_after = ms(4_000);
+        plan.nodes[OBSERVER].votes = false;
+        // The observer gets the new configuration long before the others have stored it.
+        for node in &mut plan.nodes[..OBSERVER] {
+            node.fsync = ms(30);
+        }
+        plan
+    },
+    play: lose_leader_after_replacement,
 };
 
 pub(super) const STOPPED_IN_TURN: Scenario = Scenario {
@@ -152,6 +171,33 @@ fn lose_voters(world: &mut World) -> Result<Outcome, Failure> {
             })?;
         }
     }
+    world.conclude()
+}
+
+fn lose_leader_after_replacement(world: &mut World) -> Result<Outcome, Failure> {
+    form(world)?;
+    for at in followers(world) {
+        if status(world, at)?.role == Role::Follower {
+            world.crash(at);
+            break;
+        }
+    }
+    world.run_for(ms(3_000))?;
+    let tolerance = status(world, OBSERVER)?.fault_tolerance;
+    world.require(tolerance == Some(0), || "no voter is missing".to_owned())?;
+    let settled = world.ask(OBSERVER, DIAGNOSIS, |cluster| async move {
+        while cluster.status().settled().is_err() {
+            cluster.environment().sleep(ms(1)).await;
+        }
+    })?;
+    world.expect("M17", settled.is_some(), || "it never settles".to_owned())?;
+    let lost = leader(world)?;
+    let risk = status(world, lost)?.quorum_risk;
+    world.expect("M17", risk.is_none(), || {
+        format!("a non-voter reports the cluster settled, but the leader knows: {risk:?}")
+    })?;
+    world.crash(lost);
+    world.await_service_without("I11", lost)?;
     world.conclude()
 }
 

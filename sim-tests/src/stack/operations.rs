@@ -262,7 +262,11 @@ impl World {
         })
     }
 
-    fn await_service_without(&mut self, rule: &'static str, lost: usize) -> Result<(), Failure> {
+    pub(crate) fn await_service_without(
+        &mut self,
+        rule: &'static str,
+        lost: usize,
+    ) -> Result<(), Failure> {
         let name = self.names[lost].clone();
         self.await_rule(
             rule,

@@ -110,12 +110,18 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         unhealthy: unhealthy.map(|worst| worst.reason.clone()),
         app_versions: app_versions(&status),
         fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
-        quorum_risk: status
-            .quorum
-            .as_ref()
-            .and_then(|quorum| quorum.risk.clone()),
+        quorum_risk: quorum_risk(node, &status),
         conditions,
     }
+}
+
+/// Why no voter should be stopped now (rule M17). The engine knows the last configuration, but not whether it is committed.
+fn quorum_risk(node: &Node, status: &Status) -> Option<String> {
+    status.quorum.as_ref()?.risk.clone().or_else(|| {
+        let is_changing = node.raft.load().as_ref()?.has_uncommitted_voters();
+        (is_changing && !mutated(Mutant::SettledBeforeCommit))
+            .then(|| "the raft configuration is changing".to_owned())
+    })
 }
 
 /// The conditions that were set, and those that follow from the node's state; the most severe first.

@@ -1,4 +1,4 @@
-//! I12: a cluster that keeps reporting itself settled commits a change to every shard, also after the loss of any one node.
+//! I13: a cluster that keeps reporting itself settled commits a change to every shard, also after the loss of any one node.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl World {
             self.probe_shards(Probe::Add)?.len(),
             self.plan.shards as usize,
         );
-        self.expect("I12", changed == shards, || {
+        self.expect("I13", changed == shards, || {
             format!(
                 "{} reports the cluster settled, but {changed} of {shards} shards accept a change",
                 self.names[witness]
@@ -48,6 +48,6 @@ impl World {
         let victim = Random::new(self.plan.seed ^ 0x112).pick(&self.there());
         self.lose(victim);
         self.reach("settled clusters with entities that lost a node");
-        self.await_changes_for("I12")
+        self.await_changes_for("I13")
     }
 }
