@@ -227,8 +227,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         if let Err(error) = measure(&program(bench).await?, size, &mut felt).await {
             eprintln!("{cluster}: {error}");
             rows.push(head(&format!("given up: {error}")));
-            // Many nodes saturate a slow machine, which is a result.
-            failed += usize::from(nodes == OVERVIEW.0);
+            failed += 1;
         } else if [OVERVIEW, QUICK].contains(&size) {
             let kills = felt.iter().filter(|felt| felt.fault != Fault::Joins);
             let (median, worst) = spread(kills.map(|felt| felt.concerned));
