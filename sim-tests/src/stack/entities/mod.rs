@@ -144,6 +144,7 @@ impl World {
     /// Waits until every entity has accepted a change (I8). From then on no request may fail.
     pub(super) fn recover_entities(&mut self) -> Result<(), Failure> {
         if let Some(plan) = self.plan.entities {
+            let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
             // The requests that an outage has queued set many timers at once, behind which a nested call would time out.
             for _ in 0..MAX_BACKLOG_ROUNDS {
                 let begun = self.sim.elapsed();
@@ -152,6 +153,9 @@ impl World {
                     break;
                 }
             }
+            self.expect("I8", self.sim.elapsed() - since <= bound, || {
+                format!("not within {bound:?}: the entities clear their backlog")
+            })?;
             self.restore_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
         }
