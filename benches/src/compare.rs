@@ -118,9 +118,11 @@ impl Bench {
         &self.answers
     }
 
-    /// Keeps only the first `count` sections.
-    pub(crate) fn truncate(&mut self, count: usize) {
-        self.sections.truncate(count);
+    /// Discards the groups after the first `count` sections. Tables stay: each is complete when it is added, and names what failed.
+    pub(crate) fn discard_groups_after(&mut self, count: usize) {
+        let mut later = self.sections.split_off(count);
+        later.retain(|section| matches!(section, Section::Table(_)));
+        self.sections.append(&mut later);
     }
 
     pub(crate) fn sections(&self) -> &[Section] {

@@ -147,10 +147,10 @@ impl Arguments {
             .filter(|&&part| self.wants(part))
         {
             let complete = bench.sections().len();
-            // A part that fails leaves its section as it is, and the others are still measured.
+            // A part that fails leaves its comparisons on the page as they are, and the others are still measured.
             if let Err(error) = self.measure(part, &mut bench).await {
                 eprintln!("{part:?} failed: {error}");
-                bench.truncate(complete);
+                bench.discard_groups_after(complete);
                 failed.push(part);
             }
         }

@@ -86,9 +86,10 @@ impl Servers {
                 .arg("proxy")
                 .arg(format!("--route=/counters state={delivery}"));
             command.args(addrs.iter().map(|seed| format!("--join={seed}")));
+            // Six processes and the load saturate a small machine, on which the default lease may then expire.
             let flags = format!(
                 "--key path:1 --state log --upstream http://{upstream} --name n{node} --data-dir n{node} --listen {addr} --http {addr} \
-                 --bootstrap-expect 3"
+                 --bootstrap-expect 3 --failover 1"
             );
             spawn(command, &flags)
         };
