@@ -204,7 +204,12 @@ pub(super) fn m10a_a_node_that_was_never_ready_gets_no_shards_even_if_no_other_i
     assert!(!harness.seats[0].engine.members()[&name(2)].ready);
     (0..2).for_each(|at| harness.input(at, Input::Ready(false)));
     harness.run(timing().unready_after + ms(2_000));
+    assert_eq!(owned(&harness), [6, 6, 0]);
+    // M12 prefers the owners, so only without them could it fall back to this node.
+    (0..2).for_each(|at| put_up(&mut harness, 0, at, Some(Cordon::Drained)));
+    harness.run(ms(2_000));
     assert_eq!(owned(&harness), [6, 6, 0], "M12 does not apply to it");
+    (0..2).for_each(|at| put_up(&mut harness, 0, at, None));
     (0..3).for_each(|at| harness.input(at, Input::Ready(true)));
     harness.run(ms(3_000));
     assert_eq!(owned(&harness), [4, 4, 4]);
@@ -224,7 +229,11 @@ pub(super) fn m10a_a_cluster_that_starts_unready_has_no_map_until_a_node_is_read
     assert_eq!(owned(&harness), [0, 12, 0]);
     harness.input(1, Input::Ready(false));
     harness.run(timing().unready_after + ms(2_000));
+    assert_eq!(owned(&harness), [0, 12, 0]);
+    put_up(&mut harness, 0, 1, Some(Cordon::Drained));
+    harness.run(ms(2_000));
     assert_eq!(owned(&harness), [0, 12, 0], "the leader was never ready");
+    put_up(&mut harness, 0, 1, None);
     (0..3).for_each(|at| harness.input(at, Input::Ready(true)));
     harness.run(ms(3_000));
     assert_eq!(owned(&harness), [4, 4, 4]);
