@@ -193,6 +193,16 @@ pub(super) fn m10_if_nobody_is_ready_shards_stay_served() {
     assert_eq!(owned(&harness), [6, 6, 0], "better than nowhere");
 }
 
+pub(super) fn m12_an_unready_node_gets_shards_if_no_owner_is_left() {
+    let mut harness = Harness::settled(3, 3);
+    harness.input(2, Input::Ready(false));
+    harness.run(timing().unready_after + ms(3_000));
+    assert_eq!(owned(&harness), [6, 6, 0]);
+    (0..2).for_each(|at| put_up(&mut harness, 0, at, Some(Cordon::Drained)));
+    harness.run(ms(2_000));
+    assert_eq!(owned(&harness), [0, 0, 12]);
+}
+
 /// The leader does not have the setting, like one of an earlier release.
 pub(super) fn m10a_a_node_that_was_never_ready_gets_no_shards_even_if_no_other_is_ready() {
     let mut harness = Harness::settled(3, 3);

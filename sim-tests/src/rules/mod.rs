@@ -76,6 +76,7 @@ rules! {
         m9_a_cordon_ends_with_its_node,
         m10_a_node_that_is_not_ready_for_long_loses_its_shards_until_it_is,
         m10_if_nobody_is_ready_shards_stay_served,
+        m12_an_unready_node_gets_shards_if_no_owner_is_left,
         m10a_a_node_that_was_never_ready_gets_no_shards_even_if_no_other_is_ready,
         m10a_a_cluster_that_starts_unready_has_no_map_until_a_node_is_ready,
         m11_a_node_that_came_and_went_too_often_waits_longer_and_longer,
