@@ -1,5 +1,5 @@
 # Five copies of your HTTP program, each behind `funk proxy`, as a Deployment on Kubernetes 1.30 or later. An update starts each new pod
-# before it stops an old one. Nothing outlives the pods, so keep durable state in a database: see docs/production.md.
+# before it stops an old one. Nothing outlives the pods, so keep durable state in a database: see docs/operating/production.md.
 #
 # Name your program's image and its hooks below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes,
 # but call the Secret `shop-certificates`. Then:
@@ -118,7 +118,7 @@ spec:
             # Let the program listen on loopback only, so that no client can bypass the proxy.
             - --upstream=http://127.0.0.1:3000
             - --key=path:1
-            # Remove the hooks that your program does not have: see docs/proxy.md and docs/rollouts.md.
+            # Remove the hooks that your program does not have: see docs/building/proxy.md and docs/building/rollouts.md.
             - --acquire=/funk/acquire
             - --release=/funk/release
             - --prepare=/funk/prepare
@@ -127,7 +127,7 @@ spec:
             # Longer than the program needs to warm up.
             - --prepare-timeout=10
           env:
-            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:
                 fieldRef:

@@ -111,7 +111,7 @@ spec:
             # Let the program listen on loopback only, so that no client can bypass the proxy.
             - --upstream=http://127.0.0.1:3000
             - --key=path:1
-            # Remove the hooks that your program does not have: see docs/proxy.md and docs/rollouts.md.
+            # Remove the hooks that your program does not have: see docs/building/proxy.md and docs/building/rollouts.md.
             - --acquire=/funk/acquire
             - --release=/funk/release
             - --prepare=/funk/prepare
@@ -124,7 +124,7 @@ spec:
             # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
             - name: FUNK_BOOTSTRAP_EXPECT
               value: "3"
-            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:
                 fieldRef:

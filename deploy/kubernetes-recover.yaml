@@ -1,5 +1,5 @@
 # Recovers the StatefulSet of kubernetes-proxy.yaml after most of its volumes are lost. For kubernetes.yaml, replace `shop` by `funk`.
-# Read docs/store.md first, and name the volume with the newest log below. To compare volumes, run this pod on each with the
+# Read docs/operating/store.md first, and name the volume with the newest log below. To compare volumes, run this pod on each with the
 # arguments `inspect --data-dir=/data/node`.
 #
 #   kubectl scale statefulset shop --replicas=0

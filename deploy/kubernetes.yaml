@@ -105,7 +105,7 @@ spec:
             # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
             - name: FUNK_BOOTSTRAP_EXPECT
               value: "3"
-            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/production.md.
+            # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:
                 fieldRef:

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/backups.md while clients transfer money: back up, lose everything, restore, move to PostgreSQL.
+"""Runs the commands of docs/operating/backups.md while clients transfer money: back up, lose everything, restore, move to PostgreSQL.
 
 Usage: python3 .ci/programs/drill.py PATH/TO/funk
 """
@@ -54,7 +54,7 @@ class Drill:
         self.acknowledged: list[str] = []
 
     def manual(self, heading: str, block: int = 0) -> None:
-        section = (HERE / "../../docs/backups.md").read_text().split(f"\n## {heading}\n")[1]
+        section = (HERE / "../../docs/operating/backups.md").read_text().split(f"\n## {heading}\n")[1]
         funk = f'funk() {{ XDG_DATA_HOME=$PWD "$0" "$@" --connect 127.0.0.1:{self.cluster.nodes[0].peer_port}; }}\n'
         commands = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block]
         subprocess.run(["bash", "-ec", funk + commands, self.cluster.funk], cwd=self.cluster.folder, timeout=TIMEOUT, check=True)

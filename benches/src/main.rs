@@ -1,4 +1,4 @@
-//! Measures what funk costs beside rivals, and writes `docs/benchmarks.md`.
+//! Measures what funk costs beside rivals, and writes `docs/operating/benchmarks.md`.
 //!
 //! ```sh
 //! cargo run --profile dist -p funk-benches                           # all but the hour of load, and the page is written
@@ -42,7 +42,7 @@ use compare::Bench;
 /// Any error.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and docs/benchmarks.md is written
+/// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and docs/operating/benchmarks.md is written
 #[derive(Parser)]
 struct Arguments {
     /// Measure only what has all of these words in its line

@@ -1,4 +1,4 @@
-//! Writes measurements into `docs/benchmarks.md`. Each replaces the section of its title, and the rest of the page stays.
+//! Writes measurements into `docs/operating/benchmarks.md`. Each replaces the section of its title, and the rest of the page stays.
 
 use std::fs;
 use std::process::Command;
@@ -7,7 +7,10 @@ use crate::Failure;
 use crate::compare::{Bench, Group, Section, Table};
 use crate::processes::profile;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/benchmarks.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../docs/operating/benchmarks.md"
+);
 
 /// Writes the sections that the run has measured completely. A quick run prints the page instead.
 ///

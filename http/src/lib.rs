@@ -29,7 +29,7 @@
 //! and the fencing token. If the application did not respond, the layer sends an error response, whose header
 //! [`funk-executed`](EXECUTED) states whether the request may have been executed. As with
 //! [`Cluster::call`](funk::Cluster::call), the request can no longer run once that response has arrived. The section "What
-//! clients see" of `docs/http.md` in the repository lists the HTTP and gRPC statuses.
+//! clients see" of `docs/building/http.md` in the repository lists the HTTP and gRPC statuses.
 //!
 //! After a change of owner a request is retried automatically if its method is idempotent (RFC 9110) or it has an
 //! `Idempotency-Key`, and its body has at most [`WHOLE_BYTES`]. A body without `Content-Length` must also end within 250 ms.

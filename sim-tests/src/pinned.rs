@@ -297,7 +297,7 @@ impl fmt::Display for PinError {
             Self::NotReached(situation) => write!(
                 f,
                 "to reach {situation:?}, although all checks passed: replace it in sim-tests/src/pinned.rs \
-                 (docs/simulation.md#pinned-seeds)"
+                 (docs/internals/simulation.md#pinned-seeds)"
             ),
         }
     }

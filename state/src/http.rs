@@ -297,7 +297,7 @@ impl Reply for Responded<'_> {
     }
 }
 
-/// The HTTP and gRPC status of an error: the table in `docs/entities.md`.
+/// The HTTP and gRPC status of an error: the table in `docs/building/entities.md`.
 pub fn statuses(error: &Error) -> (StatusCode, u16) {
     match error.kind() {
         ErrorKind::Ambiguous => (StatusCode::BAD_GATEWAY, 2),

@@ -150,7 +150,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         title: "A rolling upgrade",
         about: "\
 Five processes are replaced in turn, each as soon as the cluster is settled, under calls at a fixed rate. Their 200 shards of 1 MiB live \
-only in memory, and take a second to build. *Features* are [versions, preparation and transfers](rollouts.md).
+only in memory, and take a second to build. *Features* are [versions, preparation and transfers](../building/rollouts.md).
 
 - The *Service* exports only what has changed at the end. The *Keeper* uses `transfers_state`, which encodes and decodes all of its \
 state during the pause.

@@ -47,7 +47,7 @@ Examples:
   funk dev --config funk.toml --chaos --test 'npm test' -- npm start
 
 Each copy must listen on 127.0.0.1 at the port in the variable PORT. The flags, variables and file of `funk proxy` apply too: see
-`funk proxy --help`. --key or --route is required, and --state is `log` by default. The manual is docs/dev.md.
+`funk proxy --help`. --key or --route is required, and --state is `log` by default. The manual is docs/building/dev.md.
 
 Exit status: that of --test, or 130 if it is interrupted. Otherwise 0 after SIGINT or SIGTERM; 1 a node did not start, or the
 tests ended before any fault of --chaos; 2 invalid arguments; 4 an address is in use; 6 the data directory cannot be used.";

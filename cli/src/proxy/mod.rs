@@ -39,7 +39,7 @@ A proxy has shards, and is ready, only while its program is healthy.
 Every flag can also be set by an environment variable (FUNK_UPSTREAM for --upstream) or in the TOML file of --config.
 `funk config check` shows the effective values and their sources.
 
-The manual, docs/proxy.md, describes keys, durable state, hooks, health checks and limits.
+The manual, docs/building/proxy.md, describes keys, durable state, hooks, health checks and limits.
 
 The events and the exit status are those of `funk node`.";
 

@@ -39,7 +39,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Restarts a node with another release, as docs/upgrades.md says.
+    /// Restarts a node with another release, as docs/operating/upgrades.md says.
     fn replace(&mut self, node: usize, release: Release<'_>) {
         self.fleet.leave(node);
         self.wait_answers("after a node left");

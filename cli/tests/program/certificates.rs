@@ -38,7 +38,7 @@ fn copy(scratch: &Scratch, dir: &str, from: &str, names: &[&str], trusted: &[&st
     }
 }
 
-/// The steps of `docs/certificates.md`: the old certificates become worthless, and no node is restarted.
+/// The steps of `docs/operating/certificates.md`: the old certificates become worthless, and no node is restarted.
 #[test]
 fn a_running_cluster_gets_new_certificates_and_another_authority_from_its_files() {
     let scratch = Scratch::new("renewed");

@@ -5,13 +5,13 @@ use std::process::Command;
 use crate::common::Scratch;
 
 const EXAMPLE: &str = include_str!("../../examples/shortest.rs");
-const GETTING_STARTED: &str = include_str!("../../../docs/getting-started.md");
+const SERVICES_AND_CALLS: &str = include_str!("../../../docs/building/services-and-calls.md");
 
 #[test]
 fn the_documentation_shows_the_example_as_it_is() {
     assert!(
-        GETTING_STARTED.contains(&format!("```rust\n{EXAMPLE}```\n")),
-        "copy cli/examples/shortest.rs into docs/getting-started.md"
+        SERVICES_AND_CALLS.contains(&format!("```rust\n{EXAMPLE}```\n")),
+        "copy cli/examples/shortest.rs into docs/building/services-and-calls.md"
     );
     assert!(EXAMPLE.lines().count() < 40);
 }

@@ -22,7 +22,7 @@ fn the_readme_shows_the_shop_as_it_is() {
 #[test]
 fn the_tutorial_shows_only_code_that_is_compiled() {
     let program = include_str!("../../examples/tutorial.rs");
-    let blocks = include_str!("../../../docs/tutorial.md")
+    let blocks = include_str!("../../../docs/learning/tutorial.md")
         .split("```rust\n")
         .skip(1);
     let blocks: Vec<_> = blocks
@@ -31,6 +31,6 @@ fn the_tutorial_shows_only_code_that_is_compiled() {
     assert_eq!(
         blocks.join("\n"),
         program,
-        "the blocks of docs/tutorial.md, joined, are cluster/examples/tutorial.rs"
+        "the blocks of docs/learning/tutorial.md, joined, are cluster/examples/tutorial.rs"
     );
 }

@@ -8,7 +8,7 @@
 //!
 //! A peer cannot make the engine fail: bad messages are counted and dropped. Raft runs beside the engine, not in it.
 //!
-//! The parts, in a good order for reading (rule numbers refer to `docs/protocol.md`):
+//! The parts, in a good order for reading (rule numbers refer to `docs/internals/protocol.md`):
 //!
 //! - [`io`] and [`message`]: inputs, outputs, and the datagrams between engines.
 //! - [`membership`]: gossip and failure detection. [`bootstrap`]: forming a new cluster. `lifecycle`: from start to exit.

@@ -563,7 +563,7 @@ fn clock(id: rustix::time::ClockId) -> Time {
     Time(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
 }
 
-// Elsewhere the standard library's clock serves for both; `docs/upgrades.md` says which platforms stop it in suspend.
+// Elsewhere the standard library's clock serves for both; `docs/operating/upgrades.md` says which platforms stop it in suspend.
 #[cfg(not(target_os = "linux"))]
 fn system_now() -> Time {
     Time::default() + system_monotonic()

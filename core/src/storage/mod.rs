@@ -94,7 +94,7 @@ impl Storage {
     ///
     /// The directory is locked while the node runs, and checked when it starts: if it is corrupt, in use or another
     /// node's, the start fails with [`StartError::Storage`](crate::StartError::Storage). It usually takes about
-    /// 100 MiB plus twice the size of the application's snapshot, and more while a member lags; see `docs/store.md`.
+    /// 100 MiB plus twice the size of the application's snapshot, and more while a member lags; see `docs/operating/store.md`.
     pub fn dir(path: impl AsRef<Path>) -> Self {
         Self::on(Medium::Files(Location::Dir(path.as_ref().to_owned())))
     }

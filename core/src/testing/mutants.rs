@@ -1,6 +1,6 @@
 //! Deliberate faults, which show that the tests and simulators detect real errors.
 //!
-//! Each fault breaks one rule of `docs/protocol.md` or one guarantee of the storage. The code asks `mutated(Mutant::..)` where
+//! Each fault breaks one rule of `docs/internals/protocol.md` or one guarantee of the storage. The code asks `mutated(Mutant::..)` where
 //! the fault applies. That is the constant `false` unless the crate is built with `--cfg funk_mutants`. In such a build at most
 //! one fault is active on a thread, chosen by `set_mutant` or by its name in the environment variable `FUNK_MUTANT`.
 //!

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Condition {
-    /// What is affected, such as `disk` or `store`. `docs/health.md` lists the names.
+    /// What is affected, such as `disk` or `store`. `docs/operating/health.md` lists the names.
     pub name: String,
     /// What follows from it.
     pub effect: Effect,

@@ -55,7 +55,7 @@ impl fmt::Display for NodeState {
 }
 
 impl NodeState {
-    /// Whether a node may change from this state to `next` (invariant I7, section 5 of `docs/protocol.md`).
+    /// Whether a node may change from this state to `next` (invariant I7, section 5 of `docs/internals/protocol.md`).
     pub fn may_become(self, next: NodeState) -> bool {
         use NodeState::*;
         match (self, next) {

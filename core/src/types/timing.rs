@@ -1,6 +1,6 @@
 //! [`Timing`]: the protocol's timeouts and intervals, adaptive, preset or custom, and the checks between them.
 //!
-//! The checks are those of section 4 in `docs/protocol.md`. Each is there because something was seen to fail without
+//! The checks are those of section 4 in `docs/internals/protocol.md`. Each is there because something was seen to fail without
 //! it.
 
 use std::fmt;

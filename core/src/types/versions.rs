@@ -8,7 +8,7 @@
 //! Every node must be able to apply what another one *writes to the log*. So the cluster has a version too: it starts
 //! at [`FIRST`], and the leader raises it with a log entry once every raft member and every owner of shards
 //! speaks the higher one. Until then it proposes nothing of that version. A node that meets an entry or snapshot
-//! of an unknown version stops before it applies it. See `docs/upgrades.md`.
+//! of an unknown version stops before it applies it. See `docs/operating/upgrades.md`.
 
 use std::fmt;
 

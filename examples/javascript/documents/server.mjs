@@ -1,5 +1,5 @@
 // Collaborative documents at ws://HOST/documents/NAME. An edit is durable before it is acknowledged, and before others see it.
-// docs/typescript.md says how to run this.
+// docs/learning/typescript.md says how to run this.
 import { IncomingMessage, MessageType, Server } from '@hocuspocus/server';
 import { bytes, ownership, transaction } from 'funk-cluster';
 import * as Y from 'yjs';

@@ -5,7 +5,7 @@
 //!
 //! Servers and frameworks differ in how they parse a request. If the application found another key than the layer, two nodes could
 //! serve that key at once. So these extractors report a request that can be read in two ways as [`Ambiguous`], and the layer
-//! rejects it with 400 (`INVALID_ARGUMENT` in gRPC). The section "Keys" of `docs/proxy.md` in the repository has the rules.
+//! rejects it with 400 (`INVALID_ARGUMENT` in gRPC). The section "Keys" of `docs/building/proxy.md` in the repository has the rules.
 
 mod cookie;
 mod header;

@@ -1,4 +1,4 @@
-//! The syntax of the state protocol (`docs/state-protocol.md`): requests become [`Operation`]s, and [`Reply`]s become responses.
+//! The syntax of the state protocol (`docs/building/state-protocol.md`): requests become [`Operation`]s, and [`Reply`]s become responses.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

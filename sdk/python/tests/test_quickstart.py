@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/python.md in a clean project, outside the checkout and without cargo."""
+"""Runs the blocks of docs/learning/python.md in a clean project, outside the checkout and without cargo."""
 
 import os
 import re
@@ -14,7 +14,7 @@ import pytest
 from funk_cluster.testing import program
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/python.md").read_text().partition("## Getting the entity")[0]
+PAGE = (ROOT / "docs/learning/python.md").read_text().partition("## Getting the entity")[0]
 BUILD, INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 FILES = dict(re.findall(r"```(?:python|toml)\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 ACTIVATE = ". .venv/bin/activate\n"

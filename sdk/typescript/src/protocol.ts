@@ -1,4 +1,4 @@
-// The syntax of the state protocol (docs/state-protocol.md), and its transport.
+// The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
 import { Agent, request } from 'node:http';
 import { FunkError } from './error.js';
 

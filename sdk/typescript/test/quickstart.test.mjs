@@ -1,4 +1,4 @@
-// Follows docs/typescript.md in a clean project, with the packages in the folder PACKAGES. The tests build on each other.
+// Follows docs/learning/typescript.md in a clean project, with the packages in the folder PACKAGES. The tests build on each other.
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -9,7 +9,7 @@ import { join } from 'node:path';
 import { after, test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 
-const page = readFileSync(new URL('../../../docs/typescript.md', import.meta.url), 'utf8');
+const page = readFileSync(new URL('../../../docs/learning/typescript.md', import.meta.url), 'utf8');
 const section = page.split('\n## ').find((text) => text.startsWith('Quick start'));
 const [install, counter, start, request, unitTest, runUnitTest, chaosTest, runChaosTest, inMemory, ...others] = [
   ...section.matchAll(/^```\w+\n(.*?)^```/gms),

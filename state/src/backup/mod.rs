@@ -1,4 +1,4 @@
-//! Backups of all entities, as `funk state backup` and `funk state restore` write and read them. See `docs/backups.md`.
+//! Backups of all entities, as `funk state backup` and `funk state restore` write and read them. See `docs/operating/backups.md`.
 //!
 //! [`EntityClient::backup`] writes one, [`verify`] checks it offline, and [`EntityClient::restore`] loads it. All stream in bounded memory. They
 //! read and write on the calling thread.

@@ -3,7 +3,7 @@
 //! A [`Shard`] is driven like the library's engine: call one method, then drain [`Shard::poll_output`]. It shares nothing with other
 //! shards. A node has one [`Schedule`], which decides when the timers of all its shards run.
 //!
-//! | module | rules of `docs/entities.md` |
+//! | module | rules of `docs/building/entities.md` |
 //! | --- | --- |
 //! | [`shard`] | ties the following together |
 //! | [`slot`] | one record and its queue: E1, E10 |
@@ -17,7 +17,7 @@
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
 //! | [`health`] | when the store counts as down |
-//! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/backups.md` |
+//! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/operating/backups.md` |
 
 mod batches;
 pub(crate) mod cache;

@@ -1,6 +1,6 @@
 //! States as JSON: they read back as they were written, and programs with different fields can take turns with one entity.
 //!
-//! `docs/entity-types.md` has the rules J1 to J4. A state that this program has written needs only serde_json and `shape`.
+//! `docs/building/entity-types.md` has the rules J1 to J4. A state that this program has written needs only serde_json and `shape`.
 
 mod lists;
 mod problem;

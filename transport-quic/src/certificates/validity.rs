@@ -36,7 +36,7 @@ impl ValidityPeriod {
             Ok(holder) => (holder.to_string(), renewal(&holder, mapping)),
             Err(_) => (
                 format!("the authority `{}`", common_name(parsed.subject())),
-                "replace the authority, as `docs/certificates.md` says".to_owned(),
+                "replace the authority, as `docs/operating/certificates.md` says".to_owned(),
             ),
         };
         Some(Self {

@@ -37,7 +37,7 @@ fn read(authority: &Authority, issued: &Issued) -> Result<Credentials, Transport
     Credentials::from_pem(authority.certificate_pem(), certificate, key)
 }
 
-/// The steps of `docs/certificates.md`, one node after the other. Streams that were open before stay open.
+/// The steps of `docs/operating/certificates.md`, one node after the other. Streams that were open before stay open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_authority_takes_the_place_of_another_while_nodes_run() {
     let (old, new) = (Authority::new().unwrap(), Authority::new().unwrap());

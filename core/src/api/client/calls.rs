@@ -1,7 +1,7 @@
 //! A client's retry loop: it tries one node after another until it has a response or the deadline passes.
 //!
 //! The client is the origin of its calls, as a node is of its own: it assigns the call id, and names the shard epoch that
-//! each attempt is for. Rules C1 to C7 in `docs/protocol.md` apply.
+//! each attempt is for. Rules C1 to C7 in `docs/internals/protocol.md` apply.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

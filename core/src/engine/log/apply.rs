@@ -9,7 +9,7 @@ impl Engine {
         match &self.leader_state {
             Some(leader) if leads && leader.term() == leadership.term => {}
             _ if leads => {
-                // Rule L1. Why capping is enough: rule L1a in docs/protocol.md.
+                // Rule L1. Why capping is enough: rule L1a in docs/internals/protocol.md.
                 if !mutated(Mutant::LeaderKeepsGrants) {
                     self.cap_lease(self.now + self.config.settings.timing.leader_bound);
                 }

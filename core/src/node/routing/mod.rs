@@ -10,7 +10,7 @@
 //!   `extension_streams` through it.
 //!
 //! The *origin* of a call is the node or client that made it. An *attempt* is one transmission of the call. Rules C1 to C9 are
-//! in `docs/protocol.md`.
+//! in `docs/internals/protocol.md`.
 
 mod access;
 mod atomic;

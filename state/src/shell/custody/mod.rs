@@ -1,4 +1,4 @@
-//! Keeps a node from serving state that is not the cluster's, and carries out operations on the whole store (`docs/backups.md`).
+//! Keeps a node from serving state that is not the cluster's, and carries out operations on the whole store (`docs/operating/backups.md`).
 //!
 //! | module | job |
 //! | --- | --- |

@@ -104,7 +104,7 @@ impl PostgresStore {
     /// Creates a store for a URL such as `postgres://user:password@host/database?sslmode=verify-full`. Connects on first use.
     ///
     /// As in psql, the `PG*` environment variables and libpq's files supply what the URL omits. The parameter `schema` selects the
-    /// schema of the tables. `docs/postgresql.md` has the details.
+    /// schema of the tables. `docs/operating/postgresql.md` has the details.
     ///
     /// # Errors
     ///

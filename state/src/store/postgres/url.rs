@@ -93,7 +93,7 @@ fn known(name: &str) -> Option<&'static str> {
 
 fn unsupported(name: &str, origin: &str) -> Error {
     Error::invalid(format!(
-        "the PostgreSQL parameter {} (from {origin}) is not supported; docs/postgresql.md lists those that are",
+        "the PostgreSQL parameter {} (from {origin}) is not supported; docs/operating/postgresql.md lists those that are",
         name.escape_debug()
     ))
 }

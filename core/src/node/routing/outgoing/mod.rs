@@ -1,7 +1,7 @@
 //! The caller's side: finds the owner, sends the call, and retries as the shard moves, until the deadline.
 //!
 //! All attempts of a call share one id, and each is sent for one epoch of the shard. While that epoch is current, a retry
-//! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 in `docs/protocol.md`.
+//! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 in `docs/internals/protocol.md`.
 
 use std::borrow::Cow;
 use std::pin::pin;
