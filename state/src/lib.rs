@@ -57,61 +57,39 @@
 //! Only the entity changes exactly once. A handler that is cut off runs again, so **its other effects may happen twice**.
 //! `docs/building/entities.md` in the repository has the rules, the stores and the limits.
 
-#[cfg(test)]
-mod access_tests;
-pub mod backup;
-mod call_ids;
-mod client;
-mod collections;
+mod api;
 mod engine;
-mod entities;
-mod entity;
-mod error;
-mod export;
-mod head;
+mod format;
 #[cfg(feature = "http")]
 mod http;
 #[doc(hidden)]
 pub mod internal;
-mod items;
-mod job;
-mod json;
-mod keys;
-mod kind;
-pub mod limits;
-mod message;
-mod operations;
-mod parts;
-mod position;
-#[cfg(feature = "http")]
-mod read_ahead;
-mod record;
-#[cfg(feature = "http")]
-mod replay;
+mod operator;
 mod shell;
-mod snapshot;
 pub mod store;
-mod subscription;
+mod types;
 mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use client::{Ask, EntityClient};
-pub use collections::{Log, Map, Readable, Writable};
-pub use entities::{Entities, EntitiesBuilder};
-pub use entity::Entity;
-pub use error::{Error, ErrorKind};
-pub use export::{Exported, FailingTimer};
-pub use items::Items;
-pub use job::Job;
-pub use kind::{BoxError, EntityState, Kind};
-pub use parts::{ExportedPart, ExportedRow, FailingMessage};
-pub use position::{Entry, Position, Start};
-pub use snapshot::Snapshot;
-pub use subscription::Subscription;
+pub use api::client::{Ask, EntityClient};
+pub use api::collections::{Log, Map, Readable, Writable};
+pub use api::entities::{Entities, EntitiesBuilder};
+pub use api::entity::Entity;
+pub use api::job::Job;
+pub use api::kind::{BoxError, EntityState, Kind};
+pub use api::snapshot::Snapshot;
+pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
-pub use subscription::events::Follow;
+pub use api::subscription::events::Follow;
+pub use operator::backup;
+pub use operator::export::{Exported, FailingTimer};
+pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
+pub use types::error::{Error, ErrorKind};
+pub use types::items::Items;
+pub use types::limits;
+pub use types::position::{Entry, Position, Start};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

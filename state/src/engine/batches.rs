@@ -6,8 +6,8 @@ use bytes::Bytes;
 use funk::ShardId;
 use funk::mutants::{Mutant, mutated};
 
-use crate::limits::MAX_COMMIT_BYTES;
 use crate::store::batch::{Batch, Change, Fence};
+use crate::types::limits::MAX_COMMIT_BYTES;
 
 /// Further changes of a shard are rejected while so many batches wait.
 const MAX_UNSENT_BATCHES: usize = 8;

@@ -9,7 +9,7 @@ use funk::time::Time;
 use super::Shard;
 use super::batches::Batches;
 use super::slot::Slot;
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
 
 /// A sweep frees an eighth of the budget more than it must, so that its cost is spread over many loads.
 const SLACK_DIVISOR: usize = 8;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
-use crate::error::Error;
-use crate::record::{Content, RecordKey};
+use crate::format::record::{Content, RecordKey};
 use crate::store::batch::{Change, Fence};
+use crate::types::error::Error;
 
 /// A watcher that has missed more changes of a shard reads all its logs again.
 const MAX_NEWS: usize = 256;

@@ -11,13 +11,13 @@ use funk::{Epoch, ShardId};
 use super::rows::{ONLY, Outgoing, Row};
 use super::timers::backoff;
 use super::{Hold, Now, Reset, Shard};
-use crate::error::{Error, ErrorKind};
-use crate::head::Collection;
-use crate::keys::{Owner, last_number};
+use crate::format::head::Collection;
+use crate::format::keys::{Owner, last_number};
+use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::later;
-use crate::position::Position;
-use crate::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::store::batch::Change;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::position::Position;
 
 /// Limits the backoff to about half a minute, because a whole inbox waits.
 const MAX_DOUBLINGS: u32 = 8;

@@ -38,7 +38,7 @@ mod write;
 
 use funk::time::Time;
 
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
 use crate::store::batch::Fence;
 pub(crate) use schedule::Schedule;
 pub(crate) use shard::{Shard, View};

@@ -9,13 +9,13 @@ use funk::mutants::{Mutant, mutated};
 
 use super::write::change;
 use super::{Hold, Reset, Shard};
-use crate::error::Error;
-use crate::head::Head;
-use crate::keys::{JOB, Owner, successor};
-use crate::limits::MAX_COMMIT_BYTES;
-use crate::record::{Record, RecordKey, Timer};
+use crate::format::head::Head;
+use crate::format::keys::{JOB, Owner, successor};
+use crate::format::record::{Record, RecordKey, Timer};
 use crate::store::batch::Change;
 use crate::store::scan::Scan;
+use crate::types::error::Error;
+use crate::types::limits::MAX_COMMIT_BYTES;
 
 /// So many entries of a log are deleted in the commit that trims them. More are left to a sweep.
 const MAX_INLINE_DELETIONS: u64 = 64;

@@ -10,8 +10,8 @@ use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
 use super::{MIN_BACKOFF, Now};
+use crate::format::record::RecordKey;
 use crate::later;
-use crate::record::RecordKey;
 
 /// How many records are processed at once, not counting slow ones and retries that wait.
 const MAX_ACTIVE: usize = 256;

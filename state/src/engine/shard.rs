@@ -9,11 +9,11 @@ use super::batches::Batches;
 use super::durable::{News, Unsaved};
 use super::slot::{Outputs, Slot};
 use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
-use crate::error::{Error, ErrorKind};
-use crate::keys::{ARRIVAL, ROW};
-use crate::limits::MAX_WAITING;
-use crate::record::{Content, Record, RecordKey};
+use crate::format::keys::{ARRIVAL, ROW};
+use crate::format::record::{Content, Record, RecordKey};
 use crate::store::batch::{Batch, Change, Fence};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_WAITING;
 
 /// The loaded records of a shard, their locks, and the changes that are not durable yet.
 ///

@@ -8,11 +8,11 @@ use funk::time::Time;
 
 use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
-use crate::error::{Error, ErrorKind};
-use crate::keys::REST;
-use crate::limits::MAX_WAITING;
-use crate::record::{Record, RecordKey, State, Timer};
+use crate::format::keys::REST;
+use crate::format::record::{Record, RecordKey, State, Timer};
 use crate::store::batch::Change;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_WAITING;
 
 /// What a slot takes in memory beside its key and record: itself, its entry in a map that may be half empty, and the headers and
 /// padding of about six allocations.

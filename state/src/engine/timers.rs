@@ -7,8 +7,8 @@ use std::time::Duration;
 use funk::mutants::{Mutant, mutated};
 
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
+use crate::format::record::{Content, Subject, Timer};
 use crate::later;
-use crate::record::{Content, Subject, Timer};
 use crate::store::batch::Change;
 
 /// The wait after a handler's first failure, and after a scan or a record could not be processed.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::head::Collection;
-use crate::position::{Position, Start};
+use crate::format::head::Collection;
+use crate::types::position::{Position, Start};
 
 /// More than two responses of the owner, so that a subscriber that catches up does not evict what the others are reading.
 const MAX_CACHED_BYTES: usize = 2 << 20;

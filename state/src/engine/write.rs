@@ -8,11 +8,11 @@ use funk::mutants::{Mutant, mutated};
 use super::inbox::Duty;
 use super::rows::{Edits, check_commit_size, consequences};
 use super::{Hold, Now, Reset, Shard};
-use crate::error::{Error, ErrorKind};
+use crate::format::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::later;
-use crate::limits::MAX_REPLY_BYTES;
-use crate::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::store::batch::Change;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_REPLY_BYTES;
 
 /// How many bytes of replies an entity's own record takes, since each of its changes writes them again.
 const INLINE_REPLIES_BYTES: usize = 2 << 10;

@@ -15,19 +15,21 @@ use http::Response;
 use http::request::Parts;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::collections::{Readable, Writable};
+use crate::api::collections::{Readable, Writable};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
-use crate::error::Context;
+use crate::format::record::{
+    BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact,
+};
+pub use crate::http::read_ahead::{Upload, Uploads};
+use crate::http::replay::{Caller, record, replay};
 pub use crate::http::{is_success, respond, statuses};
-pub use crate::read_ahead::{Upload, Uploads};
-use crate::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact};
-use crate::replay::{Caller, record, replay};
 use crate::shell::Shell;
 use crate::shell::access::{self, Changes, Reader, Write as _, Writer};
 use crate::shell::locking::{Held, Outcome};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
+use crate::types::error::Context;
 use crate::wire::Identity;
 use crate::{Entities, EntitiesBuilder, Error, ErrorKind};
 

@@ -3,10 +3,10 @@
 //!
 //! Not covered by semantic versioning.
 
-use crate::export::Exported;
-use crate::head::StoredMessage;
-use crate::position::Position;
-use crate::record::{Record, RecordKey, State};
+use crate::format::head::StoredMessage;
+use crate::format::record::{Record, RecordKey, State};
+use crate::operator::export::Exported;
+use crate::types::position::Position;
 use crate::wire::{Call, encode};
 
 /// A record's value in a store.
@@ -32,7 +32,7 @@ pub fn reencode_message(bytes: &[u8]) -> Option<Vec<u8>> {
 /// A key in a store. Returns the one under which it is scheduled.
 pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
     let (key, shard) = (RecordKey(bytes.to_vec().into()), |key: &[u8]| {
-        crate::record::shard_of(key, 7)
+        crate::format::record::shard_of(key, 7)
     });
     std::hint::black_box((key.to_string(), key.as_garbage(), key.delayed_until_ms()));
     let unit = key.unit().0;
@@ -65,7 +65,7 @@ pub fn reencode_call(bytes: &[u8]) -> Option<Vec<u8>> {
 /// An HTTP response in a receipt.
 #[cfg(feature = "http")]
 pub fn reencode_response(bytes: &[u8]) -> Option<Vec<u8>> {
-    use crate::replay::{Caller, record, replay};
+    use crate::http::replay::{Caller, record, replay};
     let bytes = bytes::Bytes::copy_from_slice(bytes);
     let caller = Caller::new(&Default::default(), &Default::default());
     let response = replay(&bytes, Some(&caller)).or_else(|_| replay(&bytes, None));
@@ -114,7 +114,7 @@ pub fn parse_libpq_file(bytes: &[u8]) -> bool {
 
 /// The content of a backup file. It is compressed here, so that the checksum does not stop the fuzzer.
 pub fn reencode_backup(content: &[u8]) -> Option<Vec<u8>> {
-    use crate::backup::file::{Reader, Writer};
+    use crate::operator::backup::file::{Reader, Writer};
     let mut reader = Reader::new(flate2::read::GzEncoder::new(
         content,
         flate2::Compression::none(),

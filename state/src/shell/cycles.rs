@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::Shell;
 use super::shards::SharedShard;
 use crate::engine::{Hold, Reset};
-use crate::error::{Error, ErrorKind};
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
+use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Call, SERVICE, decode_response};
 
 /// Most locks are released sooner.

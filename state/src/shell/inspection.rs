@@ -10,14 +10,14 @@ use super::Shell;
 use super::locking::Outcome;
 use super::reads::Layers;
 use crate::engine::{Access, Write};
-use crate::error::Error;
-use crate::head::{Collection, Head};
-use crate::keys::{INBOX, REST};
-use crate::limits::MAX_KIND_BYTES;
-use crate::position::Position;
-use crate::record::{Content, Fingerprint, Record, RecordKey, Subject};
+use crate::format::head::{Collection, Head};
+use crate::format::keys::{INBOX, REST};
+use crate::format::record::{Content, Fingerprint, Record, RecordKey, Subject};
 use crate::shell::access::{Changes, Writer};
 use crate::store::Scan;
+use crate::types::error::Error;
+use crate::types::limits::MAX_KIND_BYTES;
+use crate::types::position::Position;
 use crate::wire::{Import, Inspect, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.

@@ -15,10 +15,10 @@ use super::work::Count;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
-use crate::error::ErrorKind;
-use crate::keys::last_number;
+use crate::format::keys::last_number;
+use crate::format::record::RecordKey;
 use crate::later;
-use crate::record::RecordKey;
+use crate::types::error::ErrorKind;
 
 /// How long a job waits while its node runs too many, or its entity cannot be read.
 const DEFERRAL: Duration = Duration::from_secs(10);

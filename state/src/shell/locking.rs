@@ -12,9 +12,9 @@ use super::shards::{SharedShard, State, Woken};
 use crate::engine::health::OUTAGE_TIMEOUT;
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Denied, Hold, NewReceipt, Reset, View, Wait, Write};
-use crate::error::{Error, ErrorKind};
-use crate::limits::MAX_DEADLINE;
-use crate::record::{RecordKey, Subject};
+use crate::format::record::{RecordKey, Subject};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_DEADLINE;
 
 /// How far the wall clocks of two nodes may differ before a receipt expires too early.
 const CLOCK_MARGIN: Duration = Duration::from_secs(30);

@@ -18,13 +18,13 @@ use crate::engine::Access;
 use crate::engine::inbox::{Duty, admits};
 use crate::engine::rows::Outgoing;
 use crate::engine::schedule::Input;
-use crate::error::{Error, ErrorKind};
-use crate::head::StoredMessage;
-use crate::keys::{ARRIVAL, INBOX, Owner, last_number, successor};
+use crate::format::head::StoredMessage;
+use crate::format::keys::{ARRIVAL, INBOX, Owner, last_number, successor};
+use crate::format::record::{Record, RecordKey};
 use crate::lock;
-use crate::position::Position;
-use crate::record::{Record, RecordKey};
 use crate::store::{Batch, Scan};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::position::Position;
 use crate::wire::{Call, SERVICE, Wake};
 
 const MESSAGES_PER_STEP: usize = 256;

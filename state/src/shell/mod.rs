@@ -45,12 +45,12 @@ use funk::transport::BoxFuture;
 use funk::{Cluster, NodeId};
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::call_ids::CallIds;
 use crate::engine::health::Health;
 use crate::engine::{Capacity, Now, ReplyBudget};
-use crate::error::{Error, ErrorKind};
 use crate::store::Store;
 use crate::store::log::LogStore;
+use crate::types::error::{Error, ErrorKind};
+use crate::wire::call_ids::CallIds;
 use clock::Clock;
 use memory::Memory;
 use metrics::Metrics;

@@ -14,10 +14,10 @@ use super::shards::SharedShard;
 use crate::engine::health::Report;
 use crate::engine::schedule::Input;
 use crate::engine::{Committed, Load};
-use crate::error::{Error, ErrorKind};
-use crate::limits::MAX_COMMIT_BYTES;
 use crate::lock;
 use crate::store::{Batch, Fence, Pending, StoreError, control};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_COMMIT_BYTES;
 
 /// How long a request to the store may take.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,9 +8,9 @@ use funk::ShardGuard;
 use super::Shell;
 use super::timers::owned;
 use super::work::Count;
-use crate::error::Error;
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
 use crate::shell::access::{Reader, Span};
+use crate::types::error::Error;
 use crate::wire::{Follow, Tail, encode};
 
 /// How long a call waits for news. A node that leaves waits for its open calls.

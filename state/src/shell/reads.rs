@@ -17,11 +17,11 @@ use crate::engine::durable::Snapshot;
 use crate::engine::health::OUTAGE_TIMEOUT;
 use crate::engine::rows::{Layer, Read, Row};
 use crate::engine::{Access, Hold};
-use crate::error::{Error, ErrorKind};
-use crate::keys::successor;
-use crate::limits::MAX_READ_BYTES;
-use crate::record::{Content, RecordKey};
+use crate::format::keys::successor;
+use crate::format::record::{Content, RecordKey};
 use crate::store::{Scan, Scanned};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_READ_BYTES;
 
 /// The version of the protocol from which all nodes know rows.
 const ROWS_VERSION: u8 = 5;

@@ -11,8 +11,8 @@ use serde_json::Value;
 use super::Shell;
 use super::transaction::Request;
 use crate::engine::Due;
-use crate::error::Error;
-use crate::record::{Content, RecordKey, State};
+use crate::format::record::{Content, RecordKey, State};
+use crate::types::error::Error;
 
 /// The encoded reply, which is `Err` if the handler reported failure.
 pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;

@@ -11,10 +11,10 @@ use super::Shell;
 use super::locking::Outcome;
 use super::transaction::Request;
 use crate::engine::{Access, Write};
-use crate::error::{Context, Error, ErrorKind};
-use crate::head::Head;
-use crate::limits::MAX_KIND_BYTES;
-use crate::record::{Content, Record, RecordKey};
+use crate::format::head::Head;
+use crate::format::record::{Content, Record, RecordKey};
+use crate::types::error::{Context, Error, ErrorKind};
+use crate::types::limits::MAX_KIND_BYTES;
 use crate::wire::{Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, WITH_HEADS, encode};
 
 /// So many of the largest records fit in memory easily.

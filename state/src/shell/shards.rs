@@ -15,8 +15,8 @@ use super::reads::Queued;
 use super::timers::Event;
 use crate::engine::durable::Seen;
 use crate::engine::{Denied, Load, Output, Shard, Ticket};
-use crate::error::Error;
 use crate::lock;
+use crate::types::error::Error;
 
 const SHARDS_PER_PAGE: usize = 1 << 10;
 

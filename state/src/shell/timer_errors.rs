@@ -5,8 +5,8 @@ use std::sync::Mutex;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::format::record::RecordKey;
 use crate::lock;
-use crate::record::RecordKey;
 use crate::wire::{FailingTimers, Page};
 
 const MAX_ERRORS: usize = 4_096;

@@ -16,9 +16,9 @@ use super::shards::SharedShard;
 use super::transaction::Request;
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
 use crate::engine::{Access, Due, Hold, MIN_BACKOFF, Schedule, Shard};
-use crate::error::Error;
-use crate::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
-use crate::record::RecordKey;
+use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
+use crate::format::record::RecordKey;
+use crate::types::error::Error;
 
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Stands for no timeout.

@@ -17,11 +17,11 @@ use super::cycles::Calling;
 use super::locking::{Held, Outcome};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Hold, Reset, View, Write};
-use crate::error::{Context, Error, ErrorKind};
-use crate::limits::MAX_CALL_DEPTH;
+use crate::format::record::{Content, RecordKey};
 use crate::lock;
-use crate::record::{Content, RecordKey};
 use crate::shell::access::Changes;
+use crate::types::error::{Context, Error, ErrorKind};
+use crate::types::limits::MAX_CALL_DEPTH;
 use crate::wire::Identity;
 
 /// How often a request runs on one owner while commits fail.

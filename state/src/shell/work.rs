@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use funk::NodeId;
 use tokio::sync::Semaphore;
 
-use crate::limits::MAX_RUNNING_JOBS;
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
+use crate::types::limits::MAX_RUNNING_JOBS;
 
 #[derive(Clone, Copy)]
 pub(super) enum Count {

@@ -12,7 +12,7 @@ use funk::{Epoch, ShardId};
 use futures_util::future::{join, join_all};
 
 use super::{Batch, Change, Fence, Scan, Store};
-use crate::limits::MAX_COMMIT_BYTES;
+use crate::types::limits::MAX_COMMIT_BYTES;
 
 const CLUSTER: &str = "conformance";
 const SHARDS: u32 = 16;

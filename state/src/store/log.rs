@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use super::control::{Control, Inspection, Position, Snapshot, Swap};
 use super::table::{ROW_OVERHEAD_BYTES, Table};
 use super::{Batch, Change, Fence, Pending, Scan, Scanned, Store, StoreError};
-use crate::error::{Error, ErrorKind};
 use crate::lock;
+use crate::types::error::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
 /// Replies get a quarter of the limit in addition to it, up to this size.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD, Snapshot, Swap};
 use super::{Batch, Change, Fence, Pending, Scan, Scanned, StoreError};
-use crate::record::budgeted_bytes;
+use crate::format::record::budgeted_bytes;
 
 /// What a row takes in memory beside its key and value.
 pub(super) const ROW_OVERHEAD_BYTES: usize = 128;

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::{at, seeded};
 use crate::engine::*;
-use crate::record::{CallId, Content, Record, State, Subject, Timer};
+use crate::format::record::{CallId, Content, Record, State, Subject, Timer};
 use crate::store::Batch;
 
 #[derive(Clone, Copy, Debug)]

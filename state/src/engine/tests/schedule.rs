@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{at, seeded};
 use crate::engine::schedule::{Ended, Input, Output, Schedule, Step};
-use crate::record::RecordKey;
+use crate::format::record::RecordKey;
 
 /// When a timer is due, how long its handler takes, and whether it has failed before.
 type Timer = (u64, u64, bool);

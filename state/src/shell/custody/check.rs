@@ -13,11 +13,11 @@ use super::{CONDITION, Standing, TAG};
 use crate::engine::custody::{
     ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
 };
-use crate::error::{Error, ErrorKind};
 use crate::lock;
 use crate::shell::Shell;
 use crate::store::control::{Control, KEY, SHARD, START, Swap};
 use crate::store::{Change, Fence, StoreError};
+use crate::types::error::{Error, ErrorKind};
 use crate::wire::Mark;
 
 pub(super) const ROLLED_BACK: &str = "the store has lost acknowledged changes: it has gone back in time, and is now served as it is; \

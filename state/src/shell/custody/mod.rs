@@ -23,9 +23,9 @@ use tokio::sync::{self, watch};
 use super::Shell;
 use crate::engine::custody::{ControlRecord, Mode, StoreId};
 use crate::engine::schedule::Input;
-use crate::error::{Error, ErrorKind};
 use crate::lock;
 use crate::store::Fence;
+use crate::types::error::{Error, ErrorKind};
 
 /// The name of the condition, which a node has from its start.
 pub(crate) const CONDITION: &str = "store";

@@ -11,13 +11,13 @@ use funk::{Cluster, ShardId};
 use super::RESTORING;
 use super::check::{for_operator, read, replacement};
 use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
-use crate::error::{Error, ErrorKind};
-use crate::limits::MAX_COMMIT_BYTES;
+use crate::format::record::shard_of;
 use crate::lock;
-use crate::record::shard_of;
 use crate::shell::Shell;
 use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
 use crate::store::{Change, StoreError};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_COMMIT_BYTES;
 use crate::wire::{Mark, Operation, Origin, encode};
 
 /// Each holds a connection, or keeps replaced rows of the log in memory. A further one ends the one that was used longest ago.
@@ -402,7 +402,13 @@ impl Shell {
         let shards = cluster.shard_map().shards();
         let rows = rows
             .into_iter()
-            .map(|row| Change::new(crate::keys::restored(row.key), row.value, row.due_ms))
+            .map(|row| {
+                Change::new(
+                    crate::format::keys::restored(row.key),
+                    row.value,
+                    row.due_ms,
+                )
+            })
             .map(|row| Some((shard_of(&row.key, shards)?, row)))
             .collect::<Option<_>>();
         let rows = rows.ok_or_else(|| {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use crate::error::Error;
+use crate::types::error::Error;
 
 /// Many times a bundle of all public CAs.
 const MAX_FILE_BYTES: u64 = 8 << 20;

@@ -26,7 +26,7 @@ use tokio_postgres::types::Type;
 
 use super::control::Control;
 use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
-use crate::error::Error;
+use crate::types::error::Error;
 use connect::Connector;
 use pool::{Parameter, Pool};
 use settings::Settings;

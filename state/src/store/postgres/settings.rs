@@ -9,7 +9,7 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation, TargetSessionAttrs}
 
 use super::tls::Tls;
 use super::url::{Parameters, Variables, malformed};
-use crate::error::Error;
+use crate::types::error::Error;
 
 /// Shorter than a request to the store, which can then report the cause.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);

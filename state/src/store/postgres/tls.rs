@@ -15,7 +15,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use super::files;
 use super::url::Parameters;
 use super::verifier::{Verifier, public_key};
-use crate::error::Error;
+use crate::types::error::Error;
 
 pub(super) struct Tls {
     pub(super) mode: SslMode,

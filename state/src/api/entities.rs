@@ -1,0 +1,211 @@
+//! [`Entities`]: the kinds and the store of one node.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::Builder;
+use funk::health::Effect;
+
+use crate::api::kind::{EntityState, Kind};
+use crate::shell::custody::CONDITION;
+use crate::shell::registry::Registry;
+use crate::shell::service::EntityService;
+use crate::shell::{Settings, Shell};
+use crate::store::Store;
+use crate::store::log::{LogStore, TAG};
+use crate::types::error::Error;
+use crate::types::limits::MAX_LOG_LIMIT_BYTES;
+use crate::wire::SERVICE;
+
+/// The entities of one node. All nodes of a cluster must have the same kinds and the same store.
+///
+/// Cheap to clone. It belongs to the node that it is [installed](Self::install) in: build another for each start.
+#[derive(Clone)]
+pub struct Entities(
+    pub(crate) Arc<Shell>,
+    #[cfg(feature = "http")] pub(crate) crate::http::Shared,
+);
+
+impl fmt::Debug for Entities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Entities")
+    }
+}
+
+impl Entities {
+    /// Starts to describe a program's entities. By default they are kept in the cluster's log.
+    pub fn builder() -> EntitiesBuilder {
+        EntitiesBuilder {
+            kinds: Registry::default(),
+            store: None,
+            #[cfg(feature = "http")]
+            http: Default::default(),
+            log_limit: 256 << 20,
+            settings: Settings {
+                awaits_restore: false,
+                idle_timeout: Duration::from_secs(300),
+                memory_budget: 256 << 20,
+                keep_idempotency_keys: Duration::from_secs(600),
+                timer_concurrency: 2_048,
+                inbox_limit: 10_000,
+            },
+        }
+    }
+
+    /// Adds the entities to a node. Its own services and `ReplicatedState` are not affected.
+    pub fn install(&self, builder: Builder) -> Builder {
+        let builder = builder.named_service(SERVICE, EntityService(self.0.clone()));
+        let shell = self.0.clone();
+        let builder = builder
+            .extension_state(shell.replica.clone())
+            .condition(
+                CONDITION,
+                Effect::NotReady,
+                "the store of the entities has not been checked yet",
+            )
+            .on_start(move |cluster| shell.attach(cluster));
+        match self.0.log {
+            Some(_) => builder.tag(TAG, "log"),
+            None => builder,
+        }
+    }
+}
+
+/// Describes a program's entities. Created by [`Entities::builder`].
+#[must_use]
+pub struct EntitiesBuilder {
+    pub(crate) kinds: Registry,
+    #[cfg(feature = "http")]
+    pub(crate) http: crate::http::Shared,
+    store: Option<Arc<dyn Store>>,
+    log_limit: usize,
+    settings: Settings,
+}
+
+impl fmt::Debug for EntitiesBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "EntitiesBuilder({:?})", self.settings)
+    }
+}
+
+impl EntitiesBuilder {
+    /// Adds a kind of entity.
+    ///
+    /// # Panics
+    ///
+    /// If its name, its type, or the name of one of its messages is already registered.
+    pub fn kind<T: EntityState>(mut self, kind: Kind<T>) -> Self {
+        self.kinds.add(kind);
+        self
+    }
+
+    /// Keeps the entities in this store instead of the cluster's log.
+    pub fn store(mut self, store: impl Store) -> Self {
+        self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Selects the store by a setting: `log`, or with the feature `postgres` a URL such as `postgres://user:password@host/database`.
+    ///
+    /// # Errors
+    ///
+    /// If the text is neither. The error never contains it, because it may hold a password.
+    pub fn store_url(self, url: &str) -> Result<Self, Error> {
+        match url.split_once("://") {
+            None if url == "log" => Ok(Self {
+                store: None,
+                ..self
+            }),
+            #[cfg(feature = "postgres")]
+            Some(("postgres" | "postgresql", _)) => {
+                Ok(self.store(crate::store::PostgresStore::new(url)?))
+            }
+            #[cfg(not(feature = "postgres"))]
+            Some(("postgres" | "postgresql", _)) => Err(Error::invalid(
+                "enable the feature `postgres` of funk-state",
+            )),
+            _ => Err(Error::invalid(
+                "the store must be `log` or a URL that starts with postgres://",
+            )),
+        }
+    }
+
+    /// Sets the size from which the log store rejects growth: 256 MiB by default. Every node needs up to four times as much memory.
+    ///
+    /// Recorded replies may take a quarter of it in addition, up to 64 MiB.
+    ///
+    /// # Panics
+    ///
+    /// If it exceeds [`MAX_LOG_LIMIT_BYTES`].
+    pub fn log_limit(mut self, bytes: usize) -> Self {
+        assert!(
+            bytes <= MAX_LOG_LIMIT_BYTES,
+            "the log store holds at most {MAX_LOG_LIMIT_BYTES} bytes; use PostgreSQL"
+        );
+        self.log_limit = bytes;
+        self
+    }
+
+    /// Sets whether a new cluster with an empty store serves no entities until a [restore](crate::EntityClient::restore): no by default.
+    pub fn await_restore(mut self, awaits: bool) -> Self {
+        self.settings.awaits_restore = awaits;
+        self
+    }
+
+    /// Sets how much memory this node's loaded entities may take: 256 MiB by default.
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        self.settings.memory_budget = bytes;
+        self
+    }
+
+    /// Sets how long an unused entity stays loaded: five minutes by default.
+    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.idle_timeout = timeout;
+        self
+    }
+
+    /// Sets how long an idempotency key is remembered: ten minutes by default. A retry after that runs again.
+    pub fn keep_idempotency_keys(mut self, duration: Duration) -> Self {
+        self.settings.keep_idempotency_keys = duration;
+        self
+    }
+
+    /// Sets how many timers this node runs at once: 2,048 by default. A due timer that a request waits for runs regardless.
+    ///
+    /// If timers share a pool of workers or connections with requests, use half of its size.
+    ///
+    /// # Panics
+    ///
+    /// If it is 0.
+    pub fn timer_concurrency(mut self, timers: usize) -> Self {
+        assert!(timers > 0, "at least one timer must be able to run");
+        self.settings.timer_concurrency = timers;
+        self
+    }
+
+    /// Sets from about how many waiting messages [sends](crate::Entity::send) to an entity fail with `Overloaded`: 10,000 by default.
+    ///
+    /// # Panics
+    ///
+    /// If it is 0.
+    pub fn inbox_limit(mut self, messages: u32) -> Self {
+        assert!(messages > 0, "an inbox must hold at least one message");
+        self.settings.inbox_limit = messages.into();
+        self
+    }
+
+    /// Completes the description. Nothing connects or runs until the node starts.
+    pub fn build(self) -> Entities {
+        Entities(
+            Arc::new(Shell::new(
+                self.store,
+                LogStore::new(self.log_limit),
+                self.kinds,
+                self.settings,
+            )),
+            #[cfg(feature = "http")]
+            self.http,
+        )
+    }
+}

@@ -1,0 +1,342 @@
+//! [`Entity`], a handler's copy of the state of its key.
+
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use funk::typed::Message;
+
+use crate::api::client::{Ask, EntityClient};
+use crate::api::collections::{Readable, Writable, to_json};
+use crate::api::kind::EntityState;
+use crate::engine::{Due, Hold, View};
+use crate::format::json;
+use crate::format::record::{Content, State, Timer};
+use crate::shell::access::{Changes, Read, Reader, Write, Writer};
+use crate::shell::transaction::{Draft, Transaction};
+use crate::types::error::{Error, ErrorKind};
+
+/// The state of the request's key, locked for this request. It dereferences to `T`.
+///
+/// Changes are committed when the handler returns successfully, and the response waits for that. If the handler fails, panics or is
+/// cancelled, nothing changes. The entity must be dropped by the time the handler returns: give a spawned task or a stream a clone of
+/// the state instead.
+///
+/// Only changes through `&mut` count: one through a `Cell` or `Mutex` inside `T` is not stored.
+pub struct Entity<T: EntityState> {
+    value: T,
+    /// The state as it is stored, and the timers as the handler has left them.
+    content: Content,
+    version: u32,
+    is_own: bool,
+    is_state_changed: bool,
+    is_changed: bool,
+    lock: Hold,
+    changes: Changes,
+    transaction: Arc<Transaction>,
+}
+
+impl<T: EntityState + fmt::Debug> fmt::Debug for Entity<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Entity")
+            .field(self.key())
+            .field(&self.value)
+            .finish()
+    }
+}
+
+impl<T: EntityState> Entity<T> {
+    /// Locks and loads the entity of the request that the calling task handles. With axum, take an `Entity` as an argument instead.
+    ///
+    /// # Errors
+    ///
+    /// If the entity is unavailable, or an earlier attempt of the request has taken effect. Return any error from the handler
+    /// then: the client gets the right response in its place. Also if the task handles no request behind
+    /// [`Entities`](crate::Entities), or has called this before.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future changes nothing, but the request cannot call this again.
+    pub async fn current() -> Result<Self, Error> {
+        let transaction = Transaction::required()?;
+        let schema = transaction
+            .shell
+            .kinds
+            .schema::<T>()
+            .map_err(|error| transaction.fail(error))?;
+        let opened = transaction.open(&schema.name, |lock, view| {
+            let View {
+                content, is_own, ..
+            } = view;
+            let value = content
+                .state
+                .as_ref()
+                .map(|state| schema.decode(&lock.key, state))
+                .transpose()?;
+            Ok((value.unwrap_or_default(), content, is_own, lock.clone()))
+        });
+        let (value, content, is_own, lock) = opened.await?;
+        Ok(Self {
+            value,
+            content,
+            version: schema.version,
+            is_own,
+            is_state_changed: false,
+            is_changed: false,
+            lock,
+            changes: Changes::default(),
+            transaction,
+        })
+    }
+
+    /// The entity's key.
+    pub fn key(&self) -> &Bytes {
+        &self.transaction.request.key
+    }
+
+    /// Whether the entity has a state: it was changed before or by this handler, and not deleted since.
+    pub fn exists(&self) -> bool {
+        self.is_state_changed || self.content.state.is_some()
+    }
+
+    /// Deletes the state, timers, collections, jobs and expiry, in constant time. The entity then holds the default, and a further change
+    /// creates it again. Messages from it and to it are still delivered.
+    pub fn delete(&mut self) {
+        (self.value, self.content) = Default::default();
+        self.changes.discard_rows();
+        (self.is_state_changed, self.is_changed) = (false, true);
+    }
+
+    /// The time that timers follow: the owner's wall clock, unless most nodes disagree with it. In a simulation it is simulated.
+    pub fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.transaction.shell.now_ms())
+    }
+
+    /// Sets a timer that calls the kind's [`on_timer`](crate::Kind::on_timer) handler after `delay`. It replaces one of the same name.
+    pub fn set_timer(&mut self, name: &str, delay: Duration) {
+        self.insert_timer(name, crate::later(self.transaction.shell.now_ms(), delay));
+    }
+
+    /// Sets a timer for a point in time, as [`set_timer`](Self::set_timer) does. One in the past fires at once.
+    pub fn set_timer_at(&mut self, name: &str, time: SystemTime) {
+        self.insert_timer(
+            name,
+            crate::later(0, time.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        );
+    }
+
+    fn insert_timer(&mut self, name: &str, due_ms: u64) {
+        self.content.timers.insert(
+            name.to_owned(),
+            Timer {
+                due_ms,
+                failures: 0,
+            },
+        );
+        self.is_changed = true;
+    }
+
+    /// Cancels a timer. Returns whether it was set.
+    pub fn cancel_timer(&mut self, name: &str) -> bool {
+        self.is_changed = true;
+        self.content.timers.remove(name).is_some()
+    }
+
+    /// When a timer is due, if it is set.
+    pub fn timer(&self, name: &str) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.timers.get(name)?.due_ms))
+    }
+
+    /// Removes the timer that is firing. Returns whether it was still set.
+    pub(crate) fn take_timer(&mut self, due: &Due) -> bool {
+        self.is_changed = true;
+        due.take_from(&mut self.content)
+    }
+
+    /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still
+    /// discards them.
+    ///
+    /// A retry with the same idempotency key gets that failure, and does not run. A timer that fails is still retried.
+    ///
+    /// ```
+    /// use axum::http::StatusCode;
+    ///
+    /// async fn wrong_password(mut failures: funk_state::Entity<u32>) -> StatusCode {
+    ///     *failures += 1;
+    ///     failures.keep_changes();
+    ///     StatusCode::UNAUTHORIZED
+    /// }
+    /// ```
+    pub fn keep_changes(&mut self) {
+        self.transaction.keep_changes();
+    }
+
+    /// Sends a message to another entity. This one stays locked meanwhile.
+    ///
+    /// The other entity commits by itself. Its change stays if this handler fails afterwards, and is made again if this handler runs
+    /// again on a new owner. To change two entities exactly once, use [`send`](Self::send).
+    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
+        // The call may be awaited in another task, which does not know the transaction.
+        self.transaction.mark_call();
+        EntityClient::of_shell(&self.transaction.shell).ask(key, message)
+    }
+}
+
+/// These take effect with the handler's commit. If one exceeds a [limit](crate::limits), the request fails when its handler returns.
+impl<T: EntityState> Entity<T> {
+    /// Sends a durable message to the entity with this key, of the kind that [handles](crate::Kind::on) it.
+    ///
+    /// It takes effect there exactly once, after this entity's earlier messages to the same receiver. Its reply is discarded. If that
+    /// is an `Err`, the message is retried, and later ones to that receiver wait.
+    ///
+    /// The request fails with [`Overloaded`](ErrorKind::Overloaded) if [too many](crate::EntitiesBuilder::inbox_limit) wait already.
+    pub fn send<M: Message>(&mut self, key: impl AsRef<[u8]>, message: M) {
+        self.send_after(Duration::ZERO, key, message);
+    }
+
+    /// Sends a message as [`send`](Self::send) does, but it joins the receiver's inbox only after `delay`. It cannot be cancelled.
+    pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
+        self.writer()
+            .send(key.as_ref(), M::name(), delay, |version| {
+                to_json(&message, version)
+            });
+    }
+
+    /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
+    pub fn start_job(&mut self, name: &str) {
+        let id = self.transaction.shell.new_id();
+        self.writer()
+            .content
+            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+    }
+
+    /// Cancels a job, which can then commit nothing more. Returns whether there was one.
+    pub fn cancel_job(&mut self, name: &str) -> bool {
+        self.writer()
+            .content
+            .edit_head(|head| head.jobs.remove(name).is_some())
+    }
+
+    /// Whether a job of this name was started, and has neither ended nor been cancelled.
+    pub fn has_job(&self, name: &str) -> bool {
+        self.content.head().jobs.contains_key(name)
+    }
+
+    /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.
+    pub fn expire_after(&mut self, duration: Duration) {
+        let at = crate::later(self.transaction.shell.now_ms(), duration);
+        self.writer()
+            .content
+            .edit_head(|head| head.expires_ms = Some(at));
+    }
+
+    /// Keeps the entity until it is deleted.
+    pub fn cancel_expiry(&mut self) {
+        self.writer()
+            .content
+            .edit_head(|head| head.expires_ms = None);
+    }
+
+    /// When the entity expires, if it does.
+    pub fn expiry_time(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.head().expires_ms?))
+    }
+}
+
+impl<T: EntityState> Readable for Entity<T> {}
+
+impl<T: EntityState> Read for Entity<T> {
+    fn reader(&self) -> Reader<'_> {
+        let Transaction { shell, request, .. } = &*self.transaction;
+        Reader {
+            locked: Some((&self.lock, &self.changes)),
+            transaction: Some(&self.transaction),
+            ..Reader::unlocked(shell, request.owned, &self.lock.key, &self.content)
+        }
+    }
+}
+
+impl<T: EntityState> Writable for Entity<T> {}
+
+impl<T: EntityState> Write for Entity<T> {
+    fn writer(&mut self) -> Writer<'_> {
+        self.is_changed = true;
+        Writer {
+            shell: &self.transaction.shell,
+            key: &self.lock.key,
+            content: &mut self.content,
+            changes: &mut self.changes,
+        }
+    }
+}
+
+impl<T: EntityState> Deref for Entity<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: EntityState> DerefMut for Entity<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        (self.is_state_changed, self.is_changed) = (true, true);
+        &mut self.value
+    }
+}
+
+impl<T: EntityState> Drop for Entity<T> {
+    fn drop(&mut self) {
+        let panicked = || Err(Error::new(ErrorKind::Panicked, "the handler panicked"));
+        // Something between here and the transaction may catch the panic and report success.
+        if std::thread::panicking() {
+            return self.transaction.give_back(Some(Box::new(panicked)), None);
+        }
+        let has_more = self.content.head.is_some() || !self.changes.is_empty();
+        let changes = has_more.then(|| Box::new(std::mem::take(&mut self.changes)));
+        let draft = self.is_changed.then(|| -> Draft {
+            let value = self
+                .is_state_changed
+                .then(|| std::mem::take(&mut self.value));
+            let (content, version, is_own) =
+                (std::mem::take(&mut self.content), self.version, self.is_own);
+            Box::new(move || match value {
+                None => Ok((content, is_own)),
+                Some(value) => {
+                    let encoded = catch_unwind(AssertUnwindSafe(|| {
+                        encode(&value, content, version, is_own)
+                    }));
+                    encoded.unwrap_or_else(|_| panicked())
+                }
+            })
+        });
+        self.transaction.give_back(draft, changes);
+    }
+}
+
+fn encode<T: EntityState>(
+    value: &T,
+    mut content: Content,
+    version: u32,
+    is_own: bool,
+) -> Result<(Content, bool), Error> {
+    let foreign = content
+        .state
+        .as_ref()
+        .filter(|stored| !is_own && stored.version == version);
+    let encoded = json::encode(value, foreign.map(|stored| &*stored.data));
+    let (data, is_own) = encoded.map_err(|problem| {
+        tracing::warn!(
+            state = std::any::type_name::<T>(),
+            "a state cannot be stored: {problem:#}"
+        );
+        Error::invalid(format!("the state cannot be stored as JSON: {problem}"))
+    })?;
+    // Without the spare capacity, which the memory budget would not see.
+    let data = data.into_boxed_slice().into();
+    content.state = Some(State { version, data });
+    Ok((content, is_own))
+}

@@ -1,0 +1,106 @@
+//! [`Job`]: one attempt of long work for an entity.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::api::entity::Entity;
+use crate::api::kind::{BoxError, EntityState};
+use crate::api::snapshot::Snapshot;
+use crate::shell::Shell;
+use crate::shell::locking::Outcome;
+use crate::shell::transaction::{Reply, Request};
+use crate::types::error::Error;
+
+/// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
+///
+/// Its future is dropped when the job is cancelled, its shard moves, or a commit of its shard fails. From then on it can commit nothing.
+/// Unless it was cancelled, a new attempt starts from the beginning, so read the saved progress first.
+///
+/// ```
+/// use funk_state::{BoxError, Job};
+///
+/// # async fn render(page: u32) {}
+/// async fn render_book(job: Job<u32>) -> Result<(), BoxError> {
+///     for page in job.snapshot().await?.into_inner()..300 {
+///         render(page).await;
+///         job.update(async move |mut done| {
+///             *done = page + 1;
+///             Ok(())
+///         })
+///         .await?;
+///     }
+///     Ok(())
+/// }
+/// # let _ = funk_state::Kind::new("book").on_job(render_book);
+/// ```
+pub struct Job<T> {
+    pub(crate) shell: Arc<Shell>,
+    pub(crate) request: Request,
+    pub(crate) name: String,
+    pub(crate) state: PhantomData<fn() -> T>,
+}
+
+impl<T> fmt::Debug for Job<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Job({:?} of {:?})", self.name, self.request.key)
+    }
+}
+
+struct Updated<R>(Result<R, BoxError>);
+
+impl<R> Reply for Updated<R> {
+    fn is_success(&self) -> bool {
+        self.0.is_ok()
+    }
+
+    fn record(&self) -> Option<Bytes> {
+        None
+    }
+}
+
+impl<T: EntityState> Job<T> {
+    /// The name under which it was started.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its entity's key.
+    pub fn key(&self) -> &Bytes {
+        &self.request.key
+    }
+
+    /// Reads the entity without its lock. That includes all that earlier attempts have committed. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// If the entity is unavailable or unreadable.
+    pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
+        Snapshot::of(&self.shell, &self.request).await
+    }
+
+    /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
+    ///
+    /// To end the job in the same commit as its result, call [`Entity::cancel_job`] in the last one.
+    ///
+    /// # Errors
+    ///
+    /// That of `change`, whose changes are then discarded, or an [`Error`]: [`Cancelled`](crate::ErrorKind::Cancelled) if this attempt
+    /// has ended.
+    pub async fn update<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<R, BoxError>
+    where
+        F: Future<Output = Result<R, BoxError>>,
+    {
+        let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
+        match self
+            .shell
+            .execute(self.request.clone(), move || handler.take())
+            .await?
+        {
+            Outcome::New(Updated(result)) => result,
+            Outcome::Replayed(_) => unreachable!("the request has no identity"),
+        }
+    }
+}

@@ -1,0 +1,415 @@
+//! [`Kind`]: a type of state with its name, version and handlers.
+
+use std::any::{Any, TypeId, type_name};
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::transport::BoxFuture;
+use funk::typed::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::api::collections::{Log, from_json};
+use crate::api::entity::Entity;
+use crate::api::job::Job;
+use crate::api::snapshot::Snapshot;
+use crate::format::json::{self, Problem};
+use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::shell::registry::{
+    Fire, Handle, Handled, Handler, Registered, Registry, RunJob, Schema,
+};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_KIND_BYTES;
+use crate::wire::message::{UNSUPPORTED, encode_reply};
+
+/// An error of any type.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The state of an entity: any type that serde can write as JSON and read back. A new entity starts from the default.
+pub trait EntityState: Default + Serialize + DeserializeOwned + Send + 'static {}
+
+impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for T {}
+
+impl Schema {
+    pub(crate) fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            version: 1,
+            migrate: None,
+        }
+    }
+
+    pub(crate) fn decode<T: EntityState>(
+        &self,
+        key: &RecordKey,
+        state: &State,
+    ) -> Result<T, Error> {
+        self.read(state.version, &state.data).map_err(|problem| {
+            let what = format!("{key}, version {}, cannot be read", state.version);
+            tracing::warn!("{what}: {problem:#}");
+            Error::new(ErrorKind::Unreadable, format!("{what}: {problem}"))
+        })
+    }
+
+    fn read<T: EntityState>(&self, version: u32, data: &[u8]) -> Result<T, Problem> {
+        match &self.migrate {
+            _ if version == BYTES_VERSION => Err(json::Reason::Bytes.into()),
+            _ if version == self.version => json::decode(data),
+            Some(migrate) if version < self.version => {
+                json::migrate(data, |old| migrate(version, old))
+            }
+            _ => Err(json::Reason::Newer(self.version).into()),
+        }
+    }
+}
+
+/// A kind of entity: the type of its state, the name under which that is stored, and its handlers for messages and timers.
+///
+/// HTTP handlers need no registration: they take an [`Entity`] of a registered type.
+#[must_use]
+pub struct Kind<T> {
+    schema: Schema,
+    handlers: Vec<(&'static str, Handler)>,
+    fire: Option<Box<Fire>>,
+    job: Option<Box<RunJob>>,
+    published: Vec<String>,
+    state: PhantomData<fn() -> T>,
+}
+
+impl<T> fmt::Debug for Kind<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "Kind({:?}, version {})",
+            self.schema.name, self.schema.version
+        )
+    }
+}
+
+impl<T: EntityState> Kind<T> {
+    /// Creates a kind of version 1. The name is stored with each entity, so it must never change.
+    ///
+    /// # Panics
+    ///
+    /// If the name is empty or longer than [`MAX_KIND_BYTES`].
+    pub fn new(name: &str) -> Self {
+        assert!(
+            (1..=MAX_KIND_BYTES).contains(&name.len()),
+            "the name of a kind has 1 to {MAX_KIND_BYTES} bytes: {name:?}"
+        );
+        Self {
+            schema: Schema::new(name),
+            job: None,
+            published: Vec::new(),
+            handlers: Vec::new(),
+            fire: None,
+            state: PhantomData,
+        }
+    }
+
+    /// Sets the version of the state's type. `migrate` gets the version and JSON of an older state, and returns the current JSON.
+    ///
+    /// Added fields need no new version. Inside an option, a variant or a collection they need `#[serde(default)]`.
+    ///
+    /// # Panics
+    ///
+    /// If `version` is 0.
+    pub fn version(
+        mut self,
+        version: u32,
+        migrate: impl Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        assert!(version != BYTES_VERSION, "versions start at 1");
+        self.schema.version = version;
+        self.schema.migrate = Some(Box::new(migrate));
+        self
+    }
+
+    /// For your tests: reads a stored state as a node would, checks that it can be stored again, and returns it.
+    ///
+    /// Keep samples from each release, such as `version` and `state` from lines of `funk state export`.
+    ///
+    /// # Errors
+    ///
+    /// If a node could not read or store it. Also if it has the current version and a field that the type does not read: after a
+    /// rename, an optional field would silently be empty. Unlike a node's errors, these may quote the sample.
+    ///
+    /// ```
+    /// #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// struct Cart { items: Vec<String>, coupon: Option<String> }
+    ///
+    /// let carts = funk_state::Kind::<Cart>::new("cart");
+    /// assert_eq!(carts.check_sample(1, r#"{"items":["tea"]}"#)?.items, ["tea"]);
+    /// assert!(carts.check_sample(1, r#"{"items":[],"voucher":"X1"}"#).is_err());
+    /// # Ok::<(), funk_state::Error>(())
+    /// ```
+    pub fn check_sample(&self, version: u32, json: &str) -> Result<T, Error> {
+        let checked = self
+            .schema
+            .read(version, json.as_bytes())
+            .and_then(|state| {
+                if version == self.schema.version {
+                    json::check_all_known::<T>(json.as_bytes())?;
+                }
+                json::encode(&state, None).map(|_| state)
+            });
+        checked.map_err(|problem| Error::new(ErrorKind::Unreadable, format!("{problem:#}")))
+    }
+
+    /// Handles a type of message, which an [`EntityClient`](crate::EntityClient), [`Entity::ask`] or [`Entity::send`] sends.
+    ///
+    /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that the caller could not decode: messages
+    /// and replies use postcard, which rules out `flatten`, `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value`.
+    pub fn on<M: Message, F>(
+        self,
+        handler: impl Fn(Entity<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        self.handle(handler)
+    }
+
+    /// Handles a type of message that only reads. It gets a [`Snapshot`], so it does not wait for the entity's lock. It cannot be
+    /// [sent](Entity::send) durably.
+    pub fn on_read<M: Message, F>(
+        self,
+        handler: impl Fn(Snapshot<T>, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        self.handle(handler)
+    }
+
+    /// Sets the version with which a message is [sent](Entity::send), as [`version`](Self::version) does for the state. A stored message of
+    /// an older version is migrated. One of a newer version waits until its owner has been upgraded.
+    ///
+    /// # Panics
+    ///
+    /// If `version` is 0, or the message has no handler yet.
+    pub fn message_version<M: Message>(
+        mut self,
+        version: u32,
+        migrate: impl Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        assert!(version != BYTES_VERSION, "versions start at 1");
+        let found = self
+            .handlers
+            .iter_mut()
+            .find(|(name, _)| *name == M::name());
+        let (_, handler) = found.expect("`message_version` follows the `on` of its message");
+        handler.schema.version = version;
+        handler.schema.migrate = Some(Box::new(migrate));
+        self
+    }
+
+    /// Lets any [`Client`](funk::Client) of the cluster [follow](crate::EntityClient::subscribe) this log of any entity. Nodes always may.
+    pub fn publish<E>(mut self, log: &Log<E>) -> Self {
+        self.published.push(log.name.to_string());
+        self
+    }
+
+    /// Runs the [jobs](Entity::start_job) of this kind. A job ends when the handler returns `Ok`. After an error or a panic it starts again,
+    /// with the backoff of a timer.
+    pub fn on_job<F>(mut self, handler: impl Fn(Job<T>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        self.job = Some(Box::new(move |shell, request, name| {
+            let attempt = handler(Job {
+                shell,
+                request,
+                name,
+                state: PhantomData,
+            });
+            Box::pin(async { attempt.await.map_err(|error| error.to_string()) })
+        }));
+        self
+    }
+
+    fn handle<A: Argument, M: Message, F>(
+        mut self,
+        handler: impl Fn(A, M) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = M::Reply> + Send + 'static,
+    {
+        let handle = Typed {
+            handler,
+            can_fail: is_result::<M::Reply>(),
+            types: PhantomData,
+        };
+        let kind = self.schema.name.clone();
+        self.handlers.push((
+            M::name(),
+            Handler {
+                kind,
+                can_be_sent: A::IS_LOCKED,
+                schema: Schema::new(M::name()),
+                handle: Box::new(handle),
+            },
+        ));
+        self
+    }
+
+    /// Handles the [timers](Entity::set_timer) of this kind. The handler gets the timer's name, and may take 30 seconds.
+    ///
+    /// A timer that is due runs before later requests for its entity. After an error its changes are discarded, requests pass, and it
+    /// fires again with backoff.
+    pub fn on_timer<F>(
+        mut self,
+        handler: impl Fn(Entity<T>, String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        self.fire = Some(Box::new(move |due| {
+            let handler = handler.clone();
+            Box::pin(async move {
+                let mut entity = Entity::<T>::current().await?;
+                if !entity.take_timer(&due) {
+                    return Ok(Ok(Bytes::new()));
+                }
+                Ok(handler(entity, due.name)
+                    .await
+                    .map(|()| Bytes::new())
+                    .map_err(|error| error.to_string().into()))
+            })
+        }));
+        self
+    }
+}
+
+/// Rust cannot dispatch on whether a type is a `Result`. Its name tells, since both names come from the same compiler.
+fn is_result<R>() -> bool {
+    let path = |name: &'static str| name.split('<').next();
+    path(type_name::<R>()) == path(type_name::<Result<(), ()>>())
+}
+
+/// How a handler gets its entity.
+trait Argument: Sized + Send + 'static {
+    const IS_LOCKED: bool;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send;
+}
+
+impl<T: EntityState> Argument for Entity<T> {
+    const IS_LOCKED: bool = true;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
+        Self::current()
+    }
+}
+
+impl<T: EntityState> Argument for Snapshot<T> {
+    const IS_LOCKED: bool = false;
+
+    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
+        Self::current()
+    }
+}
+
+struct Typed<H, T, M> {
+    handler: H,
+    can_fail: bool,
+    types: PhantomData<fn(T, M)>,
+}
+
+impl<H, T: Argument, M: Message, F> Handle for Typed<H, T, M>
+where
+    H: Fn(T, M) -> F + Send + Sync,
+    F: Future<Output = M::Reply> + Send,
+{
+    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async move {
+            let Ok((message, [])) = postcard::take_from_bytes::<M>(message) else {
+                return Err(Error::invalid(format!(
+                    "the owner reads {} differently; rename a message whose fields change; {UNSUPPORTED}",
+                    M::name()
+                )));
+            };
+            let reply = encode_reply::<M>(&(self.handler)(T::get().await?, message).await)?;
+            Error::check_size(
+                "the reply's size in bytes",
+                reply.len(),
+                funk::limits::MAX_REQUEST_BYTES - 16,
+            )?;
+            // Postcard starts an enum with the index of its variant.
+            let has_failed = self.can_fail && reply.first() == Some(&1);
+            Ok(if has_failed { Err(reply) } else { Ok(reply) })
+        })
+    }
+
+    fn deliver<'a>(
+        &'a self,
+        schema: &'a Schema,
+        message: State,
+    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async move {
+            let message = from_json::<M>(&message, schema.version, schema.migrate.as_ref())?;
+            let reply = (self.handler)(T::get().await?, message).await;
+            if self.can_fail && encode_reply::<M>(&reply)?.first() == Some(&1) {
+                let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
+                return Ok(Err(format!("its handler returned {reply}").into()));
+            }
+            Ok(Ok(Bytes::new()))
+        })
+    }
+}
+
+impl Registry {
+    pub(crate) fn add<T: EntityState + Any>(&mut self, kind: Kind<T>) {
+        let (name, schema) = (kind.schema.name.clone(), Arc::new(kind.schema));
+        let is_new = self
+            .schemas
+            .insert(TypeId::of::<T>(), schema.clone())
+            .is_none();
+        assert!(
+            is_new,
+            "{} is the state of two kinds; wrap it in a new type for each",
+            type_name::<T>()
+        );
+        for (message, handler) in kind.handlers {
+            let is_new = self.handlers.insert(message, handler).is_none();
+            assert!(
+                is_new,
+                "two handlers take a message called {message:?}; give one type another `Message::name`"
+            );
+        }
+        self.jobs.extend(kind.job.map(|job| (name.clone(), job)));
+        self.published
+            .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
+        let unhandled = |_| -> Handled {
+            Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
+        };
+        let check = move |key: &RecordKey, content: &Content| {
+            content
+                .state
+                .iter()
+                .try_for_each(|state| schema.decode::<T>(key, state).map(drop))
+        };
+        self.register(Registered {
+            name,
+            fire: kind.fire.unwrap_or(Box::new(unhandled)),
+            check: Box::new(check),
+        });
+    }
+
+    pub(crate) fn schema<T: 'static>(&self) -> Result<&Schema, Error> {
+        let missing = || {
+            Error::invalid(format!(
+                "{} is not registered; add it with `App::kind` or `EntitiesBuilder::kind`",
+                type_name::<T>()
+            ))
+        };
+        self.schemas
+            .get(&TypeId::of::<T>())
+            .and_then(|schema| schema.downcast_ref())
+            .ok_or_else(missing)
+    }
+}

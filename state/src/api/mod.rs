@@ -1,0 +1,10 @@
+//! What programs use: kinds, entities and their collections, jobs, snapshots, subscriptions and the client.
+
+pub(crate) mod client;
+pub(crate) mod collections;
+pub(crate) mod entities;
+pub(crate) mod entity;
+pub(crate) mod job;
+pub(crate) mod kind;
+pub(crate) mod snapshot;
+pub(crate) mod subscription;

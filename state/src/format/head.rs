@@ -1,0 +1,182 @@
+//! [`Head`]: what an entity's record says about its collections, its jobs and its expiry. Also the stored form of rows and messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::format::record::{Content, State};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES};
+
+/// An upper bound of what a collection or a job takes beside its name, encoded or in memory.
+const ITEM_BYTES: usize = 96;
+
+/// A map or a log. A log has the entries `first..next`, and a map has `next` rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Collection {
+    /// Part of its rows' keys. Random, so a collection that is cleared and filled again finds none of its old rows.
+    pub(crate) id: u64,
+    pub(crate) first: u64,
+    pub(crate) next: u64,
+}
+
+impl Collection {
+    pub(crate) fn len(self) -> u64 {
+        self.next.saturating_sub(self.first)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Head {
+    pub(crate) maps: BTreeMap<String, Collection>,
+    pub(crate) logs: BTreeMap<String, Collection>,
+    /// The id of each job, which is new for each start.
+    pub(crate) jobs: BTreeMap<String, u64>,
+    /// Milliseconds since 1970.
+    pub(crate) expires_ms: Option<u64>,
+}
+
+static EMPTY: Head = Head {
+    maps: BTreeMap::new(),
+    logs: BTreeMap::new(),
+    jobs: BTreeMap::new(),
+    expires_ms: None,
+};
+
+impl Head {
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.maps
+            .keys()
+            .chain(self.logs.keys())
+            .chain(self.jobs.keys())
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.names().map(|name| name.len() + ITEM_BYTES).sum()
+    }
+
+    pub(crate) fn check_limits(&self) -> Result<(), Error> {
+        let longest = self.names().map(String::len).max().unwrap_or(0);
+        Error::check_size(
+            "the number of maps and logs",
+            self.maps.len() + self.logs.len(),
+            MAX_COLLECTIONS,
+        )?;
+        Error::check_size("the number of jobs", self.jobs.len(), MAX_JOBS)?;
+        Error::check_size(
+            "the length in bytes of the name of a map, log or job",
+            longest,
+            MAX_NAME_BYTES,
+        )
+    }
+
+    pub(crate) fn job_name(&self, id: u64) -> Option<&String> {
+        self.jobs
+            .iter()
+            .find_map(|(name, job)| (*job == id).then_some(name))
+    }
+}
+
+impl Content {
+    pub(crate) fn head(&self) -> &Head {
+        self.head.as_deref().unwrap_or(&EMPTY)
+    }
+
+    /// Changes the head. An empty one is removed, so that the record has its earlier format again.
+    pub(crate) fn edit_head<T>(&mut self, edit: impl FnOnce(&mut Head) -> T) -> T {
+        let result = edit(Arc::make_mut(self.head.get_or_insert_default()));
+        self.head.take_if(|head| **head == EMPTY);
+        result
+    }
+
+    pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
+        self.head().expires_ms.is_some_and(|at| at <= now_ms)
+    }
+}
+
+impl State {
+    /// Reads the value of a row, without copying it.
+    pub(crate) fn of_row(row: &Bytes) -> Result<Self, Error> {
+        match postcard::take_from_bytes::<(u32, &[u8])>(row) {
+            Ok(((version, data), [])) => Ok(Self {
+                version,
+                data: row.slice_ref(data),
+            }),
+            _ => Err(Error::new(ErrorKind::Unreadable, "a row is corrupt")),
+        }
+    }
+}
+
+/// A durable message, as an arrival and as an entry of an inbox.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredMessage {
+    pub(crate) name: String,
+    pub(crate) body: State,
+}
+
+impl StoredMessage {
+    pub(crate) fn decode(row: &[u8]) -> Result<Self, Error> {
+        match postcard::take_from_bytes(row) {
+            Ok((message, [])) => Ok(message),
+            _ => Err(Error::new(ErrorKind::Unreadable, "the message is corrupt")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::record::Record;
+
+    #[test]
+    fn golden_bytes() {
+        let mut record = Record::default();
+        record.content.edit_head(|head| {
+            head.maps.insert(
+                "m".to_owned(),
+                Collection {
+                    id: 2,
+                    first: 0,
+                    next: 3,
+                },
+            );
+            head.logs.insert(
+                "l".to_owned(),
+                Collection {
+                    id: 4,
+                    first: 5,
+                    next: 6,
+                },
+            );
+            head.jobs.insert("j".to_owned(), 7);
+            head.expires_ms = Some(8);
+        });
+        let golden =
+            &b"\x01\0\0\0\x01\x01\x01m\x02\0\x03\x01\x01l\x04\x05\x06\x01\x01j\x07\x01\x08"[..];
+        assert_eq!(
+            (record.encode().unwrap(), Record::decode(golden)),
+            (golden.into(), Ok(record))
+        );
+        let (body, golden) = (
+            State {
+                version: 3,
+                data: "{}".into(),
+            },
+            &b"\x01\x01\x03\x02{}\0\0\x02"[..],
+        );
+        assert_eq!(
+            (Record::encode_split(&body), Record::decode_split(golden)),
+            (golden.into(), Some(body.clone()))
+        );
+        assert_eq!(State::of_row(&"\x03\x02{}".into()), Ok(body.clone()));
+        assert_eq!(
+            StoredMessage::decode(b"\x01M\x03\x02{}"),
+            Ok(StoredMessage {
+                name: "M".to_owned(),
+                body
+            })
+        );
+    }
+}

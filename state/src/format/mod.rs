@@ -1,0 +1,6 @@
+//! The stored format of entities: records, their keys, and states as JSON.
+
+pub(crate) mod head;
+pub(crate) mod json;
+pub(crate) mod keys;
+pub(crate) mod record;

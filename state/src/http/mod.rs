@@ -1,0 +1,364 @@
+//! Entities in handlers of axum, tonic and other tower services.
+
+mod read_ahead;
+pub(crate) mod replay;
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum_core::extract::FromRequestParts;
+use axum_core::response::IntoResponse;
+use bytes::Bytes;
+use funk::OwnedShard;
+use funk::runtime::Environment;
+use funk::transport::BoxFuture;
+use funk_http::internal::identity::{
+    Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
+};
+use funk_http::internal::proxy::TryNextOwner;
+use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded, WHOLE_BYTES};
+use http::header::CONTENT_LENGTH;
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use tower::util::BoxCloneSyncService;
+use tower::{Layer, Service, ServiceExt};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::format::record::{CallId, Fingerprint};
+use crate::http::read_ahead::{Upload, Uploads};
+use crate::http::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
+use crate::shell::locking::Outcome;
+use crate::shell::transaction::{self, Reply, Transaction};
+use crate::wire::Identity;
+use crate::wire::call_ids::CallIds;
+use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind, Snapshot};
+
+/// What all HTTP requests of one node share.
+#[derive(Clone, Default)]
+pub(crate) struct Shared {
+    pub(crate) credentials: CredentialHeaders,
+    uploads: Uploads,
+}
+
+impl EntitiesBuilder {
+    /// Names the request headers that identify a caller, in place of `Authorization`, `Cookie` and `X-API-Key`.
+    ///
+    /// The response to a request with an `Idempotency-Key` is replayed only if these headers are equal. Any other repeat gets
+    /// status 409, and does not run. With an empty list, anyone who knows the key gets the response. Give all nodes the same list.
+    ///
+    /// ```
+    /// let entities = funk_state::Entities::builder().credential_headers(["authorization", "x-tenant"]);
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// If a name is not a valid header name.
+    pub fn credential_headers(mut self, names: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let parse = |name: &str| {
+            HeaderName::try_from(name).unwrap_or_else(|_| panic!("{name:?} is not a header name"))
+        };
+        let names = names.into_iter().map(|name| parse(name.as_ref()));
+        self.http.credentials = CredentialHeaders::new(names);
+        self
+    }
+}
+
+impl Entities {
+    /// Puts an application behind `layer`, such that its handlers can use the [`Entity`] of their request's key.
+    ///
+    /// A response with a status of 400 or more, or with a `grpc-status` other than 0, discards the handler's changes, unless it
+    /// [keeps them](Entity::keep_changes). Any other response leaves once they are durable.
+    ///
+    /// A request whose owner dies is repeated on the next owner, and changes its entity once;
+    /// with an `Idempotency-Key` header, so does a client's own retry. **Other effects of a handler may happen twice.**
+    ///
+    /// Put middleware that adds request extensions, such as authentication, around `application`: see the
+    /// [order of layers](ShardLayer#order-of-layers).
+    ///
+    /// An `Entity` argument [reads the request's body ahead](crate::limits::MAX_READ_AHEAD_BYTES) before it locks, so that a slow
+    /// upload blocks no other request. [`Entity::current`] locks at once: use it for a two-way stream over HTTP/1.
+    ///
+    /// ```
+    /// use axum::{Json, Router, routing::post};
+    /// use funk_http::{ShardLayer, key};
+    /// use funk_state::{Entities, Entity};
+    ///
+    /// async fn add(mut cart: Entity<Vec<String>>, item: String) -> Json<usize> {
+    ///     cart.push(item);
+    ///     Json(cart.len())
+    /// }
+    ///
+    /// # fn example(cluster: funk::Cluster, entities: Entities) {
+    /// let routes = Router::new().route("/carts/{user}", post(add));
+    /// let service = entities.behind(ShardLayer::new(cluster, key::path_segment(1)), routes);
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// If the node already has an application of the layer's name.
+    pub fn behind<S, B>(&self, layer: ShardLayer, application: S) -> Sharded
+    where
+        S: Service<Request<Body>, Response = Response<B>> + Clone + Send + Sync + 'static,
+        S::Error: Into<BoxError>,
+        S::Future: Send,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        let application = application
+            .map_response(|response| response.map(boxed))
+            .map_err(Into::into);
+        self.wrap(layer, BoxCloneSyncService::new(application))
+    }
+
+    // Not generic, so that it is compiled once.
+    fn wrap(&self, layer: ShardLayer, application: Application) -> Sharded {
+        let call_ids = CallIds::new(&Environment::current());
+        let layer = layer.identify(Arc::new(move |key, timeout| {
+            let call = CallIds::begin(call_ids.clone(), key);
+            let CallId {
+                caller,
+                slot,
+                number,
+            } = call.id;
+            let header = format!("{caller} {slot} {number} {}", crate::later(0, timeout));
+            (
+                HeaderValue::try_from(header).expect("digits and spaces are valid"),
+                Box::new(call),
+            )
+        }));
+        self.serve_logs(layer)
+            .try_next_owner()
+            .layer(Transactional(Arc::new((self.clone(), application))))
+    }
+}
+
+/// The identity and the timeout in the header that the first node has added.
+fn read_call(header: &HeaderValue) -> Option<(CallId, Duration)> {
+    let mut numbers = header.to_str().ok()?.split(' ').map(str::parse::<u64>);
+    let mut next = || numbers.next()?.ok();
+    let call = CallId {
+        caller: next()?,
+        slot: next()?.try_into().ok()?,
+        number: next()?,
+    };
+    Some((call, Duration::from_millis(next()?)))
+}
+
+type Application = BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>;
+
+/// Runs each request that has a key as a transaction.
+#[derive(Clone)]
+struct Transactional(Arc<(Entities, Application)>);
+
+impl Service<Request<Body>> for Transactional {
+    type Response = Response<Body>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let shared = self.0.clone();
+        Box::pin(async move { serve(&shared.0, &shared.1, request).await })
+    }
+}
+
+fn start(
+    application: &Application,
+    request: Request<Body>,
+) -> BoxFuture<'static, Result<Response<Body>, BoxError>> {
+    Box::pin(application.clone().oneshot(request))
+}
+
+async fn serve(
+    Entities(shell, shared): &Entities,
+    application: &Application,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, BoxError> {
+    let call = request
+        .headers_mut()
+        .remove(CALL)
+        .as_ref()
+        .and_then(read_call);
+    let Some(shard) = request.extensions().get::<Shard>().cloned() else {
+        return start(application, request).await;
+    };
+    let (mut parts, body) = request.into_parts();
+    let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
+    // A node whose program has no entities yet sends no identity.
+    let (identity, time_left) = call.map_or((Identity::None, Duration::ZERO), |(call, timeout)| {
+        (Identity::Call(call), timeout)
+    });
+    let identity = idempotency_key(&parts, &body).unwrap_or(identity);
+    let caller = matches!(identity, Identity::IdempotencyKey(..))
+        .then(|| Caller::new(&shared.credentials, &parts.headers));
+    let caller = caller.as_ref();
+    if let Err(streamed) = &mut body
+        && let Some(upload) = shared.uploads.watch(&parts, streamed)
+    {
+        parts.extensions.insert(upload);
+    }
+    let owned = OwnedShard {
+        shard: shard.shard(),
+        epoch: shard.epoch(),
+    };
+    let request = transaction::Request {
+        owned,
+        key: shard.key().clone(),
+        identity,
+        chain: Vec::new(),
+        time_left,
+        timer: None,
+        duty: None,
+    };
+    let mut body = body.map_err(Some);
+    let outcome = shell.execute(request, move || {
+        // A streamed body can be read only once.
+        let body = match &mut body {
+            Ok(buffered) => buffered.clone().into(),
+            Err(streamed) => streamed.take()?,
+        };
+        let response = start(application, Request::from_parts(parts.clone(), body));
+        Some(async move {
+            let response = response
+                .await
+                .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
+            Transaction::returned();
+            let response = response.map(at_once);
+            Ok(Responded { response, caller })
+        })
+    });
+    Ok(match outcome.await {
+        Ok(Outcome::New(handled)) => handled.response.map(either),
+        Ok(Outcome::Replayed(recorded)) => {
+            replay(&recorded, caller).unwrap_or_else(|error| respond(&error, is_grpc))
+        }
+        Err(error) => respond(&error, is_grpc),
+    })
+}
+
+/// The identity that the client has given the request, if any.
+pub(crate) fn idempotency_key(parts: &Parts, body: &Result<Buffered, Body>) -> Option<Identity> {
+    let key = parts.headers.get(IDEMPOTENCY_KEY);
+    let key = key.filter(|key| !key.is_empty() && !parts.method.is_safe())?;
+    let target = parts
+        .uri
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    let head = xxh3_64(format!("{} {target}", parts.method).as_bytes());
+    // A body that is too long to be buffered is known by its length.
+    let is_long = |length: &&HeaderValue| {
+        length
+            .to_str()
+            .is_ok_and(|text| text.parse().is_ok_and(|bytes: usize| bytes > WHOLE_BYTES))
+    };
+    let length = parts
+        .headers
+        .get(CONTENT_LENGTH)
+        .filter(is_long)
+        .map(HeaderValue::as_bytes);
+    let body = body
+        .as_ref()
+        .ok()
+        .map(|body| &body.bytes[..])
+        .or(length)
+        .map(xxh3_64);
+    Some(Identity::IdempotencyKey(
+        Bytes::copy_from_slice(key.as_bytes()),
+        Fingerprint { head, body },
+    ))
+}
+
+/// Whether a response reports success, as far as it has arrived.
+pub fn is_success(response: &Response<Result<Buffered, Body>>) -> bool {
+    let body = response.body().as_ref().ok();
+    let trailers = body.and_then(|body| body.trailers.as_ref());
+    let mut statuses = [response.headers()]
+        .into_iter()
+        .chain(trailers)
+        .filter_map(|fields| fields.get("grpc-status"));
+    response.status().as_u16() < 400 && statuses.all(|status| status == "0")
+}
+
+/// A handler's response, and the client to which its receipt is bound.
+struct Responded<'a> {
+    response: Response<Result<Buffered, Body>>,
+    caller: Option<&'a Caller>,
+}
+
+impl Reply for Responded<'_> {
+    fn is_success(&self) -> bool {
+        is_success(&self.response)
+    }
+
+    fn record(&self) -> Option<Bytes> {
+        record(&self.response, self.caller)
+    }
+}
+
+/// The HTTP and gRPC status of an error: the table in `docs/building/entities.md`.
+pub fn statuses(error: &Error) -> (StatusCode, u16) {
+    match error.kind() {
+        ErrorKind::Ambiguous => (StatusCode::BAD_GATEWAY, 2),
+        ErrorKind::Unavailable | ErrorKind::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, 14),
+        ErrorKind::Full => (StatusCode::INSUFFICIENT_STORAGE, 8),
+        ErrorKind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 8),
+        ErrorKind::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, 3),
+        ErrorKind::ReplyLost => (StatusCode::CONFLICT, 6),
+        ErrorKind::Trimmed => (StatusCode::GONE, 11),
+        ErrorKind::Cancelled => (StatusCode::CONFLICT, 10),
+        ErrorKind::Cycle => (StatusCode::INTERNAL_SERVER_ERROR, 10),
+        ErrorKind::Unreadable => (StatusCode::INTERNAL_SERVER_ERROR, 15),
+        ErrorKind::Panicked | ErrorKind::Invalid => (StatusCode::INTERNAL_SERVER_ERROR, 13),
+    }
+}
+
+/// The response for a request that has failed outside its handler.
+pub fn respond(error: &Error, is_grpc: bool) -> Response<Body> {
+    let (status, grpc) = statuses(error);
+    let may_be_executed =
+        error.may_be_executed() || error.context == crate::types::error::Context::AfterCall;
+    let mut response = error_response(
+        status,
+        is_grpc.then_some(grpc),
+        may_be_executed,
+        error.to_string(),
+    );
+    if error.context == crate::types::error::Context::Moving {
+        response.extensions_mut().insert(TryNextOwner);
+    }
+    response
+}
+
+/// Lets a handler pass on the error of an [`ask`](Entity::ask) with `?`. The response has `funk-executed: maybe`, because the error
+/// says nothing about what the handler did before.
+impl IntoResponse for Error {
+    fn into_response(self) -> axum_core::response::Response {
+        error_response(statuses(&self).0, None, true, self.to_string())
+            .map(axum_core::body::Body::new)
+    }
+}
+
+impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Entity<T> {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
+        // axum extracts the body last, so the handler cannot choose this order itself.
+        if let Some(upload) = parts.extensions.remove::<Upload>() {
+            upload.read_ahead().await;
+        }
+        Self::current().await
+    }
+}
+
+impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Snapshot<T> {
+    type Rejection = Error;
+
+    async fn from_request_parts(_: &mut Parts, _: &S) -> Result<Self, Error> {
+        Self::current().await
+    }
+}

@@ -1,0 +1,392 @@
+//! Entities as lines of JSON, for inspection and repair.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use funk::{Request, ShardId};
+use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::api::client::EntityClient;
+use crate::format::head::{Collection, Head};
+use crate::format::record::{BYTES_VERSION, Content, State, Timer};
+use crate::operator::parts::ExportedPart;
+use crate::types::error::{Error, ErrorKind};
+use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, encode};
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One entity, whatever its type. As JSON it is a line of `funk state export`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The name of its kind.
+    pub kind: String,
+    /// Its key, if that is UTF-8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Any other key, in hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_hex: Option<String>,
+    /// The version of its state. An entity that has only timers, or holds bytes, has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u32>,
+    /// Its state. With a version, `None` stands for `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<Box<RawValue>>,
+    /// In place of `state`, the bytes that a program behind `funk proxy` has stored, if they are UTF-8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// Any other bytes, in Base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base64: Option<String>,
+    /// When each timer is due, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub timers: BTreeMap<String, u64>,
+    /// When it expires, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+    /// The number of rows of each map. An import keeps the maps and logs that the line names, and deletes the others.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub maps: BTreeMap<String, u64>,
+    /// The indexes of each log's entries.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logs: BTreeMap<String, std::ops::Range<u64>>,
+    /// The names of its jobs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<String>,
+    /// In a further line for the entity, and in place of all its content: some of its rows or messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<ExportedPart>,
+    /// Why its record cannot be read. Such a line cannot be imported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl Exported {
+    /// Whether the line has only a kind and a key, so that importing it deletes its entity.
+    pub fn is_empty(&self) -> bool {
+        self.part.is_none() && self.content().is_ok_and(|content| content.is_empty())
+    }
+
+    pub(crate) fn new(kind: &str, key: &[u8], content: Result<Content, String>) -> Self {
+        let mut exported = Self {
+            kind: kind.to_owned(),
+            key: str::from_utf8(key).ok().map(str::to_owned),
+            ..Self::default()
+        };
+        if exported.key.is_none() {
+            let hex = exported.key_hex.insert(String::new());
+            key.iter()
+                .for_each(|byte| write!(hex, "{byte:02x}").expect("a string takes anything"));
+        }
+        let filled = content.and_then(|content| {
+            let head = content.head().clone();
+            exported.maps = head
+                .maps
+                .into_iter()
+                .map(|(name, map)| (name, map.len()))
+                .collect();
+            exported.logs = head
+                .logs
+                .into_iter()
+                .map(|(name, log)| (name, log.first..log.next))
+                .collect();
+            (exported.jobs, exported.expires) = (head.jobs.into_keys().collect(), head.expires_ms);
+            exported.timers = content
+                .timers
+                .into_iter()
+                .map(|(name, timer)| (name, timer.due_ms))
+                .collect();
+            let Some(State { version, data }) = content.state else {
+                return Ok(());
+            };
+            if version != BYTES_VERSION {
+                exported.version = Some(version);
+                // Line breaks can only be white space, and would split the line.
+                let json = str::from_utf8(&data).map_err(|error| error.to_string())?;
+                let state = RawValue::from_string(json.replace(['\n', '\r'], " "));
+                exported.state = Some(state.map_err(|error| error.to_string())?);
+            } else if let Ok(text) = str::from_utf8(&data) {
+                exported.text = Some(text.to_owned());
+            } else {
+                exported.base64 = Some(BASE64_STANDARD.encode(&data));
+            }
+            Ok(())
+        });
+        Self {
+            error: filled.err(),
+            ..exported
+        }
+    }
+
+    pub(crate) fn key_bytes(&self) -> Option<Bytes> {
+        match (&self.key, &self.key_hex) {
+            (Some(key), None) => Some(key.clone().into()),
+            (None, Some(hex)) if hex.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
+                let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+                (0..hex.len()).step_by(2).map(byte).collect()
+            }
+            _ => None,
+        }
+    }
+
+    fn stored_state(&self) -> Result<Option<State>, Error> {
+        let (version, data) = match (self.version, &self.text, &self.base64) {
+            (None, None, None) => return Ok(None),
+            (Some(version), None, None) if version != BYTES_VERSION => {
+                let json = self.state.as_ref().map_or("null", |state| state.get());
+                (version, json.to_owned().into())
+            }
+            (None, Some(text), None) => (BYTES_VERSION, text.clone().into()),
+            (None, None, Some(base64)) => {
+                let invalid = |error| Error::invalid(format!("`base64` cannot be read: {error}"));
+                let bytes = BASE64_STANDARD.decode(base64).map_err(invalid)?;
+                (BYTES_VERSION, bytes.into())
+            }
+            _ => {
+                return Err(Error::invalid(
+                    "an entity has only one of `text`, `base64`, and `state` with a `version` of at least 1",
+                ));
+            }
+        };
+        Ok(Some(State { version, data }))
+    }
+
+    pub(crate) fn content(&self) -> Result<Content, Error> {
+        if self.error.is_some() || (self.state.is_some() && self.version.is_none()) {
+            return Err(Error::invalid(
+                "an entity with an `error`, or with a `state` but no `version`, cannot be imported",
+            ));
+        }
+        let timer = |due_ms: u64| Timer {
+            due_ms: crate::later(due_ms, Duration::ZERO),
+            failures: 0,
+        };
+        let named = |name: &String, first, next| (name.clone(), Collection { id: 0, first, next });
+        let head = Head {
+            maps: self
+                .maps
+                .iter()
+                .map(|(name, rows)| named(name, 0, *rows))
+                .collect(),
+            logs: self
+                .logs
+                .iter()
+                .map(|(name, log)| named(name, log.start, log.end))
+                .collect(),
+            jobs: self.jobs.iter().map(|name| (name.clone(), 0)).collect(),
+            expires_ms: self.expires.map(|ms| crate::later(ms, Duration::ZERO)),
+        };
+        Ok(Content {
+            state: self.stored_state()?,
+            timers: self
+                .timers
+                .iter()
+                .map(|(name, due_ms)| (name.clone(), timer(*due_ms)))
+                .collect(),
+            head: (head != Head::default()).then(|| head.into()),
+        })
+    }
+}
+
+/// A timer whose last attempt has failed. As JSON it is a line of `funk state timers --json`.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct FailingTimer {
+    /// The kind and the key of its entity, without the content.
+    #[serde(flatten)]
+    pub entity: Exported,
+    /// Its name.
+    pub timer: String,
+    /// How many attempts have failed in a row.
+    pub failures: u32,
+    /// When it is retried, in milliseconds since 1970.
+    pub retry_ms: u64,
+    /// Why it has failed. Only the node that made the attempt knows that, and only for its last 4,096 failures.
+    pub last_error: Option<String>,
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    postcard::from_bytes(bytes)
+        .map_err(|_| Error::new(ErrorKind::Unreadable, "the owner's response cannot be read"))
+}
+
+/// The heads are `None` if the owner runs an earlier release.
+fn decode_with_heads<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<Heads>), Error> {
+    decode(bytes)
+        .map(|(response, heads)| (response, Some(heads)))
+        .or_else(|_| Ok((decode(bytes)?, None)))
+}
+
+type Heads = Vec<Option<Head>>;
+
+/// These work on entities of any type, without their handlers. Each may be cancelled and repeated.
+///
+/// A [`Client`](funk::Client) needs an operator's certificate for them. Without one they fail with [`ErrorKind::Invalid`].
+impl EntityClient {
+    /// Reads one entity, without its [rows](Self::export_rows). Returns `None` if it holds nothing.
+    ///
+    /// # Errors
+    ///
+    /// If the owner has neither the kind nor the entity, the record is corrupt, or the store is unavailable.
+    pub async fn get(&self, kind: &str, key: impl Into<Bytes>) -> Result<Option<Exported>, Error> {
+        let key = key.into();
+        let content = self.content(kind, &key).await?;
+        Ok((!content.is_empty()).then(|| Exported::new(kind, &key, Ok(content))))
+    }
+
+    pub(crate) async fn content(&self, kind: &str, key: &Bytes) -> Result<Content, Error> {
+        let request = || {
+            Request::key(
+                key.clone(),
+                encode(&(Call::Get(kind.to_owned()), WITH_HEADS)),
+            )
+        };
+        let (content, heads) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+        Ok(Content {
+            head: heads.and_then(|mut heads| heads.pop()?).map(Into::into),
+            ..content
+        })
+    }
+
+    /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
+    /// deletes it, even if the program no longer has its kind.
+    ///
+    /// # Errors
+    ///
+    /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable.
+    pub async fn import(&self, entity: &Exported) -> Result<(), Error> {
+        let key = entity
+            .key_bytes()
+            .ok_or_else(|| Error::invalid("an entity needs either `key` or a valid `key_hex`"))?;
+        let (kind, content) = (entity.kind.clone(), entity.content()?);
+        let call = match (&entity.part, content.head.as_deref().cloned()) {
+            (None, None) => Call::Put(kind, content),
+            (None, Some(head)) => {
+                Call::Inspect(Inspect::Import(kind, Import::Entity(content, head)))
+            }
+            (Some(part), _) if content.is_empty() => {
+                Call::Inspect(Inspect::Import(kind, part.import()?))
+            }
+            (Some(_), _) => {
+                return Err(Error::invalid(
+                    "a line with a `part` has only a kind and a key beside it",
+                ));
+            }
+        };
+        self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Lists the failing timers of a shard. Its owner reads all its entities for that.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn failing_timers(&self, shard: ShardId) -> Result<Vec<FailingTimer>, Error> {
+        let (mut timers, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(after) = next {
+            let request = || Request::shard(shard, Call::FailingTimers(after.clone()).encode());
+            let page: FailingTimers = decode(&self.send(request, TIMEOUT).await?)?;
+            timers.extend(page.0.into_iter().filter_map(
+                |(key, timer, Timer { due_ms, failures }, last_error)| {
+                    let (kind, key) = key.as_entity()?;
+                    let entity = Exported::new(kind, &key, Ok(Content::default()));
+                    Some(FailingTimer {
+                        entity,
+                        timer,
+                        failures,
+                        retry_ms: due_ms,
+                        last_error,
+                    })
+                },
+            ));
+            next = page.1;
+        }
+        Ok(timers)
+    }
+
+    /// Reads all entities of a shard, ordered by kind and key. It is no snapshot of a shard that is being changed.
+    ///
+    /// Each is followed by the [parts](Exported::part) of its collections. The messages that wait in the shard come last.
+    pub fn export(
+        &self,
+        shard: ShardId,
+    ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        self.lines(shard, true)
+    }
+
+    /// The same without the parts.
+    pub fn list(&self, shard: ShardId) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        self.lines(shard, false)
+    }
+
+    fn lines(
+        &self,
+        shard: ShardId,
+        has_parts: bool,
+    ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
+        let pages = stream::try_unfold(Some(Bytes::new()), move |after| async move {
+            let Some(after) = after else {
+                return Ok::<_, Error>(None);
+            };
+            let request =
+                || Request::shard(shard, encode(&(Call::Page(after.clone()), WITH_HEADS)));
+            let (page, heads): (Page, _) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+            let messages = (has_parts && heads.is_some() && page.next.is_none())
+                .then(|| self.messages(shard).boxed());
+            let (mut heads, mut lines) = (heads.into_iter().flatten(), Vec::new());
+            for (record, content) in page.entities {
+                let head = heads.next().flatten().map(Into::into);
+                let content = content.map(|content| Content { head, ..content });
+                let parts = content
+                    .as_ref()
+                    .ok()
+                    .filter(|_| has_parts)
+                    .map(|content| self.collections(record.clone(), content).boxed());
+                lines.push(
+                    stream::iter(
+                        record
+                            .as_entity()
+                            .map(|(kind, key)| Ok(Exported::new(kind, &key, content))),
+                    )
+                    .boxed(),
+                );
+                lines.extend(parts);
+            }
+            lines.extend(messages);
+            Ok(Some((stream::iter(lines).flatten(), page.next)))
+        });
+        pages.try_flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A handler's state has line breaks if it keeps a request's body as a `RawValue`.
+    #[test]
+    fn an_entity_is_exported_as_one_line() {
+        let content = Content {
+            state: Some(State {
+                version: 1,
+                data: "[1,\r\n2]".into(),
+            }),
+            ..Content::default()
+        };
+        let line = serde_json::to_string(&Exported::new("a", b"k", Ok(content))).unwrap();
+        assert_eq!(
+            line,
+            r#"{"kind":"a","key":"k","version":1,"state":[1,  2]}"#
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! What operators do with entities: backups, exports, imports, repairs, and operations on the whole store.
+
+pub mod backup;
+pub(crate) mod export;
+pub(crate) mod operations;
+pub(crate) mod parts;

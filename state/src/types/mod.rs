@@ -1,0 +1,6 @@
+//! Plain values that every layer may use.
+
+pub(crate) mod error;
+pub(crate) mod items;
+pub mod limits;
+pub(crate) mod position;

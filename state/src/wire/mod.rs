@@ -1,0 +1,268 @@
+//! What nodes and clients send each other about entities.
+
+#[cfg(test)]
+mod access_tests;
+pub(crate) mod call_ids;
+pub(crate) mod message;
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf, Bytes};
+use funk::ShardId;
+use postcard::ser_flavors::Size;
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::engine::custody::StoreId;
+use crate::engine::durable::Seen;
+use crate::format::head::{Collection, Head, StoredMessage};
+use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
+use crate::store::batch::Change;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
+use crate::types::position::Position;
+
+/// The name of the service.
+pub(crate) const SERVICE: &str = "funk.entities";
+/// The name of the message in which a client sends a [`Follow`], since any other call needs an operator's certificate.
+pub(crate) const FOLLOW_MESSAGE: &str = "funk.follow";
+
+/// By what a repeat of a request is recognised.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Identity {
+    /// Running it again does no harm.
+    None,
+    Call(CallId),
+    IdempotencyKey(Bytes, Fingerprint),
+}
+
+impl Identity {
+    pub(crate) fn subject(&self) -> Option<Subject> {
+        match self {
+            Self::None => None,
+            Self::Call(call) => Some(Subject::Call(*call)),
+            Self::IdempotencyKey(_, fingerprint) => Some(Subject::Request(*fingerprint)),
+        }
+    }
+
+    /// The record for its receipt, unless that is the entity's.
+    pub(crate) fn own_record(&self, entity: &RecordKey) -> Result<Option<RecordKey>, Error> {
+        let Self::IdempotencyKey(name, _) = self else {
+            return Ok(None);
+        };
+        Error::check_size(
+            "the idempotency key's length in bytes",
+            name.len(),
+            MAX_IDEMPOTENCY_KEY_BYTES,
+        )?;
+        Ok(Some(entity.with_idempotency_key(name)))
+    }
+}
+
+/// What moves with a shard (rule E9). Encoded by position. What a node cannot decode, it ignores.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HotRecords {
+    /// A node must not serve what comes from another kind of store.
+    pub(crate) is_from_log: bool,
+    /// Each with its stored value, the most recently used first.
+    pub(crate) records: Vec<(RecordKey, Option<Bytes>)>,
+}
+
+/// Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Call<'a> {
+    /// A typed message. The response is its encoded reply.
+    Ask {
+        name: &'a str,
+        #[serde(serialize_with = "as_bytes")]
+        message: &'a [u8],
+        identity: Identity,
+        chain: Vec<RecordKey>,
+    },
+    /// Which entities the holder of this one's lock is calling.
+    Probe(RecordKey),
+    /// The [`Content`] of the entity of this kind.
+    Get(String),
+    /// Replaces the content of the entity of this kind.
+    Put(String, Content),
+    /// The [`Page`] of a shard that follows this record key.
+    Page(Bytes),
+    /// Addressed to a shard.
+    Operate(Operation),
+    /// Like `Page`, but the response is [`FailingTimers`].
+    FailingTimers(Bytes),
+    Wake(Wake),
+    Follow(Follow),
+    Inspect(Inspect),
+}
+
+/// Each with its entity, its name and its last error, and where the next page starts.
+pub(crate) type FailingTimers = (
+    Vec<(RecordKey, String, Timer, Option<String>)>,
+    Option<Bytes>,
+);
+
+/// A step of an operation on the whole store. Unless noted, the response is a [`Mark`]. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Operation {
+    /// Responds, with nothing, once the shard complies.
+    Await(Mark),
+    Suspend,
+    Resume,
+    PauseTimers {
+        id: u64,
+        renewals: u64,
+    },
+    ResumeTimers {
+        id: u64,
+    },
+    UseStore,
+    /// Responds with an id and the [`Origin`].
+    BeginBackup,
+    /// Responds with rows.
+    ReadBackup {
+        id: u64,
+        after: Option<(funk::ShardId, Bytes)>,
+        bytes: usize,
+    },
+    BeginRestore {
+        origin: Origin,
+        rows: u64,
+        bytes: u64,
+        replaces: bool,
+    },
+    /// Deletes some of the old rows, and responds with their number.
+    Clear {
+        generation: u64,
+        replaces: bool,
+    },
+    /// Responds with nothing.
+    Load {
+        generation: u64,
+        rows: Vec<Change>,
+    },
+    FinishRestore {
+        generation: u64,
+    },
+    /// Like `Clear`, for a log whose whole content was restored into another store.
+    FreeLog(Origin),
+}
+
+/// A change of a store's control record.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) store: StoreId,
+    pub(crate) revision: u64,
+    pub(crate) generation: u64,
+    /// How many shards have to comply with it.
+    pub(crate) shards: u32,
+}
+
+/// Where and when a backup was taken. Part of its file format.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) cluster: String,
+    pub(crate) shards: u32,
+    pub(crate) taken_ms: u64,
+    pub(crate) suspension: Option<u64>,
+}
+
+/// After a `Get` or a `Page`, where earlier releases ignore it: the caller knows heads. They then follow the response, one for each entity.
+pub(crate) const WITH_HEADS: u8 = 1;
+
+/// What operators do with rows and messages. The strings are kinds. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Inspect {
+    /// The first stored rows of a range, and the rest of the range.
+    Scan(std::ops::Range<Bytes>),
+    Retry(String),
+    Discard(String, Position),
+    Import(String, Import),
+}
+
+/// A line of an export. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Import {
+    /// The ids in the head mean nothing.
+    Entity(Content, Head),
+    Map {
+        name: String,
+        is_first: bool,
+        rows: Vec<(Bytes, State)>,
+    },
+    Log {
+        name: String,
+        is_first: bool,
+        entries: Vec<(u64, State)>,
+    },
+    /// Each with its id, and until when it is delayed.
+    Messages(Vec<(Bytes, Option<u64>, StoredMessage)>),
+}
+
+/// Messages were stored for a node's entities.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Wake {
+    pub(crate) arrivals: BTreeSet<(ShardId, RecordKey)>,
+    /// When the first delayed one is due.
+    pub(crate) due_ms: Option<u64>,
+}
+
+/// The calls of subscriptions. Encoded by position: append only.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Follow {
+    /// The [`Tail`] of a log.
+    Read {
+        kind: String,
+        log: String,
+        from: Option<Position>,
+    },
+    /// A newer [`Seen`], and the topics that have changed in the key's shard, or `None` if any may have.
+    News { seen: Seen, waits: bool },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Tail {
+    pub(crate) shard: ShardId,
+    pub(crate) log: Option<Collection>,
+    /// Consecutive entries with their indexes, if the position is one of this log.
+    pub(crate) entries: Vec<(u64, Bytes)>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Page {
+    /// Each entity's content, or why it cannot be read.
+    pub(crate) entities: Vec<(RecordKey, Result<Content, String>)>,
+    /// Where the next page starts.
+    pub(crate) next: Option<Bytes>,
+}
+
+/// A slice is otherwise written byte by byte.
+fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+/// Allocates once: `Bytes` needs a second allocation for a vector with spare capacity.
+pub(crate) fn try_encode(value: &impl Serialize) -> postcard::Result<Bytes> {
+    let size = postcard::serialize_with_flavor(value, Size::default())?;
+    postcard::to_extend(value, Vec::with_capacity(size)).map(Bytes::from)
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    try_encode(value).expect("plain data always encodes")
+}
+
+impl Call<'_> {
+    pub(crate) fn encode(&self) -> Bytes {
+        encode(self)
+    }
+}
+
+pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
+    let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
+    let response: Result<&[u8], Error> = match postcard::take_from_bytes(&bytes) {
+        Ok((response, [])) => response,
+        _ => Err(Error::new(ErrorKind::ReplyLost, unreadable)),
+    };
+    let start = bytes.len() - response?.len();
+    bytes.advance(start);
+    Ok(bytes)
+}
