@@ -55,7 +55,7 @@
 //! | simulate a failing database | [`store::SimulatedStore`] |
 //!
 //! Only the entity changes exactly once. A handler that is cut off runs again, so **its other effects may happen twice**.
-//! `docs/building/entities.md` in the repository has the rules, the stores and the limits.
+//! `docs/building/entities.md` in the repository has the guarantees, the stores and the limits.
 
 mod api;
 mod engine;

@@ -1,4 +1,4 @@
-//! Frees removed files on a thread of its own (rule 10 in `docs/operating/store.md`).
+//! Frees removed files on a thread of its own (rule 10 in `docs/internals/store.md`).
 //!
 //! The last `close` of a removed file frees its blocks. For a snapshot that can take longer than a lease lasts.
 

@@ -1,5 +1,5 @@
 //! The write-ahead log and the other files of a data directory. This module makes records durable, and the `raft` module defines
-//! their meaning. `docs/operating/store.md` describes the format and its rules.
+//! their meaning. `docs/internals/store.md` describes the format and its rules.
 //!
 //! | file | contents |
 //! | --- | --- |

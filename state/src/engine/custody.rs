@@ -1,4 +1,4 @@
-//! Whether a node may use the store that it finds: rules O1 to O3 of `docs/operating/backups.md`, and the records that they need.
+//! Whether a node may use the store that it finds: rules O1 to O3 of `docs/internals/entities.md`, and the records that they need.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -17,7 +17,7 @@
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
 //! | [`health`] | when the store counts as down |
-//! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/operating/backups.md` |
+//! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/internals/entities.md` |
 
 mod batches;
 pub(crate) mod cache;

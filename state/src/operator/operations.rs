@@ -23,7 +23,7 @@ const SHARDS_IN_FLIGHT: usize = 64;
 /// A quarter of the time after which nodes end a pause.
 const PAUSE_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Operations on all entities, as `funk state` offers them. `docs/operating/backups.md` has their rules.
+/// Operations on all entities, as `funk state` offers them. `docs/operating/backups.md` describes them.
 ///
 /// Each may be cancelled and repeated. They fail with [`ErrorKind::Invalid`] without an operator's certificate, while some nodes run an older
 /// release, and (except for [`use_store`](Self::use_store)) on a custom store. After any other error, repeat them.

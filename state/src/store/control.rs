@@ -1,4 +1,4 @@
-//! What the built-in stores offer beyond [`Store`](super::Store), for rules O1 to O7 of `docs/operating/backups.md`.
+//! What the built-in stores offer beyond [`Store`](super::Store), for rules O1 to O7 of `docs/internals/entities.md`.
 
 use bytes::Bytes;
 use funk::ShardId;

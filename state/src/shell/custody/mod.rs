@@ -1,4 +1,4 @@
-//! Keeps a node from serving state that is not the cluster's, and carries out operations on the whole store (`docs/operating/backups.md`).
+//! Keeps a node from serving state that is not the cluster's, and carries out operations on the whole store (`docs/internals/entities.md`).
 //!
 //! | module | job |
 //! | --- | --- |

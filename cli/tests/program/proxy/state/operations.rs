@@ -1,4 +1,4 @@
-//! What operators do to a real PostgreSQL and to the proxies that use it: rules O1 to O6 of `docs/operating/backups.md`.
+//! What operators do to a real PostgreSQL and to the proxies that use it: rules O1 to O6 of `docs/internals/entities.md`.
 
 use std::process::Command;
 
