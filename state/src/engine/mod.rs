@@ -3,7 +3,7 @@
 //! A [`Shard`] is driven like the library's engine: call one method, then drain [`Shard::poll_output`]. It shares nothing with other
 //! shards. A node has one [`Schedule`], which decides when the timers of all its shards run.
 //!
-//! | module | rules of `docs/building/entities.md` |
+//! | module | rules of `docs/internals/entities.md` |
 //! | --- | --- |
 //! | [`shard`] | ties the following together |
 //! | [`slot`] | one record and its queue: E1, E10 |

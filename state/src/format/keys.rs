@@ -1,4 +1,4 @@
-//! The keys of what an entity has beside its record: "Stored format" in `docs/building/collections.md`.
+//! The keys of what an entity has beside its record: "Stored format" in `docs/internals/entities.md`.
 //!
 //! Each key determines its shard by itself, so that a backup can be restored into any number of shards.
 

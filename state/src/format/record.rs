@@ -1,4 +1,4 @@
-//! What the store holds for a key: format 1 of `docs/building/entities.md`.
+//! What the store holds for a key: format 1 of `docs/internals/entities.md`.
 
 use std::collections::BTreeMap;
 use std::fmt;

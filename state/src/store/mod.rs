@@ -1,7 +1,7 @@
 //! Where entities are kept: the [`Store`] trait, its implementations, and a [conformance suite](conformance).
 //!
 //! A store maps keys to values, by shard, and does not look into either. It keeps a [`Fence`] for each shard, by which it rejects the
-//! writes of former owners (rules E4 and E5 in `docs/building/entities.md`).
+//! writes of former owners (rules E4 and E5 in `docs/internals/entities.md`).
 
 pub(crate) mod batch;
 pub mod conformance;

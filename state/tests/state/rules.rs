@@ -1,4 +1,4 @@
-//! Rules E1 to E6 and E8 of `docs/building/entities.md`, each in the situation that needs it.
+//! Rules E1 to E6 and E8 of `docs/internals/entities.md`, each in the situation that needs it.
 
 use funk::key::shard_of;
 use funk_state::limits::{MAX_KEY_BYTES, MAX_STATE_BYTES, MAX_TIMERS, MAX_WAITING};
