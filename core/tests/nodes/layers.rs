@@ -1,6 +1,6 @@
 //! The layers of the library and of `funk-state`, as ARCHITECTURE.md draws them. A module may use only those that its line names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -44,39 +44,26 @@ const LAYERS: Layers = &[
     ),
 ];
 
-const STATE_VALUES: &[&str] = &[
-    "record",
-    "head",
-    "keys",
-    "items",
-    "position",
-    "store::batch",
-    "store::scan",
-    "error",
-    "limits",
-    "later",
-];
-const BELOW_SHELL: &[&str] = &["engine", "store", "wire", "call_ids", "lock"];
+const STATE_VALUES: &[&str] = &["format", "store::batch", "store::scan", "later"];
+const BELOW_SHELL: &[&str] = &["engine", "store", "wire", "lock"];
+const ABOVE_SHELL: &[&str] = &["shell", "api", "operator", "http", "internal"];
 
-/// The same for `funk-state`. `later` and `lock` are functions at its root. The empty name stands for all other modules.
+/// The same for `funk-state`. `later` and `lock` are functions at its root.
 const STATE_LAYERS: Layers = &[
     ("later", &[]),
     ("lock", &[]),
-    ("limits", &[]),
-    ("error", &[]),
-    ("record", &[STATE_VALUES]),
-    ("head", &[STATE_VALUES]),
-    ("keys", &[STATE_VALUES]),
-    ("items", &[STATE_VALUES]),
-    ("position", &[STATE_VALUES]),
+    ("types", &[STATE_VALUES]),
+    ("format", &[STATE_VALUES]),
     ("store::batch", &[]),
     ("store::scan", &[]),
     ("engine", &[STATE_VALUES]),
-    ("wire", &[STATE_VALUES, &["engine"]]),
-    ("call_ids", &[STATE_VALUES, &["lock"]]),
+    ("wire", &[STATE_VALUES, &["engine", "lock"]]),
     ("store", &[STATE_VALUES, &["lock"]]),
     ("shell", &[STATE_VALUES, BELOW_SHELL]),
-    ("", &[STATE_VALUES, BELOW_SHELL, &["shell"]]),
+    ("api", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
+    ("operator", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
+    ("http", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
+    ("internal", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
 ];
 
 /// Files and folders with one of these in their names may use any module.
@@ -170,6 +157,12 @@ fn product_files(source: &Path, path: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// The path of the module in `file`, which is relative to its crate's `src`.
+fn module_path(file: &Path) -> Vec<&str> {
+    let stem = file.to_str().unwrap().trim_end_matches(".rs");
+    stem.split('/').filter(|part| *part != "mod").collect()
+}
+
 /// A file without its comments and tests.
 fn product_code(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap();
@@ -182,9 +175,7 @@ fn product_code(file: &Path) -> String {
 fn check(layers: Layers, source: &Path) -> (Vec<String>, BTreeSet<&'static str>) {
     let (mut violations, mut checked) = (Vec::new(), BTreeSet::new());
     for file in product_files(source, Path::new("")) {
-        let stem = file.with_extension("");
-        let parts = stem.iter().map(|part| part.to_str().unwrap());
-        let here: Vec<_> = parts.filter(|part| *part != "mod").collect();
+        let here = module_path(&file);
         if here == ["lib"] || here == ["testing"] {
             continue;
         }
@@ -236,6 +227,37 @@ fn the_engine_of_entities_is_pure_and_below_their_api() {
             .find(|token| IMPURE.contains(token));
         assert_eq!(impure, None, "{}", file.display());
     }
+}
+
+#[test]
+fn the_modules_of_the_entities_shell_import_each_other_without_a_cycle() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for file in product_files(&source, Path::new("shell")) {
+        let here = module_path(&file);
+        // `shell` itself has the struct whose fields the modules define.
+        let Some(&module) = here.get(1) else { continue };
+        let code = product_code(&source.join(&file));
+        let siblings = used(&code, &here)
+            .into_iter()
+            .filter_map(|path| match path[..] {
+                ["shell", sibling, ..] if sibling != module => Some(sibling.to_owned()),
+                _ => None,
+            });
+        imports
+            .entry(module.to_owned())
+            .or_default()
+            .extend(siblings);
+    }
+    assert!(imports["transaction"].contains("locking"));
+    while let Some(leaf) = imports
+        .iter()
+        .find(|(_, used)| !used.iter().any(|module| imports.contains_key(module)))
+        .map(|(module, _)| module.clone())
+    {
+        imports.remove(&leaf);
+    }
+    assert!(imports.is_empty(), "in or above a cycle: {imports:#?}");
 }
 
 #[test]

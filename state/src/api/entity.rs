@@ -15,7 +15,8 @@ use crate::api::kind::EntityState;
 use crate::engine::{Due, Hold, View};
 use crate::format::json;
 use crate::format::record::{Content, State, Timer};
-use crate::shell::access::{Changes, Read, Reader, Write, Writer};
+use crate::shell::access::{Read, Reader, Write, Writer};
+use crate::shell::changes::Changes;
 use crate::shell::transaction::{Draft, Transaction};
 use crate::types::error::{Error, ErrorKind};
 

@@ -1,6 +1,6 @@
 //! Entities in handlers of axum, tonic and other tower services.
 
-mod read_ahead;
+pub(crate) mod read_ahead;
 pub(crate) mod replay;
 
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Collections, messages and jobs in bytes: what typed handlers, the proxy and imports share.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::record::{Content, RecordKey, State};
 use crate::shell::Shell;
+use crate::shell::changes::Changes;
 use crate::shell::reads::{Layers, SCANS_PER_REQUEST};
 use crate::shell::transaction::Transaction;
 use crate::store::Scan;
@@ -36,30 +36,7 @@ pub(crate) trait Write {
     fn writer(&mut self) -> Writer<'_>;
 }
 
-/// What a transaction has done beside changing its [`Content`]. Until it is [settled](Self::settle), the head has the old lengths of maps.
-#[derive(Default)]
-pub(crate) struct Changes {
-    edits: Edits,
-    /// The first change that failed. The transaction fails with it.
-    error: Option<Error>,
-    /// Whether rows that were read existed before the transaction, so that changing them needs no second read.
-    existed: Mutex<BTreeMap<Bytes, bool>>,
-}
-
 impl Changes {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.edits.is_empty() && self.error.is_none()
-    }
-
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        self.error.clone().map_or(Ok(()), Err)
-    }
-
-    /// The entity was deleted. Its messages are still sent.
-    pub(crate) fn discard_rows(&mut self) {
-        self.edits.discard(..);
-    }
-
     /// Does the reads that a commit needs, under the entity's lock.
     pub(crate) async fn settle(
         self,

@@ -8,7 +8,7 @@
 //! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
-//! | [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
+//! | [`changes`], [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
 //! | [`clock`] | compares the wall clock with those of other nodes |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
@@ -16,6 +16,7 @@
 //! | [`registry`] | the program's handlers, without their types |
 
 pub(crate) mod access;
+pub(crate) mod changes;
 mod clock;
 pub(crate) mod custody;
 mod cycles;

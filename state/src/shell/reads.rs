@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::Shell;
 use super::locking::Held;
 use super::pipeline::{each, fill};
+use super::shards::QueuedScan;
 use crate::engine::durable::Snapshot;
 use crate::engine::health::OUTAGE_TIMEOUT;
 use crate::engine::rows::{Layer, Read, Row};
@@ -33,9 +34,6 @@ const BACKOFF: Duration = Duration::from_millis(20);
 const ROWS_PER_SCAN: usize = 1_024;
 /// With the largest rows, a commit then frees 128 MiB.
 const DELETIONS_PER_COMMIT: usize = 256;
-
-/// A scan, and who waits for it. The sender is dropped if it fails.
-pub(super) type Queued = (Scan, oneshot::Sender<Scanned>);
 
 /// What a read sees beside the store.
 #[derive(Clone, Copy, Default)]
@@ -81,7 +79,7 @@ impl Shell {
         environment.next_seed() ^ environment.wall_nanos()
     }
 
-    pub(super) async fn scan_ranges(self: Arc<Self>, queue: UnboundedReceiver<Queued>) {
+    pub(super) async fn scan_ranges(self: Arc<Self>, queue: UnboundedReceiver<QueuedScan>) {
         let shell = &*self;
         let next = |(mut queue, previous): (_, oneshot::Receiver<()>)| async move {
             let mut queued = fill(Vec::new(), &mut queue, SCANS_PER_REQUEST).await;
@@ -105,7 +103,7 @@ impl Shell {
             .await;
     }
 
-    async fn send_scans(&self, mut queued: Vec<Queued>) {
+    async fn send_scans(&self, mut queued: Vec<QueuedScan>) {
         queued.retain(|(_, reader)| !reader.is_closed());
         let (scans, readers): (Vec<_>, Vec<_>) = queued.into_iter().unzip();
         if !scans.is_empty()

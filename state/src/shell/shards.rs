@@ -11,11 +11,11 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, oneshot};
 
 use super::memory::Memory;
-use super::reads::Queued;
-use super::timers::Event;
 use crate::engine::durable::Seen;
-use crate::engine::{Denied, Load, Output, Shard, Ticket};
+use crate::engine::schedule::Input;
+use crate::engine::{Denied, Hold, Load, Output, Shard, Ticket};
 use crate::lock;
+use crate::store::{Scan, Scanned};
 use crate::types::error::Error;
 
 const SHARDS_PER_PAGE: usize = 1 << 10;
@@ -23,14 +23,24 @@ const SHARDS_PER_PAGE: usize = 1 << 10;
 type Page = Box<[OnceLock<Arc<SharedShard>>]>;
 pub(super) type Woken = oneshot::Receiver<Result<(), Denied>>;
 
+/// A scan, and who waits for it. The sender is dropped if it fails.
+pub(super) type QueuedScan = (Scan, oneshot::Sender<Scanned>);
+
+/// What the task of the timers receives.
+pub(super) enum TimerEvent {
+    Schedule(Input),
+    /// Requests wait for a timer, so it needs no place in the schedule.
+    Awaited(Arc<SharedShard>, Hold),
+}
+
 /// Where the outputs of all shards go. Each queue holds at most one item for each claim, batch or record in memory.
 pub(super) struct Tasks {
     pub(super) node: NodeId,
     pub(super) claims: UnboundedSender<Arc<SharedShard>>,
     pub(super) commits: UnboundedSender<Arc<SharedShard>>,
     pub(super) loads: UnboundedSender<(Arc<SharedShard>, Load)>,
-    pub(super) scans: UnboundedSender<Queued>,
-    pub(super) timers: UnboundedSender<Event>,
+    pub(super) scans: UnboundedSender<QueuedScan>,
+    pub(super) timers: UnboundedSender<TimerEvent>,
     pub(super) memory: Memory,
 }
 
@@ -159,7 +169,9 @@ impl SharedShard {
                 Output::Claim => _ = tasks.claims.send(self.clone()),
                 Output::Commit => _ = tasks.commits.send(self.clone()),
                 Output::Load(load) => _ = tasks.loads.send((self.clone(), load)),
-                Output::Fire(hold) => _ = tasks.timers.send(Event::Awaited(self.clone(), hold)),
+                Output::Fire(hold) => {
+                    _ = tasks.timers.send(TimerEvent::Awaited(self.clone(), hold))
+                }
                 Output::Wake(ticket, result) => {
                     if let Some(caller) = state.waiting.remove(&ticket) {
                         _ = caller.send(result);

@@ -12,10 +12,10 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::Shell;
 use super::locking::{Held, Outcome};
-use super::shards::SharedShard;
+use super::shards::TimerEvent;
 use super::transaction::Request;
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
-use crate::engine::{Access, Due, Hold, MIN_BACKOFF, Schedule, Shard};
+use crate::engine::{Access, Due, MIN_BACKOFF, Schedule, Shard};
 use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
@@ -25,12 +25,6 @@ const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
 const JOB_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// How long a timer may delay a hand-over, which waits for all of the node's shards together. It then fires on the next owner.
 const DRAIN_GRACE: Duration = Duration::from_millis(250);
-
-pub(super) enum Event {
-    Schedule(Input),
-    /// Requests wait for a timer, so it needs no place in the schedule.
-    Awaited(Arc<SharedShard>, Hold),
-}
 
 /// What to do for a record under its shard's guard.
 enum Work<'a> {
@@ -47,10 +41,10 @@ pub(super) fn owned(guard: &ShardGuard) -> OwnedShard {
 
 impl Shell {
     pub(super) fn schedule(&self, input: Input) {
-        _ = self.node().tasks.timers.send(Event::Schedule(input));
+        _ = self.node().tasks.timers.send(TimerEvent::Schedule(input));
     }
 
-    pub(super) async fn fire_timers(self: Arc<Self>, mut events: UnboundedReceiver<Event>) {
+    pub(super) async fn fire_timers(self: Arc<Self>, mut events: UnboundedReceiver<TimerEvent>) {
         let environment = &self.node().environment;
         let mut schedule = Schedule::new(self.settings.timer_concurrency);
         let mut scans = FuturesUnordered::new();
@@ -67,13 +61,13 @@ impl Shell {
             self.node().metrics.overdue(schedule.overdue());
             let event = tokio::select! {
                 biased;
-                Some(found) = scans.next() => Event::Schedule(Input::Scanned(found)),
+                Some(found) = scans.next() => TimerEvent::Schedule(Input::Scanned(found)),
                 Some(event) = events.recv() => event,
                 () = environment.sleep_until(schedule.poll_timeout(now)) => continue,
             };
             match event {
-                Event::Schedule(input) => schedule.handle_input(input, self.now()),
-                Event::Awaited(shard, hold) => {
+                TimerEvent::Schedule(input) => schedule.handle_input(input, self.now()),
+                TimerEvent::Awaited(shard, hold) => {
                     drop(environment.spawn(self.clone().fire_awaited(Held { shard, hold })))
                 }
             }

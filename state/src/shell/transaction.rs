@@ -19,7 +19,7 @@ use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Hold, Reset, View, Write};
 use crate::format::record::{Content, RecordKey};
 use crate::lock;
-use crate::shell::access::Changes;
+use crate::shell::changes::Changes;
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
 use crate::wire::Identity;
