@@ -11,6 +11,7 @@ use super::client::Client;
 use super::cluster::{Cluster, Events};
 use crate::node::Node;
 use crate::types::call::CallError;
+use crate::types::collect::CollectMap;
 use crate::types::ids::{Epoch, Instance, NodeId, ShardId};
 
 /// How often a client polls the list.
@@ -107,7 +108,7 @@ fn offers(node: &Node, name: &str) -> Offers {
         let endpoint = member.tags.endpoint(name)?;
         Some((member.instance.node.clone(), endpoint.to_owned()))
     });
-    offers.collect()
+    offers.collect_map()
 }
 
 /// Notifications that may change a node's view of its peers.

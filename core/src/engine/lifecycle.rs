@@ -3,6 +3,7 @@
 use super::bootstrap::{BootstrapConfig, BootstrapOutput, CandidateView};
 use super::membership::{MembershipConfig, MembershipTiming};
 use super::*;
+use crate::types::collect::CollectMap;
 
 /// What the raft log of this node holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -213,7 +214,7 @@ impl Engine {
             .members()
             .iter()
             .map(|(node, member)| (node.clone(), candidate(member)))
-            .collect();
+            .collect_map();
         let heard = self.membership.heard_cluster();
         self.bootstrap.update(self.now, &candidates, heard);
         if self.log == Some(LogState::Provisional) {

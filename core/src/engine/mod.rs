@@ -69,6 +69,7 @@ pub use quorum::Quorum;
 pub use timer::Timer;
 
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::ids::{
     BootId, ClusterId, ClusterName, Epoch, Instance, LogIndex, MemberKind, NodeId, PeerAddr,
     RaftId, ShardId, StoreId, Term,
@@ -617,7 +618,7 @@ impl Engine {
             .members()
             .iter()
             .map(|(node, member)| (node.clone(), addr(member)))
-            .collect();
+            .collect_map();
         let reported_applied = self.leadership.leader.as_ref().map(|id| &id.node);
         let is_unreachable = |member: &&Member| match member.state {
             MemberState::Alive | MemberState::Leaving => false,

@@ -20,6 +20,7 @@ use super::LocalMember;
 use super::types::{MemberAddr, Membership, Metrics};
 use crate::engine::MemberChange;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::ids::RaftId;
 
 /// One entry of a change. The new configuration shares a set of voters with the present one, so openraft appends it as it is.
@@ -51,7 +52,7 @@ impl RaftMembershipEdit<Membership> for Step {
         let mut members: BTreeMap<_, _> = present
             .nodes()
             .map(|(id, addr)| (id.clone(), *addr))
-            .collect();
+            .collect_map();
         let voters = match self {
             Self::Towards(wanted) => {
                 let is_direct = sets.contains(&wanted.voters) || mutated(Mutant::JointStepSkipped);

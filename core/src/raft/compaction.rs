@@ -14,6 +14,7 @@ use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
 use super::types::{LogId, Metrics};
 use crate::runtime::Environment;
+use crate::types::collect::CollectMap;
 use crate::types::ids::RaftId;
 use crate::types::limits::MAX_LOG_BYTES;
 use crate::types::time::Time;
@@ -105,7 +106,7 @@ impl LocalMember {
         let matched = seen.replication.iter().flatten();
         let matched: BTreeMap<RaftId, Option<u64>> = matched
             .map(|(id, matched)| (id.clone(), matched.as_ref().map(|matched| matched.index)))
-            .collect();
+            .collect_map();
         self.receivers.forget(&matched, now);
         let receivers = self.receivers.lock();
         let sent = receivers.values().filter_map(Receiver::last);

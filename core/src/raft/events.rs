@@ -63,6 +63,7 @@ use super::LocalMember;
 use super::types::{Fatal, LogId, Metrics, StoredMembership, TypeConfig};
 use crate::engine::{Input, Leadership, RaftMembers};
 use crate::runtime::raft::RaftInstant;
+use crate::types::collect::CollectMap;
 use crate::types::ids::{ClusterId, LogIndex, RaftId, Term};
 use crate::types::time::Time;
 
@@ -276,7 +277,7 @@ impl Reported {
             .iter()
             .flatten()
             .filter_map(|(id, log)| Some((id.clone(), LogIndex(log.as_ref()?.index))))
-            .collect();
+            .collect_map();
         let last_index = LogIndex(seen.last_log_index.unwrap_or(0));
         // Only a leader reports each new entry.
         let moved = seen.replication.is_some() && last_index != self.members.last_index;
@@ -303,7 +304,7 @@ fn members_of(membership: &StoredMembership) -> RaftMembers {
     let members: BTreeMap<RaftId, SocketAddr> = membership
         .nodes()
         .map(|(id, node)| (id.clone(), node.0))
-        .collect();
+        .collect_map();
     RaftMembers {
         voters,
         members,

@@ -11,6 +11,7 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::types::{self, Entry, MemberAddr, TypeConfig};
+use crate::types::collect::CollectMap;
 use crate::types::ids::RaftId;
 
 /// An openraft type that is sent or stored.
@@ -115,7 +116,10 @@ impl Format for types::Membership {
     fn to_layout(&self) -> Membership {
         Membership {
             voters: self.get_joint_config().clone(),
-            members: self.nodes().map(|(id, addr)| (id.clone(), *addr)).collect(),
+            members: self
+                .nodes()
+                .map(|(id, addr)| (id.clone(), *addr))
+                .collect_map(),
         }
     }
 

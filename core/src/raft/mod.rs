@@ -43,6 +43,7 @@ use crate::engine::{Input, MemberChange, RaftMembers};
 use crate::runtime::{Environment, Task};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::{BoxFuture, Peer};
+use crate::types::collect::CollectMap;
 use crate::types::ids::{
     ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId, Term,
 };
@@ -434,7 +435,7 @@ impl RaftHandle {
             let members: BTreeMap<RaftId, MemberAddr> = members
                 .into_iter()
                 .map(|(id, addr)| (id, MemberAddr(addr)))
-                .collect();
+                .collect_map();
             if let Err(error) = local.raft.initialize(members).await {
                 tracing::warn!(%error, %cluster, "could not form a new cluster");
             }

@@ -10,6 +10,7 @@ use super::{
     Refusal, Status, is_later_incarnation, peer_addr,
 };
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::ids::{ClusterId, Instance, NodeId, PeerAddr, RaftId};
 use crate::types::peer::Peer;
 
@@ -77,7 +78,7 @@ impl Bootstrap {
             .into_iter()
             .take(size - 1)
             .map(|view| (view.instance.node.clone(), view.clone()))
-            .collect();
+            .collect_map();
         let cluster = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
         self.counters.add("bootstrap sets chosen");
         self.own = Some(OwnSet {
@@ -155,7 +156,7 @@ impl Bootstrap {
     fn start(&mut self) {
         let Some(own) = &self.own else { return };
         let (cluster, voters) = (own.cluster, self.config.voters.max(1));
-        let members = self.own_members(own).into_iter().take(voters).collect();
+        let members = self.own_members(own).into_iter().take(voters).collect_map();
         self.own.iter_mut().for_each(|own| own.started = true);
         if self.started_sets.len() == MAX_STARTED_SETS {
             self.started_sets.pop_front();

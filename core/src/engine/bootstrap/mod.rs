@@ -71,6 +71,7 @@ pub use message::{BootstrapMessage, Invite, MAX_SET_MEMBERS, Refusal, Status};
 
 use super::counters::Counters;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::ids::{BootId, ClusterId, Instance, NodeId, PeerAddr, RaftId, StoreId};
 use crate::types::peer::Peer;
 use crate::types::time::Time;
@@ -444,7 +445,7 @@ impl Bootstrap {
             .others()
             .filter(|view| view.expect != 0 && view.expect != self.config.expect)
             .map(|view| (view.instance.clone(), view.expect))
-            .collect();
+            .collect_map();
         for (instance, &expect) in &mismatches {
             if self.log.is_none() && self.mismatches.get(instance) != Some(&expect) {
                 self.counters

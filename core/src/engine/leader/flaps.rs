@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crate::types::collect::CollectMap;
 use crate::types::ids::{Instance, NodeId};
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
@@ -87,7 +88,7 @@ impl Flaps {
             .keys()
             .filter(|node| map.member(node).is_none());
         let waits = |node: &NodeId| Some((node.clone(), self.waits_until(now, node, settle)?));
-        outside.filter_map(waits).collect()
+        outside.filter_map(waits).collect_map()
     }
 }
 

@@ -13,6 +13,7 @@ use crate::engine::zone_risk;
 use crate::node::{Node, Status};
 use crate::telemetry::status::{MemberStatus, NodeStatus, encode_for, read};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::conditions::{Condition, Effect};
 use crate::types::events::Role;
 use crate::types::ids::{Instance, MemberKind, NodeId, PeerAddr};
@@ -100,7 +101,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         counters: counters(node)
             .into_iter()
             .map(|(name, count)| (name.to_owned(), count))
-            .collect(),
+            .collect_map(),
         waits_for: status.standstill.as_ref().map(ToString::to_string),
         warnings: warnings.map(|found| found.reason.clone()).collect(),
         endpoints: endpoints(&status),
@@ -184,7 +185,7 @@ fn app_versions(status: &Status) -> BTreeMap<NodeId, String> {
     let members = status.members.iter();
     let versions = members.filter_map(|(node, member)| Some((node, member.tags.get(VERSION_TAG)?)));
     let versions = versions.map(|(node, version)| (node.clone(), version.to_owned()));
-    versions.collect()
+    versions.collect_map()
 }
 
 fn endpoints(status: &Status) -> BTreeMap<String, BTreeMap<NodeId, String>> {
@@ -220,7 +221,7 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
         );
         Some((member.instance.node.clone(), response.await.ok()?))
     });
-    let mut all: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect();
+    let mut all: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect_map();
     all.insert(node.instance.node.clone(), of(node));
     all
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Candidate;
 use super::shares::loads_by;
+use crate::types::collect::CollectMap;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::Assignment;
 
@@ -31,7 +32,7 @@ pub(in crate::engine) fn avoid_nodes<'a>(
         .iter()
         .filter_map(|candidate| assignment.worker_of(&candidate.instance.node))
         .map(|worker| (worker, Vec::new()))
-        .collect();
+        .collect_map();
     // In reverse, so that each node's first shard is at the end of its vector.
     for (shard, owner) in assignment.owners.iter().enumerate().rev() {
         if let Some(held) = loads.get_mut(owner) {

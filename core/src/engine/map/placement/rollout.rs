@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::shares::{Share, loads_by};
 use super::{Candidate, next_members, place_by};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
@@ -54,7 +55,7 @@ fn with_members(
     };
     let renumbered: BTreeMap<WorkerId, WorkerId> = (placed.members.iter())
         .filter_map(|member| Some((member.worker, next.worker_of(&member.instance.node)?)))
-        .collect();
+        .collect_map();
     for owner in &mut next.owners {
         *owner = renumbered.get(owner).copied().unwrap_or_default();
     }

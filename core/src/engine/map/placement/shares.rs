@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Candidate;
+use crate::types::collect::CollectMap;
 use crate::types::ids::{NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{Assignment, ShardMap};
 
@@ -127,7 +128,7 @@ pub(in crate::engine) fn loads_by(
     let loads = parts.into_iter().zip(shares);
     loads
         .map(|((worker, (_, _, load)), share)| (worker, (share, load)))
-        .collect()
+        .collect_map()
 }
 
 fn common_divisor(mut a: u64, mut b: u64) -> u64 {
