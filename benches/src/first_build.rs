@@ -1,4 +1,4 @@
-//! The processor time of the first `cargo run --release`, and the size of the program.
+//! The processor time that the README's two commands take to compile.
 
 use std::fs;
 
@@ -23,24 +23,28 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         return Ok(());
     }
     let folder = Folder::new("build")?;
-    let before = seconds_of_children()?;
-    let mut build = cargo();
-    build
-        .args(["build", "--release", "--locked", "--package", "funk-cli"])
-        .env("CARGO_TARGET_DIR", folder.path());
-    if !build.status().await?.success() {
-        return Err("the program cannot be built".into());
+    let mut rows = Vec::new();
+    for (command, arguments) in [
+        ("`cargo run -- demo`", &["build", "--bin", "funk"][..]),
+        ("then `cargo test`", &["test", "--no-run"]),
+    ] {
+        let before = seconds_of_children()?;
+        let mut build = cargo();
+        build
+            .args(arguments)
+            .arg("--locked")
+            .env("CARGO_TARGET_DIR", folder.path());
+        if !build.status().await?.success() {
+            return Err(format!("`cargo {}` failed", arguments.join(" ")).into());
+        }
+        let minutes = (seconds_of_children()? - before) / 60.0;
+        rows.push(vec![command.to_owned(), format!("{minutes:.1} min")]);
     }
-    let minutes = (seconds_of_children()? - before) / 60.0;
-    let megabytes = fs::metadata(folder.path().join("release/funk"))?.len() as f64 / 1e6;
     bench.table(Table {
         title: "The first build",
-        about: "`cargo build --release` in an empty build folder.",
-        head: &["processor time", "the program"],
-        rows: vec![vec![
-            format!("{minutes:.1} min"),
-            format!("{megabytes:.1} MB"),
-        ]],
+        about: "Compiling for the README's commands, in an empty build folder.",
+        head: &["command", "processor time"],
+        rows,
     });
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Simulators and the invariants that they check.
 
 pub mod engine_world;
+#[cfg(feature = "speed")]
 pub mod idle_raft;
 pub mod invariants;
 pub mod model_raft;

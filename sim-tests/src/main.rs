@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use program::{determinism, engine, mutants, replay, run, shrink, speed};
+use program::{determinism, engine, mutants, replay, run, shrink};
 
 /// What a command comes to: whether all is well, or why it could not be carried out.
 type Done = Result<bool, String>;
@@ -28,7 +28,6 @@ Examples:
   sim replay 17 --log -                   print what happened in seed 17
   sim shrink 17                           find the smallest run that still fails like seed 17
   sim check-determinism --seeds 100       check that seeds repeat exactly
-  sim speed                               measure the simulators
   sim engine run 0..2000                  engines alone, many times as fast
 
 `sim COMMAND --help` has more examples.
@@ -48,7 +47,8 @@ enum Command {
     /// Run each seed in several processes and threads, and check that all its runs are identical
     CheckDeterminism(determinism::Arguments),
     /// Measure how fast the simulators are, compared with bare raft
-    Speed(speed::Arguments),
+    #[cfg(feature = "speed")]
+    Speed(program::speed::Arguments),
     /// Simulate only the engines of the protocol, over a model of raft and without a runtime
     #[command(subcommand)]
     Engine(engine::Command),
@@ -61,7 +61,8 @@ fn main() -> ExitCode {
         Command::Mutants(arguments) => mutants::run(&arguments),
         Command::Shrink(arguments) => shrink::run(&arguments),
         Command::CheckDeterminism(arguments) => determinism::run(&arguments),
-        Command::Speed(arguments) => speed::run(&arguments),
+        #[cfg(feature = "speed")]
+        Command::Speed(arguments) => program::speed::run(&arguments),
         Command::Engine(command) => Ok(engine::run(command)),
     };
     match done {

@@ -13,6 +13,7 @@ mod pinned;
 pub(crate) mod replay;
 pub(crate) mod run;
 pub(crate) mod shrink;
+#[cfg(feature = "speed")]
 pub(crate) mod speed;
 
 /// The network between the nodes.
