@@ -25,14 +25,18 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceExt};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::api::entities::{Entities, EntitiesBuilder};
+use crate::api::entity::Entity;
+use crate::api::kind::EntityState;
+use crate::api::snapshot::Snapshot;
 use crate::format::record::{CallId, Fingerprint};
 use crate::http::read_ahead::{Upload, Uploads};
 use crate::http::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
 use crate::shell::locking::Outcome;
 use crate::shell::transaction::{self, Reply, Transaction};
+use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
 use crate::wire::call_ids::CallIds;
-use crate::{Entities, EntitiesBuilder, Entity, EntityState, Error, ErrorKind, Snapshot};
 
 /// What all HTTP requests of one node share.
 #[derive(Clone, Default)]

@@ -16,6 +16,7 @@ use http::request::Parts;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::collections::{Readable, Writable};
+use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
 use crate::format::record::{
@@ -31,8 +32,8 @@ use crate::shell::locking::{Held, Outcome};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
 use crate::types::error::Context;
+use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
-use crate::{Entities, EntitiesBuilder, Error, ErrorKind};
 
 /// The name of the kind. Part of the stored format.
 pub const KIND: &str = PROXY_KIND;

@@ -16,10 +16,12 @@ use http::{HeaderMap, Response, StatusCode};
 use http_body::Frame;
 
 use super::Subscription;
+use crate::api::client::EntityClient;
 use crate::api::collections::{Log, Readable};
+use crate::api::entities::Entities;
 use crate::format::record::PROXY_KIND;
+use crate::types::error::{Error, ErrorKind};
 use crate::types::position::{Entry, Position, Start};
-use crate::{Entities, EntityClient, Error, ErrorKind};
 
 /// Response headers: the log's name, its entity's kind unless that is the proxy's, and with how many of its newest entries to begin.
 const FOLLOW: HeaderName = HeaderName::from_static("funk-follow");
