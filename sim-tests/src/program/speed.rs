@@ -43,7 +43,7 @@ pub(crate) struct Arguments {
 
 const EXAMPLES: &str = "\
 Everything runs on one thread. The simulators take turns, five each, so that a change in the machine's speed affects
-all of them. The table shows the median of the turns. Use a release build, and run nothing else meanwhile.
+all of them. The table shows the median of the turns. Use the profile dist, and run nothing else meanwhile.
 
 Examples:
   sim speed                       a minute, as a table
@@ -323,7 +323,7 @@ fn print_table(arguments: &Arguments, rows: &[Row]) {
         "{NODES} nodes, {SHARDS} shards, one thread, medians of {ROUNDS} turns in {} s of wall time{}",
         arguments.seconds,
         if cfg!(debug_assertions) {
-            "; A BUILD WITH DEBUG ASSERTIONS: use a release build"
+            "; A BUILD WITH DEBUG ASSERTIONS: use the profile dist"
         } else {
             ""
         }
