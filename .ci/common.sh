@@ -66,4 +66,7 @@ export_commit() {
 
 # The released commits, oldest first.
 # shellcheck disable=SC2034
-readonly RELEASES=(7b1e7f90d96fb3b77315d49b76543933e74c0a48 98a61c3ed1c221b8b9f7e670ae0a99aa494eb3dc f53d3f0f81af7d87042f96190686148804431c99)
+readonly RELEASES=(
+    7b1e7f90d96fb3b77315d49b76543933e74c0a48 98a61c3ed1c221b8b9f7e670ae0a99aa494eb3dc f53d3f0f81af7d87042f96190686148804431c99
+    0335000aac7ee18fc8dfcdc84fce4d6cac3d6382
+)

@@ -7,6 +7,7 @@ mod log;
 mod operations;
 mod puppet;
 mod receipts;
+mod released;
 mod streams;
 mod timers;
 mod upgrade;

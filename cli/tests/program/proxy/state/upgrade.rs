@@ -101,23 +101,23 @@ impl Proxies<'_> {
         }
     }
 
-    /// Returns the count, or `None` if the increment has run and the old release has recorded its response (rule E13).
-    fn increment(&self, key: &str, n: u64) -> Option<usize> {
+    /// Returns the count.
+    fn increment(&self, key: &str, n: u64) -> usize {
         let headers = format!("Idempotency-Key: {n}\r\nX-Number: {n}\r\n");
         // Not `n` itself, by which each key would always arrive at the same node.
         let response = retry_until(
-            &[200, 409],
+            &[200],
             &self.http,
             n + n / KEYS,
             &format!("POST /c/{key}"),
             &headers,
         );
-        (response.status() == 200).then(|| response.text().parse().unwrap())
+        response.text().parse().unwrap()
     }
 }
 
 /// Retries, because a lease may expire on a busy machine.
-fn export(scratch: &Scratch, addr: &str) -> String {
+pub(super) fn export(scratch: &Scratch, addr: &str) -> String {
     until(
         || scratch.funk(&["state", "export", "--connect", addr]),
         |ran| ran.status == Some(0),
@@ -125,7 +125,7 @@ fn export(scratch: &Scratch, addr: &str) -> String {
     .out
 }
 
-fn with_postgres(test: impl FnOnce(&Postgres)) {
+pub(super) fn with_postgres(test: impl FnOnce(&Postgres)) {
     if let Some(mut postgres) = Postgres::create() {
         postgres.start(&[]);
         test(&postgres);
@@ -160,7 +160,7 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
         };
         let _nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
         check(&proxies.addrs[0], folder);
-        assert_eq!(proxies.increment("deleted", 1_000), Some(1));
+        assert_eq!(proxies.increment("deleted", 1_000), 1);
     };
     open("log", "log");
     with_postgres(|postgres| {
@@ -235,12 +235,7 @@ fn count_through_an_upgrade(name: &str, store: &str) {
             // Each release finds the receipts of the other.
             repeats.extend(before.map(|n| (n, increment(n))));
         }
-        for n in progress() {
-            repeats.push((
-                n,
-                Some(increment(n).expect("new nodes replay their own responses")),
-            ));
-        }
+        repeats.extend(progress().map(|n| (n, increment(n))));
     });
 
     let entities = || -> Vec<Value> {
@@ -268,16 +263,12 @@ fn count_through_an_upgrade(name: &str, store: &str) {
             );
         }
     }
-    let withheld = repeats.iter().filter(|(_, count)| count.is_none()).count();
     let summary = format!(
-        "{total} increments and timers counted once; {withheld} of {} repeats got 409",
+        "{total} increments and timers counted once; {} repeats",
         repeats.len()
     );
     for (n, count) in counts.into_inner().unwrap().into_iter().chain(repeats) {
-        assert!(
-            count.is_none_or(|count| count == stored_counts[&n]),
-            "increment {n} returned {count:?}"
-        );
+        assert_eq!(count, stored_counts[&n], "increment {n}");
     }
     println!("{name}: {summary}");
 }

@@ -1,0 +1,71 @@
+"""Upgrades the proxy and the SDK of a counter under load, one node at a time, back and forward again. Each increment must count once.
+
+Usage: python3 .ci/programs/upgrade.py OLD_FUNK OLD_PROGRAM NEW_FUNK NEW_PROGRAM, where a program is a shell command that listens on $PORT
+"""
+
+import http.client
+import itertools
+import sys
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+from cluster import Cluster, expect, request, running, until
+
+KEYS = 4
+# Each key gets so many increments after each restart.
+INCREMENTS_PER_STEP = 10
+
+
+def increment(cluster: Cluster, key: int) -> int:
+    """Retries through the nodes in turn, as a client behind a load balancer does."""
+    headers, nodes = [f"Idempotency-Key: {uuid.uuid4()}"], itertools.cycle(cluster.nodes[key % 3 :] + cluster.nodes[: key % 3])
+    counts: list[int] = []
+
+    def attempt() -> bool:
+        try:
+            response = request(next(nodes).port, f"/counters/{key}", headers, "POST")
+        except (OSError, http.client.HTTPException):
+            return False
+        expect(response.status in (200, 502, 503, 504), f"an increment got {response.status}: {response.text}")
+        if response.status == 200:
+            counts.append(int(response.text))
+        return bool(counts)
+
+    until(f"an increment of key {key}", attempt)
+    return counts[0]
+
+
+def main() -> None:
+    if len(sys.argv) != 5:
+        sys.exit(__doc__)
+    old, new = ((funk, ["sh", "-c", program]) for funk, program in (sys.argv[1:3], sys.argv[3:5]))
+    counts, stop = [0] * KEYS, threading.Event()
+    with running(*old, "--state", "log", "--route", "/counters key=path:1 state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
+
+        def count(key: int) -> None:
+            while not stop.wait(0.05):
+                found = increment(cluster, key)
+                expect(found == counts[key] + 1, f"increment {counts[key] + 1} of key {key} returned {found}")
+                counts[key] = found
+
+        clients = [pool.submit(count, key) for key in range(KEYS)]
+
+        def wait_for_increments() -> None:
+            goals = [count + INCREMENTS_PER_STEP for count in counts]
+            until("increments", lambda: any(client.done() for client in clients) or all(map(int.__ge__, counts, goals)))
+
+        try:
+            wait_for_increments()
+            for node, release in [(0, new), (1, new), (0, old), (0, new), (2, new)]:
+                cluster.funk, cluster.program = release
+                cluster.restart(cluster.nodes[node])
+                wait_for_increments()
+        finally:
+            stop.set()
+        for client in clients:
+            client.result()
+    print(f"{sum(counts)} increments counted once")
+
+
+main()
