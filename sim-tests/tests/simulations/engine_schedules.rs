@@ -5,8 +5,8 @@
 use funk_sim_tests::pinned::{PINNED, Pin, PinError, Simulator};
 use funk_sim_tests::sweep::{Seeds, Sweep};
 
-/// The same on every machine, however slow. `.ci/full seeds` runs others.
-const SCHEDULES: u64 = 1_000;
+/// The same on every machine, however slow. `.ci/full seeds` runs the first 1,000, and others.
+const SCHEDULES: u64 = 400;
 /// So many schedules reach every situation often enough.
 const ENOUGH: u64 = 300;
 /// Situations that must have been reached, each more than a hundred times.

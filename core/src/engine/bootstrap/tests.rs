@@ -75,8 +75,18 @@ fn everything_at_once(seed: u64) -> Result<World, String> {
 
 #[test]
 fn there_is_never_more_than_one_real_cluster() {
+    one_real_cluster(400);
+}
+
+#[test]
+#[ignore = "takes minutes: `.ci/full seeds` runs it"]
+fn long_there_is_never_more_than_one_real_cluster() {
+    one_real_cluster(2_000);
+}
+
+fn one_real_cluster(seeds: u64) {
     let mut counters = Counters::default();
-    for seed in 0..2_000 {
+    for seed in 0..seeds {
         let world = everything_at_once(seed).unwrap_or_else(|failure| panic!("{failure}"));
         counters.absorb(world.counters);
     }
@@ -88,7 +98,7 @@ fn there_is_never_more_than_one_real_cluster() {
         "provisional logs without a quorum",
         "bootstrap invitations refused",
     ] {
-        assert!(counters.count(name) >= 50, "{name}: {counters:?}");
+        assert!(counters.count(name) >= seeds / 40, "{name}: {counters:?}");
     }
 }
 
@@ -120,7 +130,17 @@ fn either_alone(seed: u64) -> Result<World, String> {
 
 #[test]
 fn more_candidates_than_expected_form_one_cluster_and_join_it() {
-    for seed in 0..800 {
+    more_candidates_than_expected(192);
+}
+
+#[test]
+#[ignore = "takes a minute: `.ci/full seeds` runs it"]
+fn long_more_candidates_than_expected_form_one_cluster_and_join_it() {
+    more_candidates_than_expected(800);
+}
+
+fn more_candidates_than_expected(seeds: u64) {
+    for seed in 0..seeds {
         either_alone(seed).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
