@@ -12,6 +12,7 @@ use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
 use funk_state::internal::blob::{
     self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, Upload, Uploads,
+    await_fingerprint,
 };
 use futures_util::stream::try_unfold;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -68,11 +69,16 @@ impl Program {
     ) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
         let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
-        let idempotency_key = IdempotencyKey::of(entities, &parts, &body);
+        let upload = body
+            .as_mut()
+            .err()
+            .and_then(|streamed| self.uploads.watch(&parts, streamed));
+        if let Some(upload) = &upload {
+            await_fingerprint(&parts, upload).await;
+        }
+        let idempotency_key = IdempotencyKey::of(entities, &parts, &body, upload.as_ref());
         let is_repeatable = parts.method.is_idempotent() || idempotency_key.is_some();
-        if let Err(streamed) = &mut body
-            && let Some(upload) = self.uploads.watch(&parts, streamed)
-        {
+        if let Some(upload) = upload {
             // A body without a length may be a two-way stream, so it is awaited only when it would block its key.
             if upload.has_length() || self.slots.is_some() {
                 upload.read_ahead().await;

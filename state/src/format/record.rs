@@ -202,7 +202,7 @@ pub(crate) struct CallId {
     pub(crate) number: u64,
 }
 
-/// Hashes of a request, to notice an idempotency key that is reused. A streamed body has none.
+/// Hashes of a request, to notice an idempotency key that is reused. A body that had not ended has none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Fingerprint {
     pub(crate) head: u64,
@@ -356,6 +356,12 @@ impl Record {
             {
                 let message = "this idempotency key was used for a different request; use a new key for each request";
                 return Err(Error::new(ErrorKind::KeyReused, message));
+            }
+            (Subject::Request(had), Subject::Request(request))
+                if had.body.is_none() && request.body.is_some() =>
+            {
+                let message = "a request with this idempotency key has taken effect, but its body was a stream and cannot be compared; read the state instead";
+                return Err(Error::new(ErrorKind::ReplyLost, message));
             }
             _ => {}
         }

@@ -1,5 +1,6 @@
 //! Entities in handlers of axum, tonic and other tower services.
 
+pub(crate) mod fingerprint;
 pub(crate) mod read_ahead;
 pub(crate) mod replay;
 
@@ -17,21 +18,20 @@ use funk_http::internal::identity::{
     Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
 };
 use funk_http::internal::proxy::TryNextOwner;
-use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded, WHOLE_BYTES};
-use http::header::CONTENT_LENGTH;
+use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceExt};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::api::entity::Entity;
 use crate::api::kind::EntityState;
 use crate::api::snapshot::Snapshot;
-use crate::format::record::{CallId, Fingerprint};
+use crate::format::record::CallId;
+use crate::http::fingerprint::{await_fingerprint, idempotency_key};
 use crate::http::read_ahead::{Upload, Uploads};
-use crate::http::replay::{Caller, CredentialHeaders, IDEMPOTENCY_KEY, record, replay};
+use crate::http::replay::{Caller, CredentialHeaders, record, replay};
 use crate::shell::locking::Outcome;
 use crate::shell::transaction::{self, Reply, Transaction};
 use crate::types::error::{Error, ErrorKind};
@@ -197,13 +197,18 @@ async fn serve(
     let (identity, time_left) = call.map_or((Identity::None, Duration::ZERO), |(call, timeout)| {
         (Identity::Call(call), timeout)
     });
-    let identity = idempotency_key(&parts, &body).unwrap_or(identity);
+    let upload = body
+        .as_mut()
+        .err()
+        .and_then(|streamed| shared.uploads.watch(&parts, streamed));
+    if let Some(upload) = &upload {
+        await_fingerprint(&parts, upload).await;
+    }
+    let identity = idempotency_key(&parts, &body, upload.as_ref()).unwrap_or(identity);
     let caller = matches!(identity, Identity::IdempotencyKey(..))
-        .then(|| Caller::new(&shared.credentials, &parts.headers));
+        .then(|| Caller::new(&shared.credentials, &parts.headers).of(&identity));
     let caller = caller.as_ref();
-    if let Err(streamed) = &mut body
-        && let Some(upload) = shared.uploads.watch(&parts, streamed)
-    {
+    if let Some(upload) = upload {
         parts.extensions.insert(upload);
     }
     let owned = OwnedShard {
@@ -243,38 +248,6 @@ async fn serve(
         }
         Err(error) => respond(&error, is_grpc),
     })
-}
-
-/// The identity that the client has given the request, if any.
-pub(crate) fn idempotency_key(parts: &Parts, body: &Result<Buffered, Body>) -> Option<Identity> {
-    let key = parts.headers.get(IDEMPOTENCY_KEY);
-    let key = key.filter(|key| !key.is_empty() && !parts.method.is_safe())?;
-    let target = parts
-        .uri
-        .path_and_query()
-        .map_or("", |target| target.as_str());
-    let head = xxh3_64(format!("{} {target}", parts.method).as_bytes());
-    // A body that is too long to be buffered is known by its length.
-    let is_long = |length: &&HeaderValue| {
-        length
-            .to_str()
-            .is_ok_and(|text| text.parse().is_ok_and(|bytes: usize| bytes > WHOLE_BYTES))
-    };
-    let length = parts
-        .headers
-        .get(CONTENT_LENGTH)
-        .filter(is_long)
-        .map(HeaderValue::as_bytes);
-    let body = body
-        .as_ref()
-        .ok()
-        .map(|body| &body.bytes[..])
-        .or(length)
-        .map(xxh3_64);
-    Some(Identity::IdempotencyKey(
-        Bytes::copy_from_slice(key.as_bytes()),
-        Fingerprint { head, body },
-    ))
 }
 
 /// Whether a response reports success, as far as it has arrived.

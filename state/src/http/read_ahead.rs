@@ -72,6 +72,21 @@ impl Upload {
         self.has_length
     }
 
+    /// Applies `inspect` to what is buffered, if the body has been read ahead to its end.
+    pub(crate) fn if_complete<T>(&self, inspect: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        let shared = self.buffer.upgrade()?;
+        let buffer = lock(&shared);
+        let is_end = |last: &Next| {
+            last.as_ref()
+                .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers))
+        };
+        buffer
+            .last
+            .as_ref()
+            .is_some_and(is_end)
+            .then(|| inspect(&buffer.data))
+    }
+
     /// Waits until the body has arrived, has failed, or has reached a limit. Its reader waits meanwhile. Cancel safe.
     pub async fn read_ahead(&self) {
         let Some(filling) = self.buffer.upgrade().map(Filling) else {

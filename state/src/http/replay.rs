@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::types::error::{Error, ErrorKind};
+use crate::wire::Identity;
 
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -49,6 +50,8 @@ impl Default for CredentialHeaders {
 pub(crate) struct Caller {
     credentials: CredentialHeaders,
     headers: HeaderMap,
+    /// Whether the request's fingerprint covers its body.
+    is_body_known: bool,
 }
 
 impl Caller {
@@ -56,7 +59,16 @@ impl Caller {
         Self {
             credentials: credentials.clone(),
             headers: headers.clone(),
+            is_body_known: true,
         }
+    }
+
+    /// The caller of the request with this identity.
+    pub(crate) fn of(mut self, identity: &Identity) -> Self {
+        if let Identity::IdempotencyKey(_, fingerprint) = identity {
+            self.is_body_known = fingerprint.body.is_some();
+        }
+        self
     }
 
     fn binding(&self, response: &HeaderMap) -> Binding {
@@ -86,6 +98,11 @@ impl Caller {
     fn check(&self, binding: &[u8], response: &HeaderMap) -> Result<(), Error> {
         let recorded: Binding = postcard::from_bytes(binding)
             .map_err(|_| withheld("an earlier release recorded it without its caller"))?;
+        if !self.is_body_known {
+            return Err(withheld(
+                "this request's body did not end in time to be compared",
+            ));
+        }
         let own = self.binding(response);
         if own.credentials != recorded.credentials {
             return Err(withheld("that request had other credentials"));

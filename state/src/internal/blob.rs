@@ -22,6 +22,8 @@ use crate::engine::{Access, Due, Write};
 use crate::format::record::{
     BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact,
 };
+pub use crate::http::fingerprint::await_fingerprint;
+use crate::http::fingerprint::idempotency_key;
 pub use crate::http::read_ahead::{Upload, Uploads};
 use crate::http::replay::{Caller, record, replay};
 pub use crate::http::{is_success, respond, statuses};
@@ -165,12 +167,16 @@ pub struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// `None` if the request has no such header, or a safe method.
-    pub fn of(entities: &Entities, parts: &Parts, body: &Gathered) -> Option<Self> {
-        Some(Self {
-            identity: crate::http::idempotency_key(parts, body)?,
-            caller: Caller::new(&entities.1.credentials, &parts.headers),
-        })
+    /// `None` if the request has no such header, or a safe method. Call [`await_fingerprint`] first if there is an `upload`.
+    pub fn of(
+        entities: &Entities,
+        parts: &Parts,
+        body: &Gathered,
+        upload: Option<&Upload>,
+    ) -> Option<Self> {
+        let identity = idempotency_key(parts, body, upload)?;
+        let caller = Caller::new(&entities.1.credentials, &parts.headers).of(&identity);
+        Some(Self { identity, caller })
     }
 
     /// The response as the receipt stores it, bound to the caller. `None` if it is streamed.

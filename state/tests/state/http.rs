@@ -240,6 +240,59 @@ fn an_outage_says_whether_the_request_may_have_been_executed() {
 }
 
 #[test]
+fn e6_bodies_are_compared_however_they_arrive() {
+    /// Sends the body without a length, after a pause. Returns the status.
+    async fn late(node: &Sharded, key: &str, body: &str, pause_ms: u64) -> u16 {
+        let chunks = stream::iter([body.to_owned()]).then(move |chunk| async move {
+            sleep(pause_ms).await;
+            Ok::<_, Infallible>(chunk)
+        });
+        let request = Request::post("/k/upload").header("idempotency-key", key);
+        let request = request.body(Body::from_stream(chunks)).unwrap();
+        node.clone()
+            .oneshot(request)
+            .await
+            .unwrap()
+            .status()
+            .as_u16()
+    }
+    simulate(async {
+        let world = World::with(counters).await;
+        let long = "x".repeat(100_000);
+        for (n, node) in serve(&world) {
+            // The first attempt, and its repeats with their statuses. After 8 s a body counts as a stream.
+            let cases: [(_, &[_]); 4] = [
+                (
+                    ("a", 0),
+                    &[("a", 1_000, 200), ("b", 1_000, 422), ("b", 8_000, 409)],
+                ),
+                (
+                    ("a", 1_000),
+                    &[("a", 0, 200), ("b", 0, 422), (&*long, 0, 422)],
+                ),
+                (
+                    (&*long, 0),
+                    &[(&*long, 1_000, 200), (&long[1..], 0, 422), ("a", 0, 422)],
+                ),
+                (("a", 8_000), &[("b", 0, 409), ("b", 8_000, 409)]),
+            ];
+            for (case, ((body, pause_ms), repeats)) in cases.into_iter().enumerate() {
+                let key = format!("{n} {case}");
+                assert_eq!(late(&node, &key, body, pause_ms).await, 200);
+                for &(body, pause_ms, status) in repeats {
+                    assert_eq!(
+                        late(&node, &key, body, pause_ms).await,
+                        status,
+                        "{key}: {pause_ms} ms"
+                    );
+                }
+            }
+        }
+        assert_eq!(world.get("k").await.value, 3 * 100_003);
+    });
+}
+
+#[test]
 fn e13_a_response_is_replayed_only_to_its_caller() {
     simulate(async {
         let world = World::with(counters).await;

@@ -1,10 +1,10 @@
 //! What the repeat of a request with an `Idempotency-Key` gets.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::KEY;
-use super::puppet::{Puppet, send};
+use super::puppet::{Peer, Puppet, send};
 use crate::common::{Scratch, until};
 
 #[test]
@@ -128,4 +128,24 @@ fn long_an_idempotency_key_is_forgotten_after_its_retention_time() {
         .is(200, "first");
     std::thread::sleep(Duration::from_secs(31));
     proxy.call("POST /c/ann", KEY);
+}
+
+#[test]
+fn a_chunked_body_is_compared_before_a_response_is_replayed() {
+    let scratch = Scratch::new("state-chunked");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    // Too long to be buffered on its way to the owner.
+    let long = "x".repeat(100_000);
+    let mut client = send(&proxy.http, "POST /c/ann", KEY, long.as_bytes());
+    proxy.next("POST /c/ann").respond(200, "first");
+    client.read().is(200, "first");
+    for (body, status) in [(&long[..], 200), (&long[1..], 422)] {
+        let mut client = Peer::new(TcpStream::connect(&proxy.http).unwrap());
+        let head = format!("POST /c/ann HTTP/1.1\r\nHost: test\r\n{KEY}Transfer-Encoding: chunked");
+        client.write(&format!(
+            "{head}\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
+            body.len()
+        ));
+        client.read().is(status, "");
+    }
 }
