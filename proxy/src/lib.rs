@@ -25,6 +25,7 @@
 mod error;
 mod files;
 mod front;
+mod headers;
 mod health;
 mod hooks;
 mod leaving;

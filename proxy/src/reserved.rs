@@ -25,12 +25,19 @@ impl Reserved {
             return false;
         }
         let path = plain(path);
-        // Servers differ in what they drop for `..`, after `;`, and as the host in `//host/path`. So anything may be dropped.
+        // A server that parses the decoded path again ends it there.
+        let before_query = path.split_once(['?', '#']).map(|(before, _)| before);
+        self.matches(&path) || before_query.is_some_and(|path| self.matches(path))
+    }
+
+    fn matches(&self, path: &str) -> bool {
+        // Servers differ in what they drop for `..`, after `;`, and as the host in `//host/path`. A NUL ends a string in C, and the
+        // `^` and `$` of a pattern may match at a line break. So anything may be dropped.
         let may_shrink = path.starts_with("//")
-            || path.contains(';')
-            || segments(&path).any(|segment| segment == "..");
+            || path.contains(is_terminator)
+            || segments(path).any(|segment| segment == "..");
         self.0.iter().any(|reserved| {
-            let (mut asked, mut reserved) = (segments(&path), segments(reserved));
+            let (mut asked, mut reserved) = (segments(path), segments(reserved));
             match may_shrink {
                 true => reserved.all(|wanted| asked.any(|segment| segment == wanted)),
                 false => reserved.eq(asked),
@@ -56,8 +63,16 @@ fn plain(path: &str) -> String {
     path.to_lowercase().replace('\\', "/")
 }
 
+fn is_terminator(character: char) -> bool {
+    character == ';' || character.is_control()
+}
+
+/// Without surrounding white space, which some routers trim. That of Latin-1 is no valid UTF-8.
 fn segments(path: &str) -> impl Iterator<Item = &str> {
-    let segments = path.split(['/', ';']);
+    let is_padding =
+        |character: char| character.is_whitespace() || character == char::REPLACEMENT_CHARACTER;
+    let segments = path.split(|character| character == '/' || is_terminator(character));
+    let segments = segments.map(move |segment| segment.trim_matches(is_padding));
     segments.filter(|segment| !matches!(*segment, "" | "."))
 }
 

@@ -45,6 +45,7 @@ async def ask(chat: AsyncEntity, question: Question) -> None:
 @app.post("/job")
 async def answer(chat: AsyncEntity) -> None:
     """After a crash this runs again on the next owner, and finds the words that were committed."""
+    chat.require_caller("job")
     events = chat.log("events", dict)
     async for word in fake_model(await chat.snapshot.get(Turn)):
         (await chat.get(Turn)).answer.append(word)

@@ -22,6 +22,7 @@ use super::head::{self, Forwarded, Rejection};
 use super::interim::Interims;
 use super::stall::{Responding, Upload, set_waiting};
 use super::{Handler, Settings};
+use crate::headers::{hide_in_head, hide_in_trailers};
 
 /// Largest piece of an HTTP/2 response. Progress shows only between pieces, so a slow client needs small ones.
 const PIECE_BYTES: usize = 16 << 10;
@@ -155,6 +156,7 @@ async fn exchange(
             if version == Version::HTTP_11 {
                 peer.interims.finish().await;
             }
+            hide_in_head(response.headers_mut());
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 remove_hops(response.headers_mut());
             }
@@ -233,10 +235,15 @@ impl hyper::body::Body for Outgoing {
         if let Some(error) = self.error.take() {
             return Poll::Ready(Some(Err(error)));
         }
-        let frame = ready!(match self.stream {
+        let mut frame = ready!(match self.stream {
             Some(_) => self.poll_piece(cx),
             None => Pin::new(&mut self.body).poll_frame(cx),
         });
+        if let Some(Ok(frame)) = &mut frame
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            hide_in_trailers(trailers);
+        }
         let is_last = self.entry.is_some() && self.is_end_stream();
         if let Some(entry) = &mut self.entry {
             entry.sends(frame.as_ref(), is_last);

@@ -12,6 +12,8 @@ use funk_http::internal::proxy::{Interim, remove_hops};
 use http::header::CONTENT_LENGTH;
 use http::{Response, StatusCode};
 
+use crate::headers::hide_in_interim;
+
 /// Further interim responses are dropped while this many bytes wait for the client.
 const MAX_QUEUED_BYTES: usize = 64 << 10;
 
@@ -77,6 +79,7 @@ impl Interims {
             return;
         }
         remove_hops(response.headers_mut());
+        hide_in_interim(response.headers_mut());
         response.headers_mut().remove(CONTENT_LENGTH);
         let reason = status.canonical_reason().unwrap_or_default();
         let line = format!("HTTP/1.1 {} {reason}\r\n", status.as_str());

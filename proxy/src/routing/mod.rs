@@ -18,6 +18,7 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 
 use crate::front::Handler;
+use crate::headers::RequestFilter;
 use crate::reserved::Reserved;
 use ids::{IdIn, Ids};
 use json::JsonReader;
@@ -147,6 +148,8 @@ impl Routed {
         }
         let ids = Ids::unwrap(&routing.ids, head, place, key, &self.cluster);
         let key = ids.key();
+        // The owner does this too, unless it is of an earlier release.
+        RequestFilter::default().apply(&mut head.headers);
         let _keyless = key.is_none().then(|| self.keyless.clone());
         let chosen = Chosen::new(key, deadline, interim);
         let response = self.sharded.serve(head, body, chosen).await;

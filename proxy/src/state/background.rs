@@ -14,12 +14,24 @@ use super::fault::Fault;
 use super::request::Program;
 use super::session::Phase;
 use super::{JOB, TIMER};
+use crate::headers::CALLER;
 use crate::upstream::extensions::FromProxy;
 
 pub(super) enum Work {
     Timer(String),
     Message(Bytes),
     Job(String),
+}
+
+impl Work {
+    /// The value of `funk-caller`.
+    fn caller(&self) -> &'static str {
+        match self {
+            Self::Timer(_) => "timer",
+            Self::Message(_) => "message",
+            Self::Job(_) => "job",
+        }
+    }
 }
 
 impl Program {
@@ -49,6 +61,7 @@ impl Program {
         let guard = admission.entity.guard().ok_or("the shard is moving")?;
         let shard = funk_http::internal::proxy::shard(guard, admission.entity.key().clone());
         let request = Request::post(path)
+            .header(CALLER, work.caller())
             .header(header, value)
             .header(CONTENT_LENGTH, body.len())
             .extension(shard.clone())

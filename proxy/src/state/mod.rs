@@ -47,7 +47,6 @@ use crate::error::StartError;
 use crate::files::Files;
 use crate::routing::Routes;
 use crate::upstream::client::parse_path;
-use crate::upstream::own_headers::remove_forged;
 use crate::upstream::{Guard, Upstream};
 use background::Work;
 use outside::Outside;
@@ -260,7 +259,8 @@ impl State {
 /// Forwards a request from the cluster to the program.
 impl Application for State {
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
-        remove_forged(&mut request.head.headers);
+        // The node that received the request may be of a release that does not know all these headers.
+        self.upstream.client.filter.apply(&mut request.head.headers);
         match (&self.mode, request.shard) {
             (Mode::Durable(durable), Some(shard)) => {
                 let (program, entities) = (durable.program.clone(), &durable.entities);

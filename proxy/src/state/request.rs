@@ -28,6 +28,7 @@ use super::session::{Call, Phase, Session};
 use super::slots::{Slot, Slots};
 use super::urls::{self, Urls};
 use super::{CHANGES, STATE, VALUE};
+use crate::headers::CALLER;
 use crate::routing::{Delivery, Routes};
 use crate::upstream::Upstream;
 use crate::upstream::extensions::StateLifetime;
@@ -106,6 +107,9 @@ impl Program {
         };
         let delivery = self.routes.delivery(&parts);
         parts.extensions.insert(delivery);
+        parts
+            .headers
+            .insert(CALLER, HeaderValue::from_static("client"));
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
             Some(key) => {

@@ -12,11 +12,12 @@ use std::{fmt, io};
 use funk_http::internal::proxy::{
     Failure, Interim, TryNextOwner, error_response, is_grpc, remove_hops, with_duplicate,
 };
-use funk_http::{Body, EXECUTED, Shard};
+use funk_http::{Body, Shard};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 
+use crate::headers::remove_signature;
 use crate::reserved::{Reserved, decline_upgrade_to_http};
 use crate::throttle::Throttle;
 use crate::transport::Stream;
@@ -143,12 +144,7 @@ impl Upstream {
         }
         let error = match sent {
             Ok(mut response) => {
-                // The program passes on the response to a call of its own, which says nothing about what it did before.
-                if response.headers().contains_key(EXECUTED) {
-                    response
-                        .headers_mut()
-                        .insert(EXECUTED, HeaderValue::from_static("maybe"));
-                }
+                remove_signature(response.headers_mut());
                 return response;
             }
             Err(error) => error,

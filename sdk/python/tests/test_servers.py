@@ -7,6 +7,7 @@ from itertools import islice
 import httpx2
 import pytest
 from funk_cluster import transaction
+from funk_cluster._caller import caller_of
 from funk_cluster.testing import Cluster
 from websockets.sync.client import connect
 
@@ -24,6 +25,42 @@ def test_a_value_too_large_for_headers_takes_one_call_each_way(server: Cluster, 
     server.get("/url/any/calls")
     assert server.post(f"/inline/{key}/grow").json() == 20_000
     assert server.get("/url/any/calls").json() == 2
+
+
+def test_a_client_cannot_change_the_path_that_the_server_routes_by(server: Cluster, key: str) -> None:
+    # Without this prefix the path would be that of `add` for another key.
+    response = server.post(f"/url/{key}/url/other/add", headers={"SCRIPT_NAME": f"/url/{key}"})
+    assert response.status_code == 404
+    assert server.get(f"/url/{key}/exists").json() is False
+
+
+@pytest.mark.parametrize("path", ["/inbox%0A", "/timer%0A", "/job%0A"])
+def test_a_line_feed_does_not_hide_a_reserved_path(fastapi: Cluster, path: str) -> None:
+    response = fastapi.post(path, json={"count": 1})
+    assert (response.status_code, response.headers.get("funk-executed")) == (403, "no")
+
+
+def test_a_handler_of_messages_rejects_clients_on_any_path(server: Cluster, key: str) -> None:
+    response = server.post(f"/url/{key}/only_messages", headers={"funk-caller": "message"})
+    assert (response.status_code, response.text) == (403, "this handler accepts only a message that the proxy posts")
+    assert server.get(f"/url/{key}/exists").json() is False
+
+
+def test_the_message_as_a_dependency_rejects_clients(fastapi: Cluster, key: str) -> None:
+    assert fastapi.post(f"/url/{key}/alias_of_inbox", json={"count": 1}).status_code == 403
+
+
+@pytest.mark.parametrize(
+    ("headers", "caller"),
+    [
+        ({"via": "1.1 cdn, 2 funk", "funk-caller": "message"}, "client"),
+        ({"funk-timer": "t"}, "timer"),
+        ({"funk-job": "j"}, "job"),
+        ({"via": "1.1 mesh"}, "message"),
+    ],
+)
+def test_callers_are_told_apart_behind_a_proxy_without_the_mark(headers: dict[str, str], caller: str) -> None:
+    assert caller_of(lambda name: headers.get(name, "")) == caller
 
 
 def test_a_read_stores_nothing(server: Cluster, key: str) -> None:

@@ -1,3 +1,4 @@
+import { WrongCaller, type Posted } from './caller.js';
 import { json, type Codec } from './codecs.js';
 import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { checkName, escape, type Stored } from './protocol.js';
@@ -30,6 +31,7 @@ export interface Snapshot<T> {
  */
 export class Entity<T = unknown> {
   readonly #session: Session;
+  readonly #caller: string | undefined;
 
   constructor(
     session: Session,
@@ -40,8 +42,15 @@ export class Entity<T = unknown> {
     readonly timerName?: string,
     /** The job to run, on the path of `--job`. */
     readonly jobName?: string,
+    caller?: string,
   ) {
     this.#session = session;
+    this.#caller = caller;
+  }
+
+  /** Fails the request with 403 unless the proxy itself has posted it. Begin the handlers of `--timer`, `--inbox` and `--job` with it. */
+  requireCaller(expected: Posted): void {
+    if (this.#caller !== expected) throw new WrongCaller(expected);
   }
 
   /** A copy of the value. To store a change of it, call `set`. */

@@ -1,6 +1,7 @@
 // The three ways to an entity: a handler for node:http or Express, a handler in the style of fetch, and no request at all.
 import { readFile } from 'node:fs/promises';
 import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from 'node:http';
+import { callerOf, WrongCaller } from './caller.js';
 import { Entity } from './entity.js';
 import { FunkError } from './error.js';
 import { escape, post, query } from './protocol.js';
@@ -33,7 +34,8 @@ function open<T>(request: Incoming): { session: Session; entity: Entity<T>; isFi
   const { key, epoch } = ownership(headers);
   const isFirst = !request[SESSION];
   const session = (request[SESSION] ??= new Session(required(headers, 'funk-state'), 'request', header(headers, 'funk-value')));
-  return { session, isFirst, entity: new Entity(session, key, epoch, header(headers, 'funk-timer'), header(headers, 'funk-job')) };
+  const caller = callerOf((name) => header(headers, name));
+  return { session, isFirst, entity: new Entity(session, key, epoch, header(headers, 'funk-timer'), header(headers, 'funk-job'), caller) };
 }
 
 /** Closes the session when the response begins. If the changes need a call, the output waits for it. */
@@ -116,7 +118,8 @@ export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage
       await handler(entity, request, response, next);
     } catch (error) {
       await (request as Incoming)[SESSION]?.abort();
-      next(error || new Error('the handler has thrown no error object'));
+      if (error instanceof WrongCaller && !response.headersSent) response.writeHead(error.status, { 'content-type': 'text/plain' }).end(error.message);
+      else next(error || new Error('the handler has thrown no error object'));
     }
   };
 }
@@ -141,6 +144,7 @@ export async function withEntity<T, R extends Response = Response>(request: Requ
     return new Response(response.body, { status: response.status, statusText: response.statusText, headers }) as R;
   } catch (error) {
     await session.abort();
+    if (error instanceof WrongCaller) return new Response(error.message, { status: error.status }) as R;
     throw error;
   }
 }

@@ -154,3 +154,8 @@ export const checks = {
 };
 
 export const check = (entity, name) => checks[name](entity);
+
+export function onlyMessages(entity) {
+  entity.requireCaller('message');
+  return increment(entity);
+}

@@ -3,6 +3,7 @@ import assert from 'node:assert/strict';
 import { after, afterEach, test } from 'node:test';
 import { bytes } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
+import { callerOf } from '../dist/caller.js';
 import { checks } from './actions.mjs';
 
 const cluster = await Cluster.start({
@@ -111,6 +112,25 @@ test('messages, timers and jobs reach their handlers', async () => {
   assert.deepEqual(await take(2, `${receiver.path}/follow`), ['é', { n: 2 }]);
   assert.deepEqual(await take(1, `${clock.path}/follow`), ['bell']);
   assert.deepEqual(await take(3, `${worker.path}/follow`), ['count 1', 'count 2', 'done']);
+});
+
+test('a handler of messages rejects clients on any path', async () => {
+  for (const framework of ['node', 'express', 'hono']) {
+    const { run } = newEntity(framework);
+    await assert.rejects(run('onlyMessages'), { status: 403, message: /only a message/ });
+    assert.equal(await run('increment'), 1);
+  }
+});
+
+test('callers are told apart behind a proxy without the mark', () => {
+  for (const [headers, caller] of [
+    [{ via: '1.1 cdn, 2 funk', 'funk-caller': 'message' }, 'client'],
+    [{ 'funk-timer': 't' }, 'timer'],
+    [{ 'funk-job': 'j' }, 'job'],
+    [{ via: '1.1 mesh' }, 'message'],
+  ]) {
+    assert.equal(callerOf((name) => headers[name]), caller);
+  }
 });
 
 test('a follower gets bytes, and learns of a trim', async () => {

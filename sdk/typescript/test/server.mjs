@@ -36,10 +36,15 @@ app.get('/traffic', (request, response) => {
   traffic = { calls: 0, headers: 0 };
 });
 app.get('/keyless', nodeHandler((entity, request, response) => response.end()));
-app.post('/timer', nodeHandler((entity, request, response) => response.end(actions.append(entity, [entity.timerName]))));
+const only = (caller) =>
+  nodeHandler((entity, request, response, next) => {
+    entity.requireCaller(caller);
+    next();
+  });
+app.post('/timer', only('timer'), nodeHandler((entity, request, response) => response.end(actions.append(entity, [entity.timerName]))));
 app.use('/inbox', express.json({ type: '*/*', strict: false }));
-app.post('/inbox', nodeHandler((entity, request, response) => response.end(actions.append(entity, [request.body]))));
-app.post('/job', nodeHandler(async (entity, request, response) => {
+app.post('/inbox', only('message'), nodeHandler((entity, request, response) => response.end(actions.append(entity, [request.body]))));
+app.post('/job', only('job'), nodeHandler(async (entity, request, response) => {
   const attempt = await actions.increment(entity);
   actions.append(entity, [`${entity.jobName} ${attempt}`]);
   await entity.commit();

@@ -78,7 +78,7 @@ async fn serve(listener: TcpListener, app: Router) {
     }
 }
 
-/// The first request for a path that ends in `/breaks` gets no answer.
+/// The first request for a path that ends in `/breaks` gets no answer. With the query `trailers`, the body lists the request's.
 async fn answer(State(memory): State<Arc<Memory>>, mut request: Request<Body>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let mut line = format!("{} {path}", request.method());
@@ -91,6 +91,11 @@ async fn answer(State(memory): State<Arc<Memory>>, mut request: Request<Body>) -
     if is_first && path.ends_with("/breaks") {
         // Unlike a panic, this prints nothing.
         std::panic::resume_unwind(Box::new(()));
+    }
+    if request.uri().query() == Some("trailers") {
+        let body = request.into_body().collect().await.unwrap();
+        let names = body.trailers().unwrap().keys().map(|name| name.as_str());
+        return Response::new(Vec::from_iter(names).join(" ").into());
     }
     let mut response = Response::builder();
     if path == "/ready" && memory.is_unready.load(Ordering::SeqCst) {

@@ -10,11 +10,12 @@ use bytes::{Buf, BufMut, Bytes};
 use funk_http::{Body, BoxError};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::BodyExt;
 use tokio::task::JoinHandle;
 
 use super::{Client, Probe, Protocol, http1, http2, in_time};
+use crate::headers::CALLER;
 use crate::transport::{describe, full};
 
 /// Marks a hook as a gRPC method.
@@ -215,9 +216,12 @@ impl HookConnection {
     /// The response with the beginning of its body, and the trailers.
     async fn exchange(
         &mut self,
-        request: Request<Body>,
+        mut request: Request<Body>,
         max_kept: usize,
     ) -> Result<(Response<Vec<u8>>, HeaderMap), BoxError> {
+        request
+            .headers_mut()
+            .insert(CALLER, HeaderValue::from_static("hook"));
         match &mut self.sender {
             Sender::Http1(connection) => {
                 connection.check()?;

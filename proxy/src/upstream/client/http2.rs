@@ -29,6 +29,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use super::{Client, Extras, Protocol, SendError, in_time};
 use crate::files::FilePermit;
+use crate::headers::RequestFilter;
 use crate::transport::{MAX_HEAD_BYTES, SEND_BUFFER_BYTES, Stream};
 
 /// Most streams on one connection, unless the program allows fewer.
@@ -256,7 +257,7 @@ pub(super) async fn send(
     let (mut response, stream) = sent.map_err(|error| SendError::NotSent(error.to_string()))?;
     let mut upload = Upload(None);
     if !is_empty {
-        let mut sending = Box::pin(send_body(body, stream, slot.clone()));
+        let mut sending = Box::pin(send_body(body, client.filter, stream, slot.clone()));
         if (&mut sending).now_or_never().is_none() {
             upload.0 = Some(tokio::spawn(sending).abort_handle());
         }
@@ -308,6 +309,7 @@ fn classify(error: h2::Error) -> SendError {
 /// Errors of the stream reach the response too, so they only end this.
 async fn send_body(
     mut body: Body,
+    filter: RequestFilter,
     mut stream: SendStream<Bytes>,
     slot: Arc<Streams>,
 ) -> Option<()> {
@@ -319,7 +321,11 @@ async fn send_body(
         });
         let data = match next.await?.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
-            Some(Ok(Err(frame))) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
+            Some(Ok(Err(frame))) => {
+                let mut trailers = frame.into_trailers().ok()?;
+                filter.apply(&mut trailers);
+                return stream.send_trailers(trailers).ok();
+            }
             None => return stream.send_data(Bytes::new(), true).ok(),
             Some(Err(_)) => {
                 stream.send_reset(Reason::CANCEL);

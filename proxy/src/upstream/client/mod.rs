@@ -20,6 +20,7 @@ use http::{Request, Response};
 
 use crate::error::StartError;
 use crate::files::{FilePermit, Files};
+use crate::headers::RequestFilter;
 use crate::transport::Stream;
 use crate::upstream::own_headers::ShardHeaders;
 pub(crate) use address::Probe;
@@ -46,6 +47,9 @@ pub(crate) struct ClientArgs {
     /// How long an idle HTTP/1 connection to the program is reused, in seconds; keep it below the program's keep-alive timeout
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     upstream_keep_alive: Duration,
+    /// Discard request headers with `_` in their names, as nginx does; many servers take X_User for X-User
+    #[arg(long)]
+    drop_underscore_headers: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -104,6 +108,7 @@ impl Extras<'_> {
 
 pub(crate) struct Client {
     dialer: Dialer,
+    pub(crate) filter: RequestFilter,
     /// For everything but gRPC and upgrades.
     protocol: Protocol,
     files: Arc<Files>,
@@ -122,6 +127,9 @@ impl Client {
         let dialer = Dialer::new(arguments.upstream, arguments.upstream_ca.as_deref());
         let client = Arc::new(Self {
             dialer: dialer.map_err(StartError::Setting)?,
+            filter: RequestFilter {
+                drops_underscores: arguments.drop_underscore_headers,
+            },
             protocol: match arguments.upstream_http2 {
                 true => Protocol::Http2,
                 false => Protocol::Http1,

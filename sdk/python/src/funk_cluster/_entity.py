@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any, overload
 
+from ._caller import Posted, WrongCaller, check_caller
 from ._codec import load
 from ._collections import AsyncLog, AsyncMap, Log, Map
 from ._session import OutsideSession, Session, initial
@@ -81,6 +82,14 @@ class AsyncSnapshot(View):
 
 class BaseEntity(View):
     _is_snapshot = False
+
+    def require_caller(self, expected: Posted) -> None:
+        """Fails the request with 403 unless the proxy itself has posted it. Begin the handlers of `--timer`, `--inbox` and `--job` with it."""
+        try:
+            check_caller(self._session.caller, expected)
+        except WrongCaller as error:
+            self._session.failure = error
+            raise
 
     def set(self, value: object) -> None:
         """Replaces the value. `bytes` are stored as they are, and all else as JSON."""

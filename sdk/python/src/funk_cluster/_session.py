@@ -15,6 +15,7 @@ from types import EllipsisType
 from typing import Any, Literal
 
 from . import _wire
+from ._caller import caller_of
 from ._codec import Codec, dump
 from ._wire import FunkError, Steps, T, batches, body_of, operation, post, query, unescape
 
@@ -43,6 +44,8 @@ class Session:
     def __init__(self, key: str, epoch: int, url: str) -> None:
         self.key = key
         self.epoch = epoch
+        # Empty outside a request.
+        self.caller = ""
         self.codec = Codec()
         # For the response. None once it has begun, or if there is none.
         self.headers: dict[str, str] | None = None
@@ -68,12 +71,13 @@ class Session:
 
     @staticmethod
     def of_request(header: Callable[[str], str]) -> "Session | None":
-        """`header("key")` returns `funk-key`, or an empty string."""
-        if not (STATE_URL.fullmatch(header("state")) and header("epoch").isdecimal()):
+        """`header` takes a name in lower case, and returns an empty string for a missing one."""
+        if not (STATE_URL.fullmatch(header("funk-state")) and header("funk-epoch").isdecimal()):
             return None
-        session = Session(unescape(header("key")), int(header("epoch")), header("state"))
+        session = Session(unescape(header("funk-key")), int(header("funk-epoch")), header("funk-state"))
+        session.caller = caller_of(header)
         session.headers = {}
-        if value := header("value"):
+        if value := header("funk-value"):
             session._stored = None if value == "none" else base64.b64decode(value.strip(":"))
         return session
 

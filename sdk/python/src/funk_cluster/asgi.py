@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import Any
 
+from ._caller import WrongCaller
 from ._entity import AsyncEntity
 from ._response import SESSION, Response, session_of
 from ._session import Session
@@ -34,7 +35,7 @@ class FunkMiddleware:
         if SESSION in scope:
             return await self.app(scope, receive, send)
         headers = dict(scope.get("headers", ()))
-        session = scope[SESSION] = Session.of_request(lambda name: headers.get(f"funk-{name}".encode(), b"").decode("latin-1"))
+        session = scope[SESSION] = Session.of_request(lambda name: headers.get(name.encode(), b"").decode("latin-1"))
         if session is None:
             return await self.app(scope, receive, send)
         try:
@@ -73,7 +74,8 @@ class FunkMiddleware:
         try:
             await self.app(scope, receive, send_with_changes)
         except FunkError as error:
-            if response or error is not session.failure or error.status not in INTERRUPTED:
+            is_routine = isinstance(error, WrongCaller) or (error is session.failure and error.status in INTERRUPTED)
+            if response or not is_routine:
                 raise
             await send({"type": "http.response.start", "status": error.status, "headers": [(b"content-type", b"text/plain")]})
             await send({"type": "http.response.body", "body": error.message.encode()})

@@ -12,6 +12,7 @@ from fastapi import Depends, Request
 from fastapi.requests import HTTPConnection
 
 from . import _entity
+from ._caller import caller_of, check_caller
 from ._codec import load
 from ._response import session_of
 from ._session import Session
@@ -66,9 +67,10 @@ def Value(model: type[Any], default: Any = ...) -> Any:
 
 
 def Message(model: Any) -> Any:
-    """The dependency for the message that is posted to `--inbox`. `model` may be a union."""
+    """The dependency for the message that is posted to `--inbox`. `model` may be a union. Any other request gets 403."""
 
     async def message(request: Request) -> Any:
+        check_caller(caller_of(lambda name: ",".join(request.headers.getlist(name))), "message")
         return load(model, await request.body())
 
     return Depends(message)

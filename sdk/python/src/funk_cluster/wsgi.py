@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+from ._caller import WrongCaller
 from ._entity import Entity
 from ._response import SESSION, Response, session_of
 from ._session import Session
@@ -27,7 +28,7 @@ class FunkMiddleware:
         # A mounted application may have this middleware too.
         if SESSION in environ:
             return self.app(environ, start_response)
-        session = environ[SESSION] = Session.of_request(lambda name: environ.get(f"HTTP_FUNK_{name.upper()}", ""))
+        session = environ[SESSION] = Session.of_request(lambda name: environ.get("HTTP_" + name.upper().replace("-", "_"), ""))
         return self._respond(session, environ, start_response) if session else self.app(environ, start_response)
 
     def _respond(self, session: Session, environ: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
@@ -50,6 +51,11 @@ class FunkMiddleware:
             chunks = iter(body)
             first = b"".join(chunks) if is_whole else next(chunks, b"")
             first = b"".join([*written, first])
+            # Flask and Django have turned the exception into a 500.
+            if isinstance(session.failure, WrongCaller):
+                start_response("403 Forbidden", [("content-type", "text/plain")])
+                yield session.failure.message.encode()
+                return
             status, headers = heads[-1]
             response = Response(session, int(status[:3]), headers)
             start_response(status, [*headers, *session.run(response.before_head(first, is_whole)).items()])

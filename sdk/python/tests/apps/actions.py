@@ -27,6 +27,11 @@ def calls(_: Entity) -> int:
     return count
 
 
+def only_messages(entity: Entity) -> int:
+    entity.require_caller("message")
+    return add(entity)
+
+
 def read(entity: Entity) -> int:
     return entity.get(Counter).count
 

@@ -88,17 +88,20 @@ async def socket(socket: WebSocket, entity: AsyncEntity) -> None:
 
 
 @api.post("/inbox")
+@api.post("/{route}/{key}/alias_of_inbox")
 async def inbox(entity: AsyncEntity, message: Annotated[Counter, Message(Counter)]) -> None:
     entity.set_timer(str(message.count), after=0)
 
 
 @api.post("/timer")
 async def timer(entity: AsyncEntity, funk_timer: Annotated[str, Header()]) -> None:
+    entity.require_caller("timer")
     entity.start_job(funk_timer)
 
 
 @api.post("/job")
 def job(entity: Entity, funk_job: Annotated[int, Header()]) -> None:
+    entity.require_caller("job")
     entity.log("counts", int).append(funk_job)
     entity.commit()
     entity.log("counts", int).append(-funk_job)

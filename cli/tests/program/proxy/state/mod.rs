@@ -1,5 +1,6 @@
 //! `--state` and `--one-at-a-time`.
 
+mod callers;
 mod collections;
 mod examples;
 mod leaving;

@@ -1,0 +1,136 @@
+//! The headers that belong to funk, and those that would change the path by which the program routes. No client may send either.
+
+use funk_http::{EPOCH, EXECUTED, OWNER, SHARD};
+use http::header::TRAILER;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+/// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job` or `hook`.
+pub(crate) const CALLER: HeaderName = HeaderName::from_static("funk-caller");
+
+/// What follows `funk-` in the names that pass neither from a client to the program, nor back.
+///
+/// A program that copies headers into its response would otherwise give a client's orders to the proxy.
+const RESERVED: [&str; 18] = [
+    "call",
+    "caller",
+    "changes",
+    "epoch",
+    "executed",
+    "follow",
+    "follow-kind",
+    "follow-last",
+    "id",
+    "job",
+    "key",
+    "mark",
+    "owner",
+    "part",
+    "shard",
+    "state",
+    "timer",
+    "value",
+];
+
+/// The reserved headers that the layer adds to the head of a response.
+const SIGNATURE: [HeaderName; 3] = [OWNER, SHARD, EPOCH];
+
+/// With these the program would authorise one path, and get the state of the key in another.
+const PATH_OVERRIDES: [&str; 5] = [
+    // Gunicorn trusts these from 127.0.0.1, and cuts the first off the path.
+    "script-name",
+    "path-info",
+    // Common WSGI middleware does the same with this one.
+    "x-script-name",
+    // PHP frameworks that support IIS take these for the whole path.
+    "x-original-url",
+    "x-rewrite-url",
+];
+
+/// CGI, WSGI and PHP do not tell `funk_key` or `funk.key` from `funk-key`.
+fn is_spelling_of(name: &[u8], wanted: &str) -> bool {
+    let plain = |byte: &u8| match byte.is_ascii_alphanumeric() {
+        true => byte.to_ascii_lowercase(),
+        false => b'-',
+    };
+    name.len() == wanted.len() && name.iter().map(plain).eq(wanted.bytes())
+}
+
+fn is_reserved(name: &[u8]) -> bool {
+    const PREFIX: &str = "funk-";
+    name.split_at_checked(PREFIX.len())
+        .is_some_and(|(prefix, rest)| {
+            is_spelling_of(prefix, PREFIX) && RESERVED.iter().any(|own| is_spelling_of(rest, own))
+        })
+}
+
+fn remove_if(fields: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    let names: Vec<_> = fields
+        .keys()
+        .filter(|name| is_removed(name))
+        .cloned()
+        .collect();
+    for name in names {
+        fields.remove(name);
+    }
+}
+
+/// Decides which fields of a client reach the program.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct RequestFilter {
+    /// `--drop-underscore-headers`.
+    pub(crate) drops_underscores: bool,
+}
+
+impl RequestFilter {
+    fn drops(self, name: &[u8]) -> bool {
+        is_reserved(name)
+            || PATH_OVERRIDES
+                .iter()
+                .any(|known| is_spelling_of(name, known))
+            || (self.drops_underscores && name.contains(&b'_'))
+    }
+
+    /// Filters the headers or the trailers of a request.
+    pub(crate) fn apply(self, fields: &mut HeaderMap) {
+        remove_if(fields, |name| self.drops(name.as_ref()));
+        // Some HTTP/1 servers merge trailers into the headers. Only announced trailers are sent to them.
+        let lines = fields.get_all(TRAILER).iter();
+        let mut announced = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b','));
+        if announced.any(|name| self.drops(name.trim_ascii())) {
+            fields.remove(TRAILER);
+        }
+    }
+}
+
+/// Removes the program's versions of the headers that clients get from funk. [`hide_in_head`] could not tell them apart.
+pub(crate) fn remove_signature(headers: &mut HeaderMap) {
+    remove_if(headers, |name| SIGNATURE.contains(name));
+    doubt_outcome(headers);
+}
+
+/// The program passes on the response to a call of its own, which says nothing about what it did before.
+fn doubt_outcome(fields: &mut HeaderMap) {
+    if fields.contains_key(EXECUTED) {
+        fields.insert(EXECUTED, HeaderValue::from_static("maybe"));
+    }
+}
+
+/// Prepares the head of a final response for the client, once the proxy has acted on it.
+pub(crate) fn hide_in_head(headers: &mut HeaderMap) {
+    remove_if(headers, |name| {
+        is_reserved(name.as_ref()) && name != EXECUTED && !SIGNATURE.contains(name)
+    });
+}
+
+/// Prepares the trailers of a response for the client. Those of an interrupted gRPC call have `funk-executed`.
+pub(crate) fn hide_in_trailers(trailers: &mut HeaderMap) {
+    remove_if(trailers, |name| {
+        is_reserved(name.as_ref()) && name != EXECUTED
+    });
+    doubt_outcome(trailers);
+}
+
+/// Prepares an interim response for the client.
+pub(crate) fn hide_in_interim(headers: &mut HeaderMap) {
+    remove_if(headers, |name| is_reserved(name.as_ref()));
+}
