@@ -194,7 +194,7 @@ mod tests {
                 false,
             ),
             (
-                "?connect_timeout=9&sslmode=verify-ca",
+                "?connect_timeout=9&sslmode=verify-ca&sslrootcert=ca.pem",
                 SslMode::Require,
                 true,
                 false,
@@ -250,6 +250,7 @@ mod tests {
             ("u:secret@db?ssl_mode=require", "ssl_mode"),
             ("u@db?sslpassword=secret", "sslpassword"),
             ("u@db?sslrootcert=system&sslmode=prefer", "verify-full"),
+            ("u@db?sslmode=verify-ca", "sslrootcert"),
             ("u@db?schema=", "schema"),
             ("u@a,b?port=1,2,3", "each host"),
             ("u@a,b?hostaddr=::1", "each host"),

@@ -27,7 +27,8 @@ const CREATE_VIEW: &str = concat!("SET LOCAL lock_timeout = '1s';", include_str!
 /// The given schema, or else the first of the search path that has one of the tables, or else the first of the search path.
 const FIND: &str = "
     SELECT nspname::text, ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = n.oid AND relname = ANY(($2 || $3)::name[])),
-        $1 IS NULL AND nspname <> current_schema(), current_setting('fsync')::bool
+        $1 IS NULL AND nspname <> current_schema(), current_setting('fsync')::bool,
+        EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'funk_only_receipts')
     FROM pg_namespace n WHERE nspname = $1 OR ($1 IS NULL AND nspname = ANY(current_schemas(false)))
     ORDER BY EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = ANY($2::name[])) DESC,
         array_position(current_schemas(false), nspname)
@@ -92,10 +93,12 @@ impl PostgresStore {
                 "PostgreSQL runs with fsync=off, so a crash of its machine can lose acknowledged changes"
             );
         }
-        if !relations.contains(&VIEW)
+        // The view of an earlier release lacks that function.
+        let is_view_current: bool = column(&found, 4)?;
+        if !(relations.contains(&VIEW) && is_view_current)
             && let Err(error) = self.create(schema, CREATE_VIEW).await
         {
-            tracing::warn!(%error, "the view {VIEW} was not created; the store works without it");
+            tracing::warn!(%error, "the view {VIEW} was not created or updated; the store works without it");
         }
         Ok(())
     }

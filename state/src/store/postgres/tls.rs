@@ -8,13 +8,13 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls::{ClientConfig, SupportedProtocolVersion};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::files;
 use super::url::Parameters;
-use super::verifier::{Verifier, public_key};
+use super::verifier::{Trust, Verifier, public_key};
 use crate::types::error::Error;
 
 pub(super) struct Tls {
@@ -61,6 +61,13 @@ impl Tls {
         if is_system && mode != SslMode::Require {
             return Err(parameters.invalid("sslmode", "verify-full with sslrootcert=system"));
         }
+        // Anyone can get a certificate for some host from a public CA.
+        if level == "verify-ca" && ca_file.is_none() {
+            return Err(parameters.invalid(
+                "sslrootcert",
+                "a file with the server's CA, unless sslmode is verify-full",
+            ));
+        }
         let verifies_chain =
             level.starts_with("verify") || (ca_file.is_some() && mode != SslMode::Disable);
         if verifies_chain && let Some(list) = default("root.crl") {
@@ -93,16 +100,11 @@ impl Tls {
     /// Reads the files. Each connection does so again, because certificates are rotated.
     pub(super) fn connector(&self) -> Result<MakeRustlsConnect, Error> {
         let provider = Arc::new(ring::default_provider());
-        let private_roots = match &self.ca_file {
-            Some(path) if self.verifies_chain => certificates("sslrootcert", path)?,
-            _ => Vec::new(),
-        };
         let verifier = Verifier {
-            roots: self
+            trust: self
                 .verifies_chain
-                .then(|| roots(&private_roots))
+                .then(|| trust(self.ca_file.as_deref()))
                 .transpose()?,
-            private_roots,
             verifies_name: self.verifies_name,
             algorithms: provider.signature_verification_algorithms,
         };
@@ -154,18 +156,14 @@ fn certificates(parameter: &str, path: &Path) -> Result<Vec<CertificateDer<'stat
     }
 }
 
-fn roots(private: &[CertificateDer<'static>]) -> Result<RootCertStore, Error> {
-    let certificates = match private {
-        [] => rustls_native_certs::load_native_certs().certs,
-        _ => private.to_vec(),
+fn trust(ca_file: Option<&Path>) -> Result<Trust, Error> {
+    let certificates = match ca_file {
+        Some(path) => certificates("sslrootcert", path)?,
+        None => rustls_native_certs::load_native_certs().certs,
     };
-    let mut roots = RootCertStore::empty();
-    match roots.add_parsable_certificates(certificates) {
-        (0, _) => Err(Error::invalid(
-            "no CA certificate was found; set sslrootcert to a PEM file with the server's CA",
-        )),
-        _ => Ok(roots),
-    }
+    Trust::new(certificates, ca_file.is_none()).ok_or_else(|| {
+        Error::invalid("no root certificate was found; set sslrootcert to a PEM file with the self-signed CA of the server's chain")
+    })
 }
 
 /// `with_client_auth_cert` would reject a certificate of X.509 version 1.

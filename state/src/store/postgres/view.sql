@@ -38,7 +38,46 @@ BEGIN
     data := substr(value, consumed + 1, numbers[2]::int);
 END $$;
 
--- The join makes it read-only. Keys of other types are receipts, and so is a record with neither state nor timers.
+-- Whether a record has nothing but receipts. Collections, jobs and an expiry would follow them, so all receipts are skipped.
+CREATE OR REPLACE FUNCTION funk_only_receipts(value bytea) RETURNS bool LANGUAGE plpgsql IMMUTABLE STRICT AS $$
+DECLARE
+    -- The varints still to read: n the number of receipts, s a subject's type, b whether a hash follows, r whether a reply
+    -- follows, l its length, and x any other.
+    expected text := 'n';
+    field text;
+    number numeric;
+    weight numeric;
+    byte int;
+    consumed int := 3;
+BEGIN
+    IF substr(value, 1, 3) <> decode('010000', 'hex') THEN RETURN false; END IF;
+    value := value || ''::bytea; -- Fetches a large value once.
+    WHILE expected <> '' LOOP
+        field := left(expected, 1);
+        number := 0;
+        weight := 1;
+        LOOP
+            IF consumed >= length(value) OR weight > 1e19 THEN RETURN false; END IF;
+            byte := get_byte(value, consumed);
+            consumed := consumed + 1;
+            number := number + (byte & 127) * weight;
+            weight := weight * 128;
+            EXIT WHEN byte < 128;
+        END LOOP;
+        IF field IN ('n', 'l') AND number > length(value) THEN RETURN false; END IF;
+        IF field = 'l' THEN consumed := consumed + number::int; END IF;
+        expected := CASE
+            WHEN field = 's' AND number = 0 THEN 'xxxxr'
+            WHEN field = 's' THEN 'xbxr'
+            WHEN field = 'n' THEN repeat('s', number::int)
+            WHEN field = 'b' AND number = 1 THEN 'x'
+            WHEN field = 'r' AND number = 1 THEN 'l'
+            ELSE '' END || substr(expected, 2);
+    END LOOP;
+    RETURN consumed = length(value);
+END $$;
+
+-- The join makes it read-only. Keys of other types are receipts, rows and messages.
 CREATE OR REPLACE VIEW funk_entities AS
 SELECT funk_text(substr(s.key, 3, get_byte(s.key, 1))) AS kind,
     funk_text(substr(s.key, 3 + get_byte(s.key, 1))) AS key,
@@ -47,4 +86,4 @@ SELECT funk_text(substr(s.key, 3, get_byte(s.key, 1))) AS kind,
     substr(s.key, 3 + get_byte(s.key, 1)) AS key_bytes,
     r.data AS state_bytes
 FROM funk_state s, funk_record(s.value) r
-WHERE get_byte(s.key, 0) = 0 AND substr(s.value, 1, 3) <> decode('010000', 'hex');
+WHERE get_byte(s.key, 0) = 0 AND NOT funk_only_receipts(s.value);

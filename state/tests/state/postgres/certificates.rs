@@ -97,6 +97,88 @@ const CERTIFICATES: &str = r#"
     openssl pkey -in client.key -aes256 -passout pass:phrase -out locked.key
 "#;
 
+/// `chain NAME ROOT INTERMEDIATE LEAF` takes the extensions of each, and `-` for no intermediate. NAME.ca is the client's file.
+const CHAINS: &str = r#"
+    sign() { # file, common name, extensions, signer
+        openssl req -new -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout $1.key -out $1.csr -subj /CN=$2
+        printf '%s\n' $3 >ext
+        openssl x509 -req -in $1.csr -extfile ext -out $1.crt $4
+    }
+    chain() {
+        sign $1-root root "$2" "-signkey $1-root.key -days ${5:-9}"; cp $1-root.crt $1.ca; issuer=$1-root; : >$1-middle.crt
+        [ "$3" = - ] || { sign $1-middle middle "$3" "-CA $issuer.crt -CAkey $issuer.key -CAcreateserial"; issuer=$1-middle; }
+        sign $1 leaf "subjectAltName=DNS:db.example $4" "-CA $issuer.crt -CAkey $issuer.key -CAcreateserial"
+        cat $1.crt $1-middle.crt >$1.chain
+    }
+    ca=basicConstraints=critical,CA:true
+    chain good "$ca,pathlen:1 keyUsage=keyCertSign" $ca "keyUsage=digitalSignature extendedKeyUsage=serverAuth"
+    chain root-by-usage keyUsage=keyCertSign - ""
+    chain permitted "$ca nameConstraints=critical,permitted;DNS:db.example" - ""
+    chain file-completes $ca $ca ""; cp file-completes.crt file-completes.chain; cat file-completes-middle.crt >>file-completes.ca
+    chain renewed $ca - "" -1
+    openssl x509 -in renewed-root.crt -signkey renewed-root.key -days 9 >>renewed.ca
+    chain expired-root $ca - "" -1
+    chain leaf-as-root basicConstraints=CA:false - ""
+    chain unmarked-root subjectKeyIdentifier=hash - ""
+    chain too-long $ca,pathlen:0 $ca ""
+    chain root-usage "$ca keyUsage=digitalSignature" - ""
+    chain root-purpose "$ca extendedKeyUsage=clientAuth" - ""
+    chain root-extension "$ca 1.2.3.4=critical,ASN1:NULL" - ""
+    chain excluded "$ca nameConstraints=critical,excluded;DNS:db.example" - ""
+    chain middle-usage $ca "$ca keyUsage=digitalSignature" ""
+    chain leaf-usage $ca - keyUsage=cRLSign
+    chain leaf-purpose $ca - extendedKeyUsage=clientAuth
+    chain leaf-type $ca - nsCertType=client
+    chain no-root $ca $ca ""; cat no-root-middle.crt good.ca >no-root.ca
+"#;
+
+#[tokio::test]
+async fn chains_are_judged_as_by_psql() {
+    let Some(mut postgres) = created_unless_child().await else {
+        return;
+    };
+    let (dir, port) = (postgres.dir.clone(), postgres.port);
+    let made = Command::new("sh")
+        .args(["-ec", CHAINS])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(made.status.success(), "{made:?}");
+    let read = |name: String| std::fs::read_to_string(dir.join(name)).unwrap();
+    let url = format!("postgres://funk@db.example:{port}/postgres?hostaddr=127.0.0.1");
+    let valid = [
+        "good",
+        "root-by-usage",
+        "permitted",
+        "file-completes",
+        "renewed",
+    ];
+    let names = CHAINS
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("chain ")?.split(' ').next());
+    postgres.write("data/pg_hba.conf", "hostssl all all all trust");
+    for name in names {
+        postgres.crash();
+        postgres.write("data/server.crt", &read(format!("{name}.chain")));
+        postgres.write("data/server.key", &read(format!("{name}.key")));
+        postgres.start(&["--ssl=on", "--fsync=off"]);
+        let rejection = (!valid.contains(&name)).then_some("invalid peer certificate");
+        for mode in ["verify-ca", "verify-full"] {
+            let url = format!("{url}&sslmode={mode}&sslrootcert={name}.ca");
+            assert_like_psql(&postgres, &url, "", rejection);
+        }
+        if name == "good" {
+            let url = format!("{url}&sslmode=verify-ca");
+            assert_like_psql(
+                &postgres,
+                &url,
+                "SSL_CERT_FILE=good.ca",
+                Some("sslrootcert"),
+            );
+        }
+    }
+}
+
 #[tokio::test]
 async fn certificates_of_the_manual_work_as_in_psql() {
     let Some(mut postgres) = created_unless_child().await else {

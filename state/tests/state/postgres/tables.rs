@@ -133,6 +133,10 @@ async fn the_view_shows_entities_and_is_optional() {
             b"\x02\x01\x01\x017\0\0",
             "cart|newer|||",
         ),
+        (b"\0\x04cartroom", b"\x01\0\0\0\x01\0\x01\x01l\x07\0\x01\0\0", "cart|room|||"),
+        // With two receipts, the first with a reply, and then with and without a log.
+        (b"\0\x04cartroom2", b"\x01\0\0\x02\0\x87\x01\x08\x09\x0a\x01\x02ok\x01\x05\x01\x06\x0a\0\x01\0\x01\x01l\x07\0\x01\0\0", "cart|room2|||"),
+        (b"\0\x04cartroom3", b"\x01\0\0\x02\0\x87\x01\x08\x09\x0a\x01\x02ok\x01\x05\x01\x06\x0a\0", ""),
         (
             b"\0\x04carttimer",
             b"\x01\0\x01\x01t\x09\0\0",
@@ -155,6 +159,9 @@ async fn the_view_shows_entities_and_is_optional() {
 
     open(&url).await.unwrap();
     admin.run("GRANT SELECT ON funk_entities TO analyst").await;
+    // A node replaces the view of an earlier release, which keeps its grants.
+    admin.run("ALTER FUNCTION funk_only_receipts RENAME TO earlier; CREATE OR REPLACE FUNCTION earlier(value bytea) RETURNS bool LANGUAGE sql AS 'SELECT true'").await;
+    open(&url).await.unwrap();
     let analyst = Session::new(&as_role("analyst")).await;
     let rows = analyst.run("SELECT kind, key, version, state, length(state_bytes) FROM funk_entities ORDER BY kind, key_bytes").await;
     let expected: Vec<_> = records
