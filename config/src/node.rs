@@ -237,7 +237,19 @@ pub(crate) fn check(config: &Config, checked: &Validated) -> Result<(), SetupErr
     match &config.tls {
         Some(_) => Identity::load(&name, config.tls.as_ref(), &addresses).map(drop),
         None => credentials::check_loopback(&name, &addresses),
+    }?;
+    let advertised = addresses.iter().find(|(flag, _)| *flag == "--advertise");
+    check_advertised(advertised.map(|(_, addr)| *addr))
+}
+
+fn check_advertised(advertised: Option<SocketAddr>) -> Result<(), SetupError> {
+    if let Some(advertised) = advertised.filter(|addr| addr.ip().is_unspecified()) {
+        return Err(SetupError::setting(format!(
+            "--advertise: other nodes cannot connect to {}; leave it out, or give the address at which they reach this node",
+            advertised.ip()
+        )));
     }
+    Ok(())
 }
 
 fn bind(
@@ -254,12 +266,7 @@ fn bind(
     };
     let (listen, advertised) = (of("--listen"), of("--advertise"));
     let identity = Identity::load(&credentials::node(name), config.tls.as_ref(), &addresses)?;
-    if let Some(advertised) = advertised.filter(|addr| addr.ip().is_unspecified()) {
-        return Err(SetupError::setting(format!(
-            "--advertise: other nodes cannot connect to {}; leave it out, or give the address at which they reach this node",
-            advertised.ip()
-        )));
-    }
+    check_advertised(advertised)?;
     let joins = addresses
         .iter()
         .filter(|(argument, _)| *argument == "--join");

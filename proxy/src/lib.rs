@@ -29,6 +29,7 @@ mod headers;
 mod health;
 mod hooks;
 mod leaving;
+mod output_path;
 mod reserved;
 mod routing;
 mod start;

@@ -52,8 +52,11 @@ pub struct Options {
 }
 
 impl Options {
-    /// Checks that the keys and routes agree with each other, without opening a file or a port.
+    /// Rejects what [`Proxy::bind`] would, as far as that takes no network and writes no file.
     pub fn verify(self) -> Result<(), StartError> {
+        self.client.verify()?;
+        self.front.verify()?;
+        self.state.verify(self.client.host())?;
         let routing = Routing::new(self.routing, self.deadline, Reserved::new([""; 0]));
         routing.map(drop).map_err(StartError::Setting)
     }

@@ -131,6 +131,8 @@ impl Shared {
             .get("one-at-a-time")
             .is_none_or(|(values, _)| values[0] != "true");
         let state = has_state.then_some(("state", "log"));
+        // It belongs to the --upstream of the deployment.
+        own.remove("upstream-ca");
         // Each node gets its own --http and --upstream, but the check requires them.
         for (name, value) in [("http", HTTP), ("upstream", "http://127.0.0.1:1")]
             .into_iter()
@@ -142,8 +144,8 @@ impl Shared {
         settings.node.verify()?;
         settings.verify()?;
 
-        let [http, state, ..] = ["http", "state", "upstream", "upstream-ca", "json"]
-            .map(|name| settings.own.remove(name)?.0.pop());
+        let [http, state, ..] =
+            ["http", "state", "upstream", "json"].map(|name| settings.own.remove(name)?.0.pop());
         let http = match &arguments.http {
             Some(http) => http.clone(),
             None => host_port_or_port(&http.unwrap_or_default().to_string_lossy())

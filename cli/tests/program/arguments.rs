@@ -109,6 +109,8 @@ fn an_address_at_which_nobody_is_reached_is_refused() {
     ];
     let node = [&node[..], &["--advertise", "0.0.0.0:7401"]].concat();
     scratch.funk(&node).fails(2, &["0.0.0.0", "--advertise"]);
+    let check = [&["config", "check"], &node[1..]].concat();
+    scratch.funk(&check).fails(2, &["0.0.0.0", "--advertise"]);
 }
 
 #[test]

@@ -63,6 +63,21 @@ pub(crate) struct FrontArgs {
     access_log: Option<PathBuf>,
 }
 
+impl FrontArgs {
+    pub(crate) fn verify(&self) -> Result<(), StartError> {
+        if let Some((certificate, key)) = self.http_cert.clone().zip(self.http_key.clone()) {
+            Tls::load(certificate, key)?;
+        }
+        let file = self
+            .access_log
+            .as_ref()
+            .filter(|path| path.as_os_str() != "-");
+        file.map_or(Ok(()), |path| {
+            crate::output_path::check("--access-log", path)
+        })
+    }
+}
+
 fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = seconds(text)?;
     match timeout.is_zero() {

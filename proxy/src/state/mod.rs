@@ -27,7 +27,7 @@ mod slots;
 mod store;
 mod urls;
 
-use std::net::{ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,6 +119,21 @@ pub(crate) struct StateArgs {
     lock_timeout: Duration,
 }
 
+impl StateArgs {
+    /// `host` is that of `--upstream`. A name is not looked up.
+    pub(crate) fn verify(&self, host: Option<&str>) -> Result<(), StartError> {
+        let Some(store) = &self.state else {
+            return Ok(());
+        };
+        drop(store.open()?);
+        check_local(host.filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()))?;
+        let file = self.state_url_file.as_ref();
+        file.map_or(Ok(()), |path| {
+            crate::output_path::check("--state-url-file", path)
+        })
+    }
+}
+
 fn state_limit(text: &str) -> Result<usize, String> {
     let max = MAX_LOG_LIMIT_BYTES >> 20;
     let limit = text.parse().ok().filter(|mib| (1..=max).contains(mib));
@@ -174,12 +189,7 @@ impl State {
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
         }
-        if let Some(host) = host.filter(|host| !is_local(host)) {
-            return Err(StartError::Setting(format!(
-                "--state: the program reaches its state at 127.0.0.1, but --upstream {host} is no address of this machine. \
-                 Run the proxy beside the program: on one machine, in one pod, or in the network of its container"
-            )));
-        }
+        check_local(host)?;
         let handlers = Handlers {
             timers: arguments.timer.is_some(),
             messages: arguments.inbox.is_some(),
@@ -277,6 +287,16 @@ impl Application for State {
             }),
         }
     }
+}
+
+fn check_local(host: Option<&str>) -> Result<(), StartError> {
+    if let Some(host) = host.filter(|host| !is_local(host)) {
+        return Err(StartError::Setting(format!(
+            "--state: the program reaches its state at 127.0.0.1, but --upstream {host} is no address of this machine. \
+                 Run the proxy beside the program: on one machine, in one pod, or in the network of its container"
+        )));
+    }
+    Ok(())
 }
 
 /// Whether the host has an address that can be bound here. That sends nothing.

@@ -158,3 +158,49 @@ fn a_proxy_runs_without_flags_beside_the_variables_of_kubernetes() {
     node.logs(&["is not a setting", "FUNK_UPSTRAEM"]);
     assert_eq!(node.log().matches("is not a setting").count(), 1);
 }
+
+#[test]
+fn the_check_rejects_what_a_start_rejects() {
+    let scratch = Scratch::new("proxy-check-like-start");
+    let missing = scratch.join("missing/file");
+    let local = "http://127.0.0.1:3000";
+    for (upstream, flags, reason) in [
+        (local, "--state logs", "--state"),
+        (local, "--state postgress://app@127.0.0.1/shop", "--state"),
+        (
+            local,
+            "--state postgres://app@127.0.0.1/shop?sslrootcert=FILE",
+            "sslrootcert",
+        ),
+        (
+            local,
+            "--state log --state-url-file FILE",
+            "--state-url-file",
+        ),
+        (local, "--http-cert FILE --http-key FILE", "--http-cert"),
+        (local, "--access-log FILE", "--access-log"),
+        (local, "--upstream-ca FILE", "https://"),
+        (
+            "https://127.0.0.1:3000",
+            "--upstream-ca FILE",
+            "--upstream-ca",
+        ),
+        (
+            "http://192.0.2.1:3000",
+            "--state log",
+            "no address of this machine",
+        ),
+    ] {
+        let (flags, file) = (
+            flags.replace("FILE", &missing),
+            REQUIRED.replace(local, upstream),
+        );
+        for command in ["proxy", "config check"] {
+            run(&scratch, &format!("{command} {flags}"), &[], &file).fails(2, &[reason]);
+        }
+    }
+    let log = scratch.join("access.log");
+    let valid = format!("config check --state postgres://app@127.0.0.1:1/shop --access-log {log}");
+    run(&scratch, &valid, &[], REQUIRED).succeeds();
+    assert!(!std::path::Path::new(&log).exists());
+}

@@ -52,6 +52,19 @@ pub(crate) struct ClientArgs {
     drop_underscore_headers: bool,
 }
 
+impl ClientArgs {
+    pub(crate) fn verify(&self) -> Result<(), StartError> {
+        let dialer = Dialer::new(self.upstream.clone(), self.upstream_ca.as_deref());
+        dialer.map(drop).map_err(StartError::Setting)
+    }
+
+    /// The host of `--upstream`, unless that is a unix socket.
+    pub(crate) fn host(&self) -> Option<&str> {
+        let address = &self.upstream;
+        address.socket.is_none().then(|| address.authority.host())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Protocol {
     Http1,
