@@ -206,7 +206,11 @@ fn stream(mut headers: HeaderMap, events: BoxStream<'static, Bytes>) -> Response
         header::CONTENT_TYPE,
         HeaderValue::from_static("text/event-stream"),
     );
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // A gateway that compresses the stream would hold events back.
+    headers.insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static("no-store, no-transform"),
+    );
     // For nginx.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     let mut response = Response::new(boxed(Events(events.fuse().boxed())));

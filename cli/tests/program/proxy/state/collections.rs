@@ -248,6 +248,7 @@ fn a_followed_log_stays_open_when_its_owner_leaves() {
     follow(&owner, 403, "").read().is(403, "");
     let mut client = follow(&owner, 200, "");
     let first = client.read_to("data: one\ndata: id: forged\n\n").unwrap();
+    assert!(first.contains("cache-control: no-store, no-transform\r\n"));
     owner.node.signal("TERM");
     assert!(owner.node.ended().success());
     request(&other, "k", &["POST /logs/l two"], 200);
