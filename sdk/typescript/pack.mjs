@@ -39,9 +39,16 @@ mkdirSync(folder, { recursive: true });
 if (!existsSync('node_modules/typescript')) npm('ci', '--include', 'dev', '--ignore-scripts', '--no-audit', '--no-fund');
 pack({ ...sdk, scripts: undefined, devDependencies: undefined }, (stage) => npm('run', '--silent', 'build', '--', '--outDir', join(stage, 'dist')));
 
+/** The C library, by the loader that is named at the start of the program. A static program needs none. */
+function libc() {
+  const start = readFileSync(program).toString('latin1', 0, 4096);
+  if (start.includes('/ld-musl')) return ['musl'];
+  return start.includes('/ld-linux') ? ['glibc'] : undefined;
+}
+
 const { platform, arch } = process;
 const native = { name: `${sdk.name}-${platform}-${arch}`, version, description: `The program funk for ${platform} on ${arch}`, license: sdk.license };
-pack({ ...native, os: [platform], cpu: [arch], preferUnplugged: true }, (stage) => {
+pack({ ...native, os: [platform], cpu: [arch], libc: libc(), preferUnplugged: true }, (stage) => {
   cpSync(program, join(stage, 'funk'), { dereference: true });
   chmodSync(join(stage, 'funk'), 0o755);
 });

@@ -92,6 +92,8 @@ test('the packages have no scripts, and ask the registry for nothing', async (t)
   await add('*.tgz');
   assert.match(await succeed('npx --offline --no -- funk --version', options), /^funk \d/);
   assert.deepEqual(asked, []);
+  const native = join(options.cwd, `node_modules/funk-cluster-${process.platform}-${process.arch}/package.json`);
+  if (process.report.getReport().header.glibcVersionRuntime) assert.deepEqual(JSON.parse(readFileSync(native, 'utf8')).libc, ['glibc']);
   assert.doesNotMatch(readFileSync(join(options.cwd, 'package-lock.json'), 'utf8'), /hasInstallScript/);
 });
 
