@@ -8,6 +8,7 @@ use axum::http::{Request, Response};
 use funk::runtime::Environment;
 use funk::transport::memory::MemoryNetwork;
 use funk::{Cluster, Timing};
+use funk_history::panics::Recorder;
 use funk_http::Sharded;
 use funk_state::EntityClient;
 use futures_util::FutureExt;
@@ -15,6 +16,7 @@ use tower::ServiceExt;
 
 use crate::App;
 
+const NODE: &str = "n1";
 /// Few shards start quickly.
 const SHARDS: u32 = 8;
 /// On the test's clock.
@@ -26,9 +28,12 @@ const MAX_RUN: Duration = Duration::from_secs(60);
 /// A running [`App`] without ports, files or settings from the environment. Needs the feature `testing`.
 ///
 /// Use it in a `#[tokio::test(start_paused = true)]`. Its methods panic on failure.
+///
+/// Any panic on the test's thread fails the test, even one that the node survives, as in a handler, a timer or a job. The next method
+/// that waits reports it, or else the drop of this value. See [`allow_panics`](Self::allow_panics).
 #[derive(Debug)]
 pub struct TestApp {
-    environment: Environment,
+    node: Node,
     cluster: Cluster,
     service: Sharded,
 }
@@ -42,9 +47,13 @@ impl App {
     pub async fn test(self) -> TestApp {
         let environment = Environment::simulated(0, 1.0, Duration::ZERO);
         environment.set_wall(Environment::system().wall_nanos());
-        let (cluster, service) = within(&environment, async {
+        let node = Node {
+            environment,
+            panics: Recorder::new(|| Some(NODE.to_owned())),
+        };
+        let start = async {
             let (describe, service) = self.into_parts();
-            let node = Cluster::builder("test", "n1").transport(MemoryNetwork::new().transport());
+            let node = Cluster::builder("test", NODE).transport(MemoryNetwork::new().transport());
             // Fewer heartbeats make simulated time cheaper.
             let node = describe(node.shards(SHARDS).timing(Timing::wan()));
             let cluster = node.start().await.expect("the node must start");
@@ -54,10 +63,10 @@ impl App {
                 "the node does not serve"
             );
             (cluster, service)
-        })
-        .await;
+        };
+        let (cluster, service) = node.run(start).await;
         TestApp {
-            environment,
+            node,
             cluster,
             service,
         }
@@ -65,6 +74,11 @@ impl App {
 }
 
 impl TestApp {
+    /// Lets the test continue after panics whose message contains `text`.
+    pub fn allow_panics(&self, text: &str) {
+        self.node.panics.allow(text);
+    }
+
     /// Sends a GET request, and reads the response as text.
     pub async fn get(&self, path: &str) -> Response<String> {
         self.send(Request::get(path).body("").expect("the path must be valid"))
@@ -82,9 +96,12 @@ impl TestApp {
     pub async fn send(&self, request: Request<impl Into<Body>>) -> Response<String> {
         let (head, body) = self.stream(request).await.into_parts();
         let read = self
+            .node
             .environment
             .timeout(TIMEOUT, to_bytes(body, MAX_TEXT_BYTES));
-        let body = within(&self.environment, read)
+        let body = self
+            .node
+            .run(read)
             .await
             .expect("the body does not end: use `stream`");
         let text = String::from_utf8(body.expect("the body must be complete").into());
@@ -94,7 +111,7 @@ impl TestApp {
     /// Sends any request, and returns once the response begins.
     pub async fn stream(&self, request: Request<impl Into<Body>>) -> Response<Body> {
         let request: Request<Body> = request.map(Into::into);
-        let Ok(response) = within(&self.environment, self.service.clone().oneshot(request)).await;
+        let Ok(response) = self.node.run(self.service.clone().oneshot(request)).await;
         response.map(Body::new)
     }
 
@@ -112,7 +129,7 @@ impl TestApp {
         paused
             .await
             .expect("use `#[tokio::test(start_paused = true)]`");
-        let environment = &self.environment;
+        let environment = &self.node.environment;
         let origin = Duration::from_nanos(environment.wall_nanos()) - environment.monotonic();
         let origin = origin + duration.saturating_sub(MAX_RUN);
         environment.set_wall(
@@ -121,12 +138,14 @@ impl TestApp {
                 .try_into()
                 .expect("the clock ends in the year 2554"),
         );
-        within(environment, environment.sleep(duration.min(MAX_RUN))).await;
+        self.node
+            .run(environment.sleep(duration.min(MAX_RUN)))
+            .await;
     }
 
     /// The time by which timers fire. `SystemTime::now` does not follow [`advance`](Self::advance).
     pub fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_nanos(self.environment.wall_nanos())
+        SystemTime::UNIX_EPOCH + Duration::from_nanos(self.node.environment.wall_nanos())
     }
 
     /// A client for typed messages.
@@ -135,12 +154,40 @@ impl TestApp {
     }
 }
 
-/// Runs a future on the node's clock. A simulated environment would only record a panic, and the test would hang or pass.
-async fn within<T>(environment: &Environment, future: impl Future<Output = T>) -> T {
-    let output = environment
-        .scope(AssertUnwindSafe(future).catch_unwind())
-        .await;
-    let panics = environment.take_panics();
-    assert!(panics.is_empty(), "the node's tasks panicked: {panics:?}");
-    output.unwrap_or_else(|panic| resume_unwind(panic))
+impl Drop for TestApp {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.node.check_panics();
+        }
+    }
+}
+
+/// The clock and the panics of the node.
+#[derive(Debug)]
+struct Node {
+    environment: Environment,
+    panics: Recorder,
+}
+
+impl Node {
+    /// Runs a future on the node's clock. A simulated environment would only record a panic, and the test would hang or pass.
+    async fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        let future = AssertUnwindSafe(future).catch_unwind();
+        let output = self.environment.scope(future).await;
+        let output = output.unwrap_or_else(|panic| resume_unwind(panic));
+        self.check_panics();
+        output
+    }
+
+    fn check_panics(&self) {
+        for message in self.environment.take_panics() {
+            self.panics.add(NODE, &message);
+        }
+        if let Some(panic) = self.panics.take() {
+            let at = self.environment.monotonic();
+            panic!(
+                "within {at:?} on the node's clock, {panic}\nIf the test expects this, call `allow_panics`"
+            );
+        }
+    }
 }

@@ -13,4 +13,6 @@ pub mod fencing;
 pub mod increments;
 pub mod linearizability;
 pub mod models;
+#[doc(hidden)]
+pub mod panics;
 pub mod report;

@@ -18,6 +18,7 @@ use funk::time::Time;
 use funk::{Builder, Client, Cluster, StartError, Storage};
 use tokio::sync::mpsc;
 
+use crate::failure::{Failure, Result};
 use crate::network::scramble;
 use crate::simulation::{Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig};
 
@@ -59,29 +60,6 @@ pub enum End {
     /// It did not start, because of its disk: damaged, full, or failing.
     Refused(String),
 }
-
-/// Why a run ended early.
-#[derive(Debug)]
-pub struct Failure {
-    /// The seed of the run, which repeats it.
-    pub seed: u64,
-    /// When it ended, in simulated time since the beginning.
-    pub at: Duration,
-    /// What went wrong.
-    pub reason: String,
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, at, reason } = self;
-        write!(f, "seed {seed}, at {at:?}: {reason}")
-    }
-}
-
-impl std::error::Error for Failure {}
-
-/// The result of a step: an error ends the run.
-pub type Result<T = ()> = std::result::Result<T, Failure>;
 
 type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Check = Box<dyn FnMut(&SimCluster) -> std::result::Result<(), String>>;
@@ -343,6 +321,11 @@ impl SimCluster {
         self.checks.push(Box::new(condition));
     }
 
+    /// Lets the run continue after panics whose message contains `text`: see [`Simulation::allow_panics`].
+    pub fn allow_panics(&mut self, text: &str) {
+        self.simulation.allow_panics(text);
+    }
+
     /// Runs `action` at this simulated time, before the step that begins then.
     pub fn at(&mut self, time: Duration, action: impl FnOnce(&mut SimCluster) + 'static) {
         self.asked += 1;
@@ -353,7 +336,8 @@ impl SimCluster {
     ///
     /// # Errors
     ///
-    /// If a check fails, a task panics, or a node does not start for another reason than its disk.
+    /// If a check fails, a node does not start for another reason than its disk, or anything on a node or client panics. That
+    /// includes panics that the library catches, unless they are [allowed](Self::allow_panics).
     pub fn step(&mut self) -> Result {
         let now = self.elapsed();
         while let Some(entry) = self.actions.first_entry() {
@@ -364,17 +348,13 @@ impl SimCluster {
             action(self);
         }
         let stepped = self.simulation.step();
-        stepped.map_err(|error| self.failure(format!("a node failed: {error}")))?;
+        stepped.map_err(|error| match error.downcast::<Failure>() {
+            Ok(panic) => *panic,
+            Err(error) => self.failure(format!("a node failed: {error}")),
+        })?;
         let lost_power = |(name, slot): (&NodeId, &Slot)| slot.disk.is_off().then(|| name.clone());
         let without_power: Vec<NodeId> = self.nodes.iter().filter_map(lost_power).collect();
         without_power.iter().for_each(|name| self.crash(name));
-        for (name, slot) in &self.nodes {
-            let run = lock(&slot.run);
-            let panics = run.as_ref().map(|run| run.environment.take_panics());
-            if let Some(text) = panics.unwrap_or_default().first() {
-                return Err(self.failure(format!("a task of {name} panicked: {text}")));
-            }
-        }
         let mut checks = std::mem::take(&mut self.checks);
         let broken = checks.iter_mut().find_map(|check| check(self).err());
         self.checks = checks;

@@ -142,6 +142,7 @@ compile_error!(
 );
 
 mod cluster;
+mod failure;
 mod faults;
 mod frames;
 mod hello;
@@ -152,11 +153,13 @@ mod pump;
 mod quic;
 mod random;
 mod reach;
+mod runtimes;
 mod simulation;
 mod transport;
 mod udp;
 
-pub use cluster::{Disk, End, Failure, NodeOptions, Result, SimCluster};
+pub use cluster::{Disk, End, NodeOptions, SimCluster};
+pub use failure::{Failure, Result};
 pub use funk::store::sim_disk::{SimDisk, Unsynced};
 pub use funk_history::models;
 pub use history::{CallFailure, History};

@@ -4,16 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use funk::ids::NodeId;
 use funk::runtime::Environment;
 use funk::transport::{PeerKind, Transport, TransportError};
+use funk_history::panics::Recorder;
 use funk_quic::QuicConfig;
 
+use crate::failure::Failure;
 use crate::network::{Names, Network, SimNetwork, scramble};
 use crate::quic::Identities;
+use crate::runtimes::Runtimes;
 use crate::transport::SimTransport;
 
 /// Port of every simulated node.
@@ -161,6 +165,8 @@ pub struct Simulation {
     wall_clocks: Arc<Mutex<BTreeMap<NodeId, WallClock>>>,
     /// Directions in which nothing passes.
     cuts: BTreeSet<(NodeId, NodeId)>,
+    runtimes: Runtimes,
+    panics: Recorder,
 }
 
 #[derive(Default)]
@@ -205,6 +211,7 @@ impl Simulation {
             .tcp_capacity(TCP_CAPACITY)
             .udp_capacity(UDP_CAPACITY)
             .build();
+        let runtimes = Runtimes::default();
         Self {
             sim,
             seed,
@@ -214,6 +221,8 @@ impl Simulation {
             nodes: BTreeMap::new(),
             wall_clocks: Arc::default(),
             cuts: BTreeSet::new(),
+            runtimes: runtimes.clone(),
+            panics: Recorder::new(move || runtimes.running_node()),
         }
     }
 
@@ -239,6 +248,7 @@ impl Simulation {
         let (network, node) = (self.network.clone(), name.clone());
         let identities = self.identities.clone();
         let wall_clocks = self.wall_clocks.clone();
+        let runtimes = self.runtimes.clone();
         let runs = std::cell::Cell::new(0);
         let software = std::rc::Rc::new(software);
         self.sim.host(name.as_str(), move || {
@@ -246,7 +256,9 @@ impl Simulation {
             let (run, name, network) = (runs.get(), node.clone(), network.clone());
             let (software, slot) = (software.clone(), environment.clone());
             let (identities, wall_clocks) = (identities.clone(), wall_clocks.clone());
+            let runtimes = runtimes.clone();
             async move {
+                runtimes.register(&name);
                 network.power_on(turmoil::lookup(name.as_str()));
                 let seed = scramble(seed ^ scramble(run));
                 let environment = Environment::simulated(seed, clock.rate, clock.offset);
@@ -279,9 +291,28 @@ impl Simulation {
     ///
     /// # Errors
     ///
-    /// The error that a node's software returned.
+    /// The error that a node's software returned, or a [`Failure`] if anything on a node panicked, even if the panic was caught.
     pub fn step(&mut self) -> turmoil::Result {
-        self.sim.step().map(|_| ())
+        // A panic in a task of `tokio::spawn` ends its host's runtime, which then panics too.
+        let stepped = catch_unwind(AssertUnwindSafe(|| self.sim.step()));
+        for (name, node) in &self.nodes {
+            let slot = node.environment.lock();
+            let environment = slot.unwrap_or_else(PoisonError::into_inner);
+            for message in environment.iter().flat_map(Environment::take_panics) {
+                self.panics.add(name.as_str(), &message);
+            }
+        }
+        if let Some(reason) = self.panics.take() {
+            let (seed, at) = (self.seed, self.elapsed());
+            return Err(Failure { seed, at, reason }.into());
+        }
+        let stepped = stepped.unwrap_or_else(|panic| resume_unwind(panic));
+        stepped.map(drop)
+    }
+
+    /// Lets the run continue after panics whose message contains `text`. A task whose panic nothing catches never runs again.
+    pub fn allow_panics(&mut self, text: &str) {
+        self.panics.allow(text);
     }
 
     /// Steps for this span of simulated time.
@@ -354,6 +385,8 @@ impl Simulation {
     /// Otherwise the order in which tokio drops tasks, which depends on ids that count through the whole process, would
     /// decide the order of farewells, and seeds would not repeat.
     fn unheard(&mut self, name: &NodeId, end: impl FnOnce(&mut turmoil::Sim<'static>)) {
+        // A real crash runs no destructors, so their panics do not count.
+        self.runtimes.remove(name);
         let others = self.others(name);
         for other in &others {
             self.sim.partition(name.as_str(), other.as_str());

@@ -99,7 +99,9 @@ async fn the_settings_of_entities_layer_and_node_apply() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handler_that_panics_responds_with_500() {
-    assert_eq!(app().test().await.get("/fail/a").await.status(), 500);
+    let app = app().test().await;
+    app.allow_panics("a bug in the handler");
+    assert_eq!(app.get("/fail/a").await.status(), 500);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the tests watch from outside")]
 
 mod handlers;
+mod panics;
 mod process;
 // With `test = true` in the manifest, cargo would no longer build the programs.
 #[path = "../../examples/shop.rs"]

@@ -197,7 +197,7 @@ impl Travellers {
             0 => self.count("hooks for moves that failed"),
             1 => {
                 self.count("hooks for moves that panicked");
-                // Unlike `panic!`, this prints nothing.
+                // Unlike `panic!`, this bypasses the panic hook: it prints nothing, and does not fail the run.
                 std::panic::resume_unwind(Box::new("on purpose"));
             }
             _ => {

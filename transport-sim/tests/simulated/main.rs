@@ -5,6 +5,7 @@ mod conformance;
 mod determinism;
 mod faults;
 mod machines;
+mod panics;
 mod quic;
 mod relays;
 mod typed;

@@ -159,7 +159,7 @@ impl Handlers {
                 }
             }
             Action::FailAndKeep => entity.keep_changes(),
-            // Unlike `panic!`, this prints nothing.
+            // Unlike `panic!`, this bypasses the panic hook: it prints nothing, and does not fail the run.
             Action::Panic => std::panic::resume_unwind(Box::new("on purpose")),
         }
         self.shared.lock().entities.ledger.succeed(execution, timer);

@@ -1,0 +1,111 @@
+//! Records the panics of code under test, for the simulator and for `App::test`. This is not public API.
+//!
+//! The library catches the panics of handlers, timers, jobs and hooks, so that a node survives them. Only a panic hook sees them all.
+//! It does not see `resume_unwind`.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::panic::PanicHookInfo;
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+
+/// Precedes the source location in the description of a panic.
+pub const LOCATION_PREFIX: &str = "\n  at ";
+
+thread_local! {
+    static RECORDERS: RefCell<Vec<Weak<Shared>>> = const { RefCell::new(Vec::new()) };
+    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Records the panics on the thread that created it, until it is dropped.
+pub struct Recorder(Arc<Shared>);
+
+struct Shared {
+    running_node: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    state: Mutex<State>,
+}
+
+#[derive(Default, Debug)]
+struct State {
+    allowed: Vec<String>,
+    /// Later panics are often consequences of the first.
+    first: Option<String>,
+}
+
+impl fmt::Debug for Recorder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Recorder").field(&self.0.state).finish()
+    }
+}
+
+impl Recorder {
+    /// `running_node` is called during a panic, and must not panic itself. It returns `None` if the panic is not this recorder's.
+    pub fn new(running_node: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
+        static HOOK: Once = Once::new();
+        HOOK.call_once(|| {
+            let previous = std::panic::take_hook();
+            std::panic::set_hook(Box::new(move |panic| {
+                if !(record(panic) && IS_QUIET.get()) {
+                    previous(panic);
+                }
+            }));
+        });
+        let shared = Arc::new(Shared {
+            running_node: Box::new(running_node),
+            state: Mutex::default(),
+        });
+        RECORDERS.with_borrow_mut(|recorders| {
+            recorders.retain(|recorder| recorder.strong_count() > 0);
+            recorders.push(Arc::downgrade(&shared));
+        });
+        Self(shared)
+    }
+
+    /// Ignores later panics whose message contains `text`.
+    pub fn allow(&self, text: &str) {
+        self.0.state().allowed.push(text.to_owned());
+    }
+
+    /// Adds a panic that the hook may have missed, for example because the program has replaced it.
+    pub fn add(&self, node: &str, message: &str) {
+        self.0.add(node, message, "");
+    }
+
+    /// Describes the first panic since the last call that was not allowed.
+    pub fn take(&self) -> Option<String> {
+        self.0.state().first.take()
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, node: &str, message: &str, location: &str) {
+        let mut state = self.state();
+        if state.first.is_none() && !state.allowed.iter().any(|text| message.contains(text)) {
+            state.first = Some(format!("a task of {node} panicked: {message}{location}"));
+        }
+    }
+}
+
+/// Sets whether recorded panics on this thread go unprinted, because the caller reports them itself.
+pub fn set_quiet(is_quiet: bool) {
+    IS_QUIET.set(is_quiet);
+}
+
+/// Returns whether the panic belongs to a recorder.
+fn record(panic: &PanicHookInfo<'_>) -> bool {
+    let message = panic.payload_as_str().unwrap_or("no message");
+    let location = panic.location().map(|at| format!("{LOCATION_PREFIX}{at}"));
+    // The list is gone while the thread exits.
+    let recorders = RECORDERS.try_with(|recorders| recorders.borrow().clone());
+    let mut is_recorded = false;
+    for recorder in recorders.iter().flatten().filter_map(Weak::upgrade) {
+        if let Some(node) = (recorder.running_node)() {
+            recorder.add(&node, message, location.as_deref().unwrap_or_default());
+            is_recorded = true;
+        }
+    }
+    is_recorded
+}
