@@ -31,6 +31,8 @@ mod app;
 pub mod internal;
 mod run;
 mod settings;
+#[cfg(feature = "simulation")]
+pub mod sim;
 #[cfg(feature = "testing")]
 mod testing;
 
@@ -40,8 +42,6 @@ pub use funk::{self as node, Cluster, typed::Message};
 pub use funk_config as config;
 pub use funk_http::{self as http, Shard, ShardLayer, key};
 pub use funk_quic as quic;
-#[cfg(feature = "simulation")]
-pub use funk_sim as sim;
 pub use funk_state::*;
 #[cfg(feature = "testing")]
 pub use testing::TestApp;

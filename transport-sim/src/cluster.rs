@@ -64,7 +64,8 @@ pub enum End {
 type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Check = Box<dyn FnMut(&SimCluster) -> std::result::Result<(), String>>;
 type Action = Box<dyn FnOnce(&mut SimCluster)>;
-type Describe = Rc<dyn Fn(Builder, &SimNode) -> Builder>;
+type Describe = Box<dyn Fn(Builder, &SimNode) -> Builder>;
+type StartHook = Box<dyn Fn(&Cluster, &SimNode)>;
 /// The nodes that others find the cluster by: the first [`SEED_NODES`] that were added, and whether each moves.
 type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 
@@ -108,7 +109,7 @@ type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 pub struct SimCluster {
     simulation: Simulation,
     seed: u64,
-    describe: Describe,
+    program: Rc<Program>,
     seeds: Seeds,
     nodes: BTreeMap<NodeId, Slot>,
     checks: Vec<Check>,
@@ -117,6 +118,12 @@ pub struct SimCluster {
     asked: u64,
     /// Power cuts so far: each tears in its own way.
     cuts: u64,
+}
+
+/// What each start of a node runs.
+struct Program {
+    describe: Describe,
+    start_hooks: RefCell<Vec<StartHook>>,
 }
 
 /// A node: what outlives its runs.
@@ -177,7 +184,10 @@ impl SimCluster {
         Self {
             simulation: Simulation::new(config),
             seed: config.seed,
-            describe: Rc::new(describe),
+            program: Rc::new(Program {
+                describe: Box::new(describe),
+                start_hooks: RefCell::default(),
+            }),
             seeds: Rc::default(),
             nodes: BTreeMap::new(),
             checks: Vec::new(),
@@ -185,6 +195,12 @@ impl SimCluster {
             asked: 0,
             cuts: 0,
         }
+    }
+
+    /// Calls `hook` on a node after each of its later starts, where `main` would continue. Tasks that it spawns in the node's
+    /// [environment](SimNode::environment) pause and crash with the node.
+    pub fn on_start(&mut self, hook: impl Fn(&Cluster, &SimNode) + 'static) {
+        self.program.start_hooks.borrow_mut().push(Box::new(hook));
     }
 
     /// Adds a node. It starts with the next step.
@@ -205,7 +221,7 @@ impl SimCluster {
         let (storage, run) = (slot.storage.clone(), slot.run.clone());
         let end = slot.end.clone();
         self.nodes.insert(name.clone(), slot);
-        let (describe, seeds) = (self.describe.clone(), self.seeds.clone());
+        let (program, seeds) = (self.program.clone(), self.seeds.clone());
         if seeds.borrow().len() < SEED_NODES {
             seeds.borrow_mut().push((name.clone(), options.moves));
         }
@@ -213,7 +229,7 @@ impl SimCluster {
             let live = live(
                 node,
                 options.moves,
-                describe.clone(),
+                program.clone(),
                 seeds.clone(),
                 storage.clone(),
                 run.clone(),
@@ -574,7 +590,7 @@ fn place(host: &NodeId) -> String {
 async fn live(
     node: SimNode,
     moves: bool,
-    describe: Describe,
+    program: Rc<Program>,
     seeds: Seeds,
     storage: Arc<Mutex<Storage>>,
     run: Arc<Mutex<Option<Run>>>,
@@ -591,7 +607,7 @@ async fn live(
         .seed_names(names.iter().map(place))
         .storage(lock(&storage).clone())
         .boot_id(BootId(node.run));
-    let cluster = match describe(builder, &node).start().await {
+    let cluster = match (program.describe)(builder, &node).start().await {
         Ok(cluster) => cluster,
         Err(error @ (StartError::Storage(_) | StartError::Raft(_))) => {
             return Ok(End::Refused(error.to_string()));
@@ -599,6 +615,9 @@ async fn live(
         Err(error) => return Err(error.into()),
     };
     let mut events = cluster.events();
+    for hook in program.start_hooks.borrow().iter() {
+        hook(&cluster, &node);
+    }
     let (jobs, mut asked) = mpsc::unbounded_channel::<Job>();
     *lock(&run) = Some(Run {
         cluster: cluster.clone(),

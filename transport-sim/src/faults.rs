@@ -5,43 +5,7 @@ use std::time::Duration;
 use funk::ids::NodeId;
 
 use crate::cluster::{Disk, SimCluster};
-use crate::random::Random;
-
-/// Mean time between two faults.
-const EVERY: Duration = Duration::from_millis(800);
-/// Shortest time that a fault lasts.
-const SHORTEST: Duration = Duration::from_millis(5);
-/// Longest time that a node stands still or is cut off: several leases.
-const LONGEST: Duration = Duration::from_millis(1_500);
-/// Longest time that a node is down.
-const LONGEST_DOWN: Duration = Duration::from_secs(3);
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fault {
-    /// The power goes, and with it what the disk had not synchronised.
-    PowerCut,
-    Kill,
-    /// The process stands still.
-    Pause,
-    /// Nobody reaches the node.
-    Isolate,
-    /// The nodes are in two groups that do not reach each other.
-    Split,
-    /// The leader hands on.
-    StepDown,
-    /// The node is shut down and started again.
-    Leave,
-}
-
-const FAULTS: [Fault; 7] = [
-    Fault::PowerCut,
-    Fault::Kill,
-    Fault::Pause,
-    Fault::Isolate,
-    Fault::Split,
-    Fault::StepDown,
-    Fault::Leave,
-];
+use crate::fault_list::{Fault, Faults, Kind, arrivals};
 
 impl SimCluster {
     /// From now on lets faults happen at random for this span of simulated time, about one every 0.8 s: nodes lose their power,
@@ -97,17 +61,41 @@ impl SimCluster {
     /// # Ok::<(), funk_sim::Failure>(())
     /// ```
     pub fn random_faults(&mut self, seed: u64, span: Duration) {
-        let (mut random, begin) = (Random::new(seed ^ 0xfa17), self.elapsed());
-        let mut at = begin;
-        loop {
-            at += Duration::from_nanos(random.exponential(EVERY.as_nanos() as f64));
-            if at >= begin + span {
-                break;
-            }
-            let mut random = random.fork(at.as_nanos() as u64);
-            self.at(at, move |sim| sim.strike(&mut random));
+        for (at, mut random) in arrivals(seed, self.elapsed(), span) {
+            self.at(at, move |sim| {
+                let names = sim.all();
+                if !names.is_empty() {
+                    sim.strike(Fault::draw(&mut random, &names, at));
+                }
+            });
         }
-        self.at(begin + span, |sim| {
+        self.recover_after(span);
+    }
+
+    /// Schedules these faults, timed from now. After `span` all links are restored and all nodes run again.
+    ///
+    /// # Errors
+    ///
+    /// If a fault names an unknown node, or begins after `span`. Nothing is scheduled then.
+    pub fn inject(&mut self, faults: &Faults, span: Duration) -> Result<(), String> {
+        let names = self.all();
+        for fault in &faults.list {
+            if let Some(node) = fault.nodes.iter().find(|node| !names.contains(node)) {
+                return Err(format!("`{fault}`: there is no node {node}"));
+            }
+            if fault.at > span {
+                return Err(format!("`{fault}`: the faults end at {span:?}"));
+            }
+        }
+        for fault in faults.list.iter().cloned() {
+            self.at(self.elapsed() + fault.at, |sim| sim.strike(fault));
+        }
+        self.recover_after(span);
+        Ok(())
+    }
+
+    fn recover_after(&mut self, span: Duration) {
+        self.at(self.elapsed() + span, |sim| {
             sim.simulation().heal_all();
             for name in sim.all() {
                 sim.simulation().resume(&name);
@@ -140,40 +128,34 @@ impl SimCluster {
         self.names().cloned().collect()
     }
 
-    fn strike(&mut self, random: &mut Random) {
-        let names = self.all();
-        if names.is_empty() {
-            return;
-        }
-        let name = names[random.below(names.len() as u64) as usize].clone();
-        let (short, long) = (
-            random.span(SHORTEST, LONGEST),
-            random.span(SHORTEST, LONGEST_DOWN),
-        );
-        let now = self.elapsed();
-        match random.pick(&FAULTS) {
-            Fault::PowerCut => self.crash(&name),
-            Fault::Kill => self.kill(&name),
-            Fault::Pause => {
-                self.simulation().pause(&name);
-                return self.at(now + short, move |sim| sim.simulation().resume(&name));
+    fn strike(&mut self, fault: Fault) {
+        let end = self.elapsed() + fault.duration;
+        let begin: fn(&mut Self, &NodeId) = match fault.kind {
+            Kind::PowerCut => Self::crash,
+            Kind::Kill => Self::kill,
+            Kind::Pause => |sim, name| sim.simulation().pause(name),
+            Kind::Leave => |sim, name| {
+                sim.spawn(name, |cluster| async move { cluster.leave().await });
+            },
+            Kind::Isolate | Kind::Split => {
+                return self.part(
+                    &self.all(),
+                    |name| fault.nodes.contains(name),
+                    fault.duration,
+                );
             }
-            Fault::Isolate => return self.part(&names, |other| *other == name, short),
-            Fault::Split => {
-                let side = random.next();
-                let place = |other: &NodeId| names.iter().position(|name| name == other);
-                let is_there = |other: &NodeId| place(other).is_some_and(|at| side >> at & 1 == 1);
-                return self.part(&names, is_there, short);
-            }
-            Fault::StepDown => {
+            Kind::StepDown => {
                 let leader = self.leader().and_then(|leader| self.handle(&leader));
                 return leader.into_iter().for_each(|leader| leader.step_down());
             }
-            Fault::Leave => {
-                self.spawn(&name, |cluster| async move { cluster.leave().await });
-            }
+        };
+        for name in fault.nodes {
+            begin(self, &name);
+            self.at(end, move |sim| match fault.kind {
+                Kind::Pause => sim.simulation().resume(&name),
+                _ => sim.come_back(&name),
+            });
         }
-        self.at(now + long, move |sim| sim.come_back(&name));
     }
 
     /// Cuts all links between those that are on one side and the others, for a while.

@@ -143,6 +143,7 @@ compile_error!(
 
 mod cluster;
 mod failure;
+mod fault_list;
 mod faults;
 mod frames;
 mod hello;
@@ -160,6 +161,7 @@ mod udp;
 
 pub use cluster::{Disk, End, NodeOptions, SimCluster};
 pub use failure::{Failure, Result};
+pub use fault_list::{Fault, Faults};
 pub use funk::store::sim_disk::{SimDisk, Unsynced};
 pub use funk_history::models;
 pub use history::{CallFailure, History};

@@ -4,6 +4,7 @@
 mod handlers;
 mod panics;
 mod process;
+mod simulation;
 // With `test = true` in the manifest, cargo would no longer build the programs.
 #[path = "../../examples/shop.rs"]
 #[allow(dead_code, reason = "its `main`")]

@@ -3,6 +3,7 @@
 mod common;
 mod conformance;
 mod determinism;
+mod fault_lists;
 mod faults;
 mod machines;
 mod panics;

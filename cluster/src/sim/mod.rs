@@ -1,0 +1,13 @@
+//! Simulates clusters under faults, all from one seed. Needs the feature `simulation`, and `--cfg tokio_unstable`.
+//!
+//! [`check`] tests an [`App`](crate::App) through its routes. The rest is the crate [`funk_sim`], for programs that assemble a node
+//! themselves.
+
+mod check;
+mod http;
+mod run;
+
+pub use check::{Check, Report, check};
+pub use funk_sim::*;
+pub use http::{HttpClient, HttpError};
+pub use run::TestCluster;

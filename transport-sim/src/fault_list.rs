@@ -1,0 +1,219 @@
+//! Faults as data: a list that can be drawn from a seed, printed, edited and parsed.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use funk::ids::NodeId;
+
+use crate::random::Random;
+
+/// Mean time between two faults.
+const EVERY: Duration = Duration::from_millis(800);
+/// Shortest time that a fault lasts.
+const SHORTEST: Duration = Duration::from_millis(5);
+/// Longest time that a node is paused or cut off: several leases.
+const LONGEST: Duration = Duration::from_millis(1_500);
+/// Longest time that a node is down.
+const LONGEST_DOWN: Duration = Duration::from_secs(3);
+/// The first fault of a list comes this early, so that even a test with one request meets it.
+const FIRST_BY: Duration = Duration::from_millis(40);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    PowerCut,
+    Kill,
+    Pause,
+    Isolate,
+    Split,
+    StepDown,
+    Leave,
+}
+
+/// The order is part of what a seed means.
+const KINDS: [(Kind, &str); 7] = [
+    (Kind::PowerCut, "power-cut"),
+    (Kind::Kill, "kill"),
+    (Kind::Pause, "pause"),
+    (Kind::Isolate, "isolate"),
+    (Kind::Split, "split"),
+    (Kind::StepDown, "step-down"),
+    (Kind::Leave, "leave"),
+];
+
+/// One fault, written as `kill n2 at 1200ms for 800ms`.
+///
+/// | fault | effect |
+/// | --- | --- |
+/// | `power-cut n1` | the node stops, and may lose what its disk had not synchronised |
+/// | `kill n1` | its process stops |
+/// | `leave n1` | it shuts down gracefully |
+/// | `pause n1` | its process is suspended |
+/// | `isolate n1`, `split n1,n2` | these nodes cannot reach the others |
+/// | `step-down` | the leader steps down; it has no node and no `for` |
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Fault {
+    pub(crate) kind: Kind,
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) at: Duration,
+    pub(crate) duration: Duration,
+}
+
+impl Fault {
+    /// `names` must not be empty.
+    pub(crate) fn draw(random: &mut Random, names: &[NodeId], at: Duration) -> Self {
+        let name = names[random.below(names.len() as u64) as usize].clone();
+        let short = random.span(SHORTEST, LONGEST);
+        let long = random.span(SHORTEST, LONGEST_DOWN);
+        let (kind, _) = random.pick(&KINDS);
+        let (nodes, duration) = match kind {
+            Kind::PowerCut | Kind::Kill | Kind::Leave => (vec![name], long),
+            Kind::Pause | Kind::Isolate => (vec![name], short),
+            Kind::StepDown => (Vec::new(), Duration::ZERO),
+            Kind::Split => {
+                let side = random.next();
+                let there = names
+                    .iter()
+                    .zip(0..64)
+                    .filter(|(_, bit)| side >> bit & 1 == 1);
+                (there.map(|(name, _)| name.clone()).collect(), short)
+            }
+        };
+        Self {
+            kind,
+            nodes,
+            at,
+            duration,
+        }
+    }
+}
+
+/// The times at which faults begin, each with the generator that chooses the fault.
+pub(crate) fn arrivals(seed: u64, begin: Duration, span: Duration) -> Vec<(Duration, Random)> {
+    let (mut random, mut at) = (Random::new(seed ^ 0xfa17), begin);
+    let mut arrivals = Vec::new();
+    loop {
+        at += Duration::from_nanos(random.exponential(EVERY.as_nanos() as f64));
+        if at >= begin + span {
+            return arrivals;
+        }
+        arrivals.push((at, random.fork(at.as_nanos() as u64)));
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = KINDS.iter().find(|(kind, _)| *kind == self.kind);
+        let (_, kind) = named.expect("every kind has a name");
+        let (at, duration) = (self.at.as_millis(), self.duration.as_millis());
+        let nodes: Vec<&str> = self.nodes.iter().map(NodeId::as_str).collect();
+        match self.kind {
+            Kind::StepDown => write!(f, "{kind} at {at}ms"),
+            _ => write!(f, "{kind} {} at {at}ms for {duration}ms", nodes.join(",")),
+        }
+    }
+}
+
+impl FromStr for Fault {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || {
+            let millis = |word: &str| word.strip_suffix("ms")?.parse::<u32>().ok();
+            let time = |word| millis(word).map(|ms| Duration::from_millis(ms.into()));
+            let words: Vec<&str> = text.split_whitespace().collect();
+            let (name, rest) = words.split_first()?;
+            let (kind, _) = *KINDS.iter().find(|(_, known)| known == name)?;
+            let (nodes, at, duration) = match (kind == Kind::StepDown, rest) {
+                (true, &["at", at]) => (Vec::new(), at, "0ms"),
+                (false, &[nodes, "at", at, "for", duration]) => {
+                    let nodes = nodes.split(',').map(|node| NodeId::new(node).ok());
+                    (nodes.collect::<Option<_>>()?, at, duration)
+                }
+                _ => return None,
+            };
+            Some(Self {
+                kind,
+                nodes,
+                at: time(at)?,
+                duration: time(duration)?,
+            })
+        };
+        parse()
+            .ok_or_else(|| format!("{text:?} is not a fault such as `kill n2 at 1200ms for 800ms`"))
+    }
+}
+
+/// A list of faults, written with semicolons between them. [`SimCluster::inject`](crate::SimCluster::inject) runs it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Faults {
+    /// Their times count from the injection.
+    pub list: Vec<Fault>,
+}
+
+impl Faults {
+    /// Draws faults of these nodes that begin within `span`: one almost at once, and then about one every 0.8 s.
+    pub fn random(seed: u64, nodes: &[NodeId], span: Duration) -> Self {
+        if nodes.is_empty() || span.is_zero() {
+            return Self::default();
+        }
+        let mut random = Random::new(seed);
+        let first = random.span(Duration::ZERO, FIRST_BY.min(span));
+        let arrivals = [(first, random)]
+            .into_iter()
+            .chain(arrivals(seed, first, span - first));
+        // Whole milliseconds, so that the printed list is exact.
+        let round = |time: Duration| Duration::from_millis(time.as_millis() as u64);
+        let faults = arrivals.map(|(at, mut random)| {
+            let fault = Fault::draw(&mut random, nodes, round(at));
+            Fault {
+                duration: round(fault.duration),
+                ..fault
+            }
+        });
+        let has_effect = |fault: &Fault| {
+            fault.kind != Kind::Split || (1..nodes.len()).contains(&fault.nodes.len())
+        };
+        Self {
+            list: faults.filter(has_effect).collect(),
+        }
+    }
+
+    /// Removes faults until `still_fails` rejects the removal of each one that is left.
+    pub fn shrink(mut self, mut still_fails: impl FnMut(&Self) -> bool) -> Self {
+        let mut size = self.list.len();
+        while size > 0 {
+            let (before, mut from) = (self.list.len(), 0);
+            while from < self.list.len() {
+                let mut fewer = self.clone();
+                fewer.list.drain(from..self.list.len().min(from + size));
+                match still_fails(&fewer) {
+                    true => self = fewer,
+                    false => from += size,
+                }
+            }
+            if size > 1 || self.list.len() == before {
+                size /= 2;
+            }
+        }
+        self
+    }
+}
+
+impl fmt::Display for Faults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let faults: Vec<String> = self.list.iter().map(Fault::to_string).collect();
+        f.write_str(&faults.join("; "))
+    }
+}
+
+impl FromStr for Faults {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let faults = text.split(';').filter(|fault| !fault.trim().is_empty());
+        let list = faults.map(str::parse).collect::<Result<_, _>>()?;
+        Ok(Self { list })
+    }
+}
