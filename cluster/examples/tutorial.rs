@@ -72,40 +72,20 @@ async fn a_reservation_expires() {
 }
 
 #[test]
-fn a_seat_has_one_holder_until_the_reservation_expires() -> funk_cluster::sim::Result {
-    use funk_cluster::sim::{SimCluster, SimulationConfig};
-    use funk_cluster::store::{SimulatedStore, StoreFaults};
-    use funk_cluster::{Entities, EntityClient, Message};
+fn a_seat_is_reserved_once_despite_faults() {
+    use funk_cluster::sim::{TestCluster, check};
 
-    #[derive(Serialize, Deserialize)]
-    struct Reserve(String);
-
-    impl Message for Reserve {
-        type Reply = bool;
-    }
-
-    let seed = 1;
-    let store = SimulatedStore::new(StoreFaults::unreliable());
-    let mut sim = SimCluster::new(&SimulationConfig::new(seed), move |builder, _| {
-        let seats = seats().on(async |mut seat, Reserve(name)| hold(&mut seat, name));
-        let entities = Entities::builder().kind(seats).store(store.clone()).build();
-        entities.install(builder.bootstrap_expect(3))
-    });
-    let nodes = sim.start_many(3);
-    let timeout = Duration::from_secs(10);
-    let reserve = |sim: &mut SimCluster, name: &str| {
-        sim.run_until_operational(timeout)?;
-        let message = Reserve(name.to_owned());
-        sim.ask(&nodes[0], timeout, |node| {
-            EntityClient::from(node).ask("7a", message).into_future()
-        })
+    let test = async |cluster: &TestCluster, _: &()| {
+        let mut seats = Vec::new();
+        while !cluster.is_healed() {
+            let seat = format!("/seats/{}", seats.len());
+            assert_eq!(cluster.http().post(&seat, "ann").await.status(), 201);
+            seats.push(seat);
+            cluster.sleep(Duration::from_millis(100)).await;
+        }
+        for seat in seats {
+            assert_eq!(cluster.http().post(&seat, "bob").await.status(), 409);
+        }
     };
-
-    assert_eq!(reserve(&mut sim, "ann")?, Some(Ok(true)));
-    sim.random_faults(seed, Duration::from_secs(5)); // Crashes, pauses and partitions.
-    sim.run_for(Duration::from_secs(10))?;
-    assert_eq!(reserve(&mut sim, "bob")?, Some(Ok(false)));
-    sim.run_for(Duration::from_secs(21))?;
-    assert_eq!(reserve(&mut sim, "bob")?, Some(Ok(true)));
-    Ok(())
+    check(0..5, || (), |_| app(), test);
 }
