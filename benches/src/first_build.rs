@@ -33,6 +33,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         build
             .args(arguments)
             .arg("--locked")
+            .env("CARGO_INCREMENTAL", "0")
             .env("CARGO_TARGET_DIR", folder.path());
         if !build.status().await?.success() {
             return Err(format!("`cargo {}` failed", arguments.join(" ")).into());
@@ -42,7 +43,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     }
     bench.table(Table {
         title: "The first build",
-        about: "Compiling for the README's commands, in an empty build folder.",
+        about: "Compiling for the README's commands, in an empty build folder and with `CARGO_INCREMENTAL=0`.",
         head: &["command", "processor time"],
         rows,
     });
