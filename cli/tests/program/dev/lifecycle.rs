@@ -84,11 +84,13 @@ fn a_failed_start_names_the_next_step() {
         6,
         &["server.py cannot be used"],
     );
+    fails(&["--access-log", "no/file"], SERVER, 2, &["no/file"]);
+    // The directory exists, so only the proxy finds that the file cannot be created.
     fails(
-        &["--access-log", "no/file"],
+        &["--access-log", "/proc/file"],
         SERVER,
         1,
-        &["no/file", "the proxy of n"],
+        &["/proc/file", "the proxy of n"],
     );
     fails(&[], &["./missing"], 1, &["cannot run `./missing`", "PATH"]);
     fails(
