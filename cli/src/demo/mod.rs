@@ -56,6 +56,12 @@ pub(crate) struct Outcome {
 
 /// Runs the demo from beginning to end. Nothing of it runs any more when it returns.
 pub(crate) async fn run(options: &Options) -> Result<Outcome, DemoError> {
+    if options.is_rate_lowered {
+        crate::output::errln!(
+            "funk demo: this build is not optimised, so the rate is lowered to {} requests a second; `cargo run --release -- demo` shows the real speed",
+            options.rate
+        );
+    }
     let ticker = Ticker::start();
     let ledger = Arc::new(Ledger::new(options.shards));
     let mut progress = Progress::start();

@@ -12,6 +12,10 @@ use crate::arguments::{HostPort, host_port_or_port};
 const NODES: (usize, usize) = (3, 50);
 /// Requests a second. Below it the log's stall says little, above it the generator's own share is large.
 const RATE: (u32, u32) = (100, 20_000);
+/// Requests a second without `--rate`.
+const DEFAULT_RATE: u32 = 1_000;
+/// The same in the build of `cargo run`, where the default would saturate two cores.
+const UNOPTIMISED_RATE: u32 = 200;
 /// Longest run.
 const MAX_SECONDS: u64 = 3_600;
 
@@ -48,9 +52,9 @@ pub(crate) struct DemoArgs {
     /// Duration of the load in seconds, 10 to 3600; at least 90 with `--timing wan`
     #[arg(long, default_value_t = 15, value_name = "SECONDS")]
     seconds: u64,
-    /// Requests per second, 100 to 20000; half of them are increments
-    #[arg(long, default_value_t = 1_000, value_name = "N")]
-    rate: u32,
+    /// Requests per second, 100 to 20000; half of them are increments (default: 1000, or 200 in a build that is not optimised)
+    #[arg(long, value_name = "N")]
+    rate: Option<u32>,
     /// Seed that decides which nodes fail, and the keys and callers of requests (default: random, and printed)
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -146,6 +150,8 @@ pub(crate) struct Options {
     pub(crate) shards: u32,
     pub(crate) seconds: u64,
     pub(crate) rate: u32,
+    /// Whether the rate is below the default because the build is not optimised.
+    pub(crate) is_rate_lowered: bool,
     pub(crate) seed: u64,
     pub(crate) preset: Preset,
     pub(crate) json: bool,
@@ -154,6 +160,11 @@ pub(crate) struct Options {
 impl DemoArgs {
     /// Checks everything and reports all that is wrong. `fresh` is the seed if none was given.
     pub(crate) fn check(&self, fresh: u64) -> Result<Options, Vec<OptionError>> {
+        let is_rate_lowered = cfg!(debug_assertions) && self.rate.is_none();
+        let rate = self.rate.unwrap_or(match is_rate_lowered {
+            true => UNOPTIMISED_RATE,
+            false => DEFAULT_RATE,
+        });
         let mut errors = Vec::new();
         let mut need = |holds: bool, argument, value: String, allowed: String| {
             if !holds {
@@ -180,9 +191,9 @@ impl DemoArgs {
             format!("1 to {MAX_SHARDS}"),
         );
         need(
-            (RATE.0..=RATE.1).contains(&self.rate),
+            (RATE.0..=RATE.1).contains(&rate),
             "--rate",
-            self.rate.to_string(),
+            rate.to_string(),
             format!("{} to {} requests a second", RATE.0, RATE.1),
         );
         let least = self.timing.least_seconds();
@@ -202,7 +213,8 @@ impl DemoArgs {
             nodes: self.nodes,
             shards: self.shards,
             seconds: self.seconds,
-            rate: self.rate,
+            rate,
+            is_rate_lowered,
             seed: self.seed.unwrap_or(fresh),
             preset: self.timing,
             json: self.json,
@@ -231,8 +243,16 @@ mod tests {
         let options = parse(&[]).unwrap();
         assert_eq!(
             (options.nodes, options.shards, options.seconds, options.rate),
-            (5, 1_024, 15, 1_000)
+            (
+                5,
+                1_024,
+                15,
+                if cfg!(debug_assertions) { 200 } else { 1_000 }
+            )
         );
+        assert_eq!(options.is_rate_lowered, cfg!(debug_assertions));
+        let given = parse(&["--rate", "1000"]).unwrap();
+        assert_eq!((given.rate, given.is_rate_lowered), (1_000, false));
         assert_eq!((options.seed, options.preset), (42, Preset::Lan));
         assert_eq!(parse(&["--seed", "7"]).unwrap().seed, 7);
     }

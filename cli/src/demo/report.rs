@@ -218,6 +218,7 @@ pub(super) mod tests {
 
     pub(in super::super) fn options() -> Options {
         Options {
+            is_rate_lowered: false,
             nodes: 5,
             shards: 1_024,
             seconds: 15,
