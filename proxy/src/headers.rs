@@ -7,10 +7,13 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job` or `hook`.
 pub(crate) const CALLER: HeaderName = HeaderName::from_static("funk-caller");
 
+/// Request header: the kind of the entity, unless that is `proxy`.
+pub(crate) const KIND: HeaderName = HeaderName::from_static("funk-kind");
+
 /// What follows `funk-` in the names that pass neither from a client to the program, nor back.
 ///
 /// A program that copies headers into its response would otherwise give a client's orders to the proxy.
-const RESERVED: [&str; 18] = [
+const RESERVED: &[&str] = &[
     "call",
     "caller",
     "changes",
@@ -22,6 +25,7 @@ const RESERVED: [&str; 18] = [
     "id",
     "job",
     "key",
+    "kind",
     "mark",
     "owner",
     "part",

@@ -29,8 +29,8 @@ Examples:
   funk state export > entities.jsonl       all entities, one line each
   funk state import entities.jsonl         replaces the entities in the file; others stay
 
-The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy`. An export is for inspection and
-repair, and is no backup. An import or a restore that has failed can be repeated.
+The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy` unless a route has kind=KIND. An
+export is for inspection and repair, and is no backup. An import or a restore that has failed can be repeated.
 
 With --tls, these commands need an operator's certificate: `funk ca issue DIR NAME --operator`, and --client NAME.
 

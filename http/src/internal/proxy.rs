@@ -48,6 +48,10 @@ pub struct Interim(pub Arc<dyn Fn(Response<()>) + Send + Sync>);
 #[derive(Clone, Copy, Debug)]
 pub struct TryNextOwner;
 
+/// Request extension: the request is for an entity of a kind. It is encoded so that an owner without kinds rejects it.
+#[derive(Clone, Copy, Debug)]
+pub struct HasKind;
+
 /// The extension for a request that does not come through the layer, such as a timer.
 pub fn shard(guard: ShardGuard, key: Bytes) -> Shard {
     Shard::new(guard, key)

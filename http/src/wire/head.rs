@@ -10,10 +10,13 @@ use http::header::{CONNECTION, HOST, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::internal::proxy::HasKind;
 use crate::message::body::{Body, Buffered};
 
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
+/// The same layout, for a request that [`HasKind`]. An earlier release would store its changes under another kind.
+const LAYOUT_WITH_KIND: u8 = 2;
 /// Headers that the layer adds to a response: owner, shard and token.
 const SIGNED: usize = 3;
 
@@ -154,9 +157,9 @@ fn headers(fields: &Fields<'_>, message: &Bytes) -> Option<HeaderMap> {
     Some(headers)
 }
 
-fn written(head: &impl Serialize, body: &[u8]) -> Bytes {
+fn written(layout: u8, head: &impl Serialize, body: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(512 + body.len());
-    bytes.push(LAYOUT);
+    bytes.push(layout);
     let mut bytes = postcard::to_extend(head, bytes).expect("text and numbers always encode");
     bytes.extend_from_slice(body);
     bytes.into()
@@ -165,7 +168,7 @@ fn written(head: &impl Serialize, body: &[u8]) -> Bytes {
 /// The head, and where the body begins.
 fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Option<(T, Bytes)> {
     let (&layout, rest) = bytes.split_first()?;
-    if layout != LAYOUT {
+    if !matches!(layout, LAYOUT | LAYOUT_WITH_KIND) {
         return None;
     }
     let (head, body) = postcard::take_from_bytes(rest).ok()?;
@@ -236,7 +239,12 @@ pub(crate) fn write_request(
         content,
         exchange,
     };
-    written(&head, &body.bytes)
+    let has_kind = parts.extensions.get::<HasKind>();
+    written(
+        has_kind.map_or(LAYOUT, |_| LAYOUT_WITH_KIND),
+        &head,
+        &body.bytes,
+    )
 }
 
 /// Encodes the request to resume an exchange.
@@ -290,7 +298,7 @@ pub(crate) fn write_response(
         trailers: body.trailers.as_ref().map(fields),
         content,
     };
-    written(&head, &body.bytes)
+    written(LAYOUT, &head, &body.bytes)
 }
 
 /// Encodes what an owner says in place of a response.
@@ -382,7 +390,7 @@ mod tests {
             assert!(read_request(&bytes.slice(..length)).is_none(), "{length}");
         }
         let mut other = bytes.to_vec();
-        other[0] += 1;
+        other[0] = LAYOUT_WITH_KIND + 1;
         assert!(read_request(&other.into()).is_none());
         // An invalid method.
         let mut other = bytes.to_vec();

@@ -3,6 +3,7 @@
 mod ids;
 mod json;
 mod key;
+pub(crate) mod kinds;
 mod routes;
 
 use std::sync::Arc;
@@ -33,9 +34,9 @@ pub(crate) struct RoutingArgs {
     /// json:FIELD (of the body), or none
     #[arg(long, value_name = "WHERE", value_parser = key::parse, required_unless_present = "route")]
     key: Option<KeyIn>,
-    /// Another key or deadline for the paths below a prefix, such as '/orders key=json:customer deadline=5'. Can be repeated; the
-    /// longest prefix wins, and * matches any one segment. With state=inline or state=pipelined the value of --state arrives with
-    /// the request
+    /// Another key, kind or deadline for the paths below a prefix, such as '/carts/{key} kind=cart' or '/orders key=json:customer
+    /// deadline=5'. Can be repeated; the longest prefix wins, and * matches any one segment. Each kind has entities of its own. With
+    /// state=inline or state=pipelined the value of --state arrives with the request
     #[arg(long, value_name = "ROUTE", value_parser = routes::parse, value_delimiter = ',')]
     route: Vec<Route>,
     /// A key that the program chooses and sends in a response: cookie:NAME, header:NAME, or query:sid for Socket.IO. Clients get it
@@ -150,6 +151,9 @@ impl Routed {
         let key = ids.key();
         // The owner does this too, unless it is of an earlier release.
         RequestFilter::default().apply(&mut head.headers);
+        if key.is_some() {
+            routing.routes.announce_kind(head);
+        }
         let _keyless = key.is_none().then(|| self.keyless.clone());
         let chosen = Chosen::new(key, deadline, interim);
         let response = self.sharded.serve(head, body, chosen).await;

@@ -1,4 +1,4 @@
-//! `--route`: a key and a deadline for the paths below a prefix.
+//! `--route`: a key, a kind and a deadline for the paths below a prefix.
 //!
 //! The route decides the key, so a path that only some servers would match with a prefix is rejected like an ambiguous key.
 
@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use funk_config::internal::seconds;
 use funk_http::key::{Ambiguous, Key, path_segment};
+use funk_state::internal::blob::KindName;
 use http::request::Parts;
 
 use super::json::fold_case;
@@ -14,6 +15,8 @@ use super::key::{self, KeyIn};
 
 /// In a prefix: any one segment.
 const ANY: &str = "*";
+/// In a prefix: any one segment, which is the key.
+const KEY: &str = "{key}";
 
 /// How a key's value reaches the program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -32,23 +35,35 @@ pub(super) struct Route {
     key: Option<KeyIn>,
     deadline: Option<Duration>,
     delivery: Option<Delivery>,
+    kind: Option<KindName>,
 }
 
-/// Parses `/prefix key=WHERE deadline=SECONDS`.
+/// Parses `/prefix key=WHERE kind=KIND deadline=SECONDS`.
 pub(super) fn parse(text: &str) -> Result<Route, String> {
-    let allowed = "expected a prefix with key=WHERE, deadline=SECONDS or state=inline, for example '/carts key=path:1 deadline=5'";
+    let allowed = "expected a prefix with {key}, key=WHERE, kind=KIND, deadline=SECONDS or state=inline, for example '/carts/{key} kind=cart'";
     let mut words = text.split_whitespace();
     let prefix = words.next().and_then(|word| word.strip_prefix('/'));
     let prefix = prefix.ok_or(allowed)?.split_terminator('/');
+    let mut keys = prefix.clone().enumerate().filter(|(_, text)| *text == KEY);
+    let key = keys.next().map(|(at, _)| key::parse(&format!("path:{at}")));
+    if key.is_some()
+        && (keys.next().is_some() || words.clone().any(|word| word.starts_with("key=")))
+    {
+        return Err(format!(
+            "a route has one key: give either one {KEY} or key=WHERE"
+        ));
+    }
     let mut route = Route {
         prefix: prefix.map(segment).collect::<Result<_, _>>()?,
-        key: None,
+        key: key.transpose()?,
+        kind: None,
         deadline: None,
         delivery: None,
     };
     for word in words {
         match word.split_once('=') {
             Some(("key", value)) if route.key.is_none() => route.key = Some(key::parse(value)?),
+            Some(("kind", value)) if route.kind.is_none() => route.kind = Some(value.parse()?),
             Some(("deadline", value)) if route.deadline.is_none() => {
                 route.deadline = Some(seconds(value)?)
             }
@@ -61,7 +76,11 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
             _ => return Err(format!("unexpected `{word}`: {allowed}")),
         }
     }
-    if route.key.is_none() && route.deadline.is_none() && route.delivery.is_none() {
+    if route.key.is_none()
+        && route.kind.is_none()
+        && route.deadline.is_none()
+        && route.delivery.is_none()
+    {
         return Err(allowed.to_owned());
     }
     Ok(route)
@@ -69,11 +88,14 @@ pub(super) fn parse(text: &str) -> Result<Route, String> {
 
 fn segment(text: &str) -> Result<String, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~@$+".contains(&byte);
+    if text == KEY {
+        return Ok(ANY.to_owned());
+    }
     if text == ANY || (text.bytes().all(is_plain) && !matches!(text, "" | "." | "..")) {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "`{text}` cannot be a segment of a prefix: use letters, digits and -._~@$+, or * for any one segment"
+        "`{text}` cannot be a segment of a prefix: use letters, digits and -._~@$+, {KEY} for the key, or * for any one segment"
     ))
 }
 
@@ -121,14 +143,20 @@ impl Routes {
     }
 
     pub(crate) fn delivery(&self, request: &Parts) -> Delivery {
+        self.setting(request, |route| route.delivery.as_ref())
+    }
+
+    pub(super) fn kind(&self, request: &Parts) -> KindName {
+        self.setting(request, |route| route.kind.as_ref())
+    }
+
+    /// A setting of the most specific matching route that has it.
+    fn setting<T: Clone + Default>(&self, request: &Parts, of: fn(&Route) -> Option<&T>) -> T {
         let (mut routes, mut segments) = (self.routes.iter(), Vec::new());
-        routes
-            .find_map(|route| {
-                route
-                    .delivery
-                    .filter(|_| route.matches(request, &mut segments).unwrap_or(false))
-            })
-            .unwrap_or_default()
+        let found = routes.find_map(|route| {
+            of(route).filter(|_| route.matches(request, &mut segments).unwrap_or(false))
+        });
+        found.cloned().unwrap_or_default()
     }
 
     /// The place of a request's key and its deadline, each from the most specific matching route that sets it.
@@ -229,6 +257,26 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_names_the_key_and_a_kind_is_inherited() {
+        let texts = [
+            "/api/v1/carts/{key} kind=cart",
+            "/api/v1/carts/*/export deadline=600",
+            "/api/v1/carts/*/old kind=proxy",
+        ];
+        let routes = routes(&texts).unwrap();
+        for (path, expected, kind) in [
+            ("/api/v1/carts", "cookie:s 30s", None),
+            ("/api/v1/carts/ann", "path:3 30s", Some("cart")),
+            ("/api/v1/carts/ann/export", "path:3 600s", Some("cart")),
+            ("/api/v1/carts/ann/old", "path:3 30s", None),
+        ] {
+            let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
+            assert_eq!(find(&routes, path).unwrap(), expected, "{path}");
+            assert_eq!(routes.kind(&request).unless_default(), kind, "{path}");
+        }
+    }
+
+    #[test]
     fn a_path_that_only_some_servers_match_is_ambiguous() {
         let routes = routes(&["/api/carts key=query:id"]).unwrap();
         for path in [
@@ -259,6 +307,10 @@ mod tests {
             (&["/carts deadline=soon"], "seconds"),
             (&["/carts/{user} key=none"], "* for any"),
             (&["/carts/:user key=none"], "* for any"),
+            (&["/carts/{key} key=none"], "one key"),
+            (&["/{key}/{key}"], "one key"),
+            (&["/carts kind="], "cannot be a kind"),
+            (&["/carts kind=a/b"], "cannot be a kind"),
             (&["/a//b key=none"], "segment"),
             (&["/a key=none", "/a/ deadline=1"], "merge"),
             (&["/a/* key=none", "/A/b/c key=none"], "differ in case"),

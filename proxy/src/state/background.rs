@@ -66,9 +66,10 @@ impl Program {
             .header(CONTENT_LENGTH, body.len())
             .extension(shard.clone())
             .extension(FromProxy);
-        let request = request
+        let mut request = request
             .body(boxed(Full::new(body)))
             .map_err(|error| error.to_string())?;
+        crate::routing::kinds::add_header(request.headers_mut(), admission.entity.kind());
         let (mut session, is_job) = (self.session(admission, shard), matches!(work, Work::Job(_)));
         session.phase = if is_job { Phase::Stream } else { Phase::Single };
         // It reads a successful response to its end, because the program may send the head before it does its work.

@@ -73,7 +73,7 @@ pub(super) fn change(blob: &mut Blob, change: Change) -> Result<Reply, Error> {
         Change::Trim(name, index) => log(&name).trim(blob, index),
         Change::KeepLast(name, count) => log(&name).keep_last(blob, count),
         Change::ClearLog(name) => log(&name).clear(blob),
-        Change::Send(key, message, delay) => blob.send(&key, message, delay),
+        Change::Send(kind, key, message, delay) => blob.send(&kind, &key, message, delay),
         Change::Expiry(at) => blob.set_expiry(at),
         Change::StartJob(name) => blob.start_job(&name),
         Change::CancelJob(name) => blob.cancel_job(&name),

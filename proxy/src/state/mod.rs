@@ -9,11 +9,13 @@
 //! | [`request`] | forwards a request, and commits before the response |
 //! | [`background`] | posts timers, messages and jobs |
 //! | [`outside`] | transactions outside any request |
+//! | [`closing`] | lets those save when a hand-over closes WebSockets |
 //! | [`slots`] | limits one key's requests in the program |
 //! | [`serial`] | `--one-at-a-time` |
 //! | [`store`] | the value of `--state` |
 
 mod background;
+mod closing;
 mod collections;
 mod detached;
 mod fault;
@@ -45,7 +47,7 @@ use tokio::net::TcpListener;
 
 use crate::error::StartError;
 use crate::files::Files;
-use crate::routing::Routes;
+use crate::routing::{Routes, kinds};
 use crate::upstream::client::parse_path;
 use crate::upstream::{Guard, Upstream};
 use background::Work;
@@ -149,6 +151,7 @@ fn lock_timeout(text: &str) -> Result<Duration, String> {
 #[derive(Clone)]
 pub(crate) struct State {
     upstream: Upstream,
+    routes: Arc<Routes>,
     mode: Mode,
 }
 
@@ -178,8 +181,16 @@ impl State {
                 true => Mode::Serial(Serial::new(arguments.lock_timeout)),
                 false => Mode::Concurrent,
             };
-            return Ok((Self { upstream, mode }, None));
+            return Ok((
+                Self {
+                    upstream,
+                    routes,
+                    mode,
+                },
+                None,
+            ));
         };
+        funk_state::internal::blob::redact_keys();
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)
@@ -213,7 +224,8 @@ impl State {
             timer_path: arguments.timer,
             inbox_path: arguments.inbox,
             job_path: arguments.job,
-            routes,
+            routes: routes.clone(),
+            socket_guards: Arc::default(),
             lock_timeout: arguments.lock_timeout,
         });
         let [timers, messages, jobs] = [(); 3].map(|()| program.clone());
@@ -229,7 +241,14 @@ impl State {
             }))
             .build();
         let mode = Mode::Durable(Arc::new(Durable { entities, program }));
-        Ok((Self { upstream, mode }, Some(listener)))
+        Ok((
+            Self {
+                upstream,
+                routes,
+                mode,
+            },
+            Some(listener),
+        ))
     }
 
     pub(crate) fn install(&self, builder: Builder) -> Builder {
@@ -269,12 +288,20 @@ impl State {
 /// Forwards a request from the cluster to the program.
 impl Application for State {
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        let kind = request
+            .shard
+            .map(|_| self.routes.confirm_kind(request.head));
+        let kind = match kind.transpose() {
+            Ok(kind) => kind.unwrap_or_default(),
+            Err(rejection) => return Box::pin(std::future::ready(*rejection)),
+        };
         // The node that received the request may be of a release that does not know all these headers.
         self.upstream.client.filter.apply(&mut request.head.headers);
+        kinds::add_header(&mut request.head.headers, &kind);
         match (&self.mode, request.shard) {
             (Mode::Durable(durable), Some(shard)) => {
                 let (program, entities) = (durable.program.clone(), &durable.entities);
-                Box::pin(program.forward(entities, shard.clone(), request.into_request()))
+                Box::pin(program.forward(entities, shard.clone(), kind, request.into_request()))
             }
             (Mode::Serial(serial), Some(shard)) => {
                 let (serial, upstream) = (serial.clone(), self.upstream.clone());

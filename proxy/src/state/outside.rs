@@ -62,6 +62,7 @@ impl Outside {
     pub(super) async fn begin(&self, query: &str) -> Result<Response, Fault> {
         let mut query = Query::new(query)?;
         let (key, wanted) = (Bytes::from(query.key()?), query.parse::<u64>("epoch")?);
+        let kind = query.kind()?;
         query.end()?;
         let permit = self
             .open
@@ -72,7 +73,10 @@ impl Outside {
             self.cluster.shard_of(&key).ok_or_else(Fault::not_owner)?,
             self.cluster.shard_map(),
         );
+        let (borrowed, socket_guard) = self.program.socket_guards.borrow(shard).unzip();
         let guard = self.cluster.guard(shard);
+        let guard = guard.map(|guard| funk_http::internal::proxy::shard(guard, key.clone()));
+        let guard = guard.or(borrowed);
         let epoch = guard
             .as_ref()
             .map_or(map.epoch(shard), |guard| guard.epoch())
@@ -84,20 +88,18 @@ impl Outside {
             }
             guard => guard.ok_or_else(Fault::not_owner)?,
         };
-        let entity = BlobRef::guarded(&self.entities, &guard, key.clone());
+        let entity = BlobRef::guarded(&self.entities, &guard, key).with_kind(kind);
         let Admitted::New(admission) = entity
             .admit(None, self.program.timer_path.is_some())
             .await?
         else {
             unreachable!("there is no idempotency key");
         };
-        let session = self
-            .program
-            .session(admission, funk_http::internal::proxy::shard(guard, key));
+        let session = self.program.session(admission, guard);
         let headers = [(LOCATION, session.url.header()), (EPOCH, epoch.into())];
         self.cluster.environment().spawn(async move {
             session.serve_one_transaction().await;
-            drop(permit);
+            drop((permit, socket_guard));
         });
         Ok((StatusCode::CREATED, headers).into_response())
     }

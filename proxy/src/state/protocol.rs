@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use funk_state::internal::blob::KindName;
 use funk_state::{Items, Position};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
@@ -63,7 +64,7 @@ pub(super) enum Change {
     Trim(String, u64),
     KeepLast(String, u64),
     ClearLog(String),
-    Send(Vec<u8>, Bytes, Duration),
+    Send(KindName, Vec<u8>, Bytes, Duration),
     Expiry(Option<Duration>),
     StartJob(String),
     CancelJob(String),
@@ -110,6 +111,13 @@ impl<'a> Query<'a> {
         self.bytes("key")
             .filter(|key| !key.is_empty())
             .ok_or_else(|| Fault::invalid("it needs ?key=KEY"))
+    }
+
+    /// `proxy` by default.
+    pub(super) fn kind(&mut self) -> Result<KindName, Fault> {
+        let kind = self.0.remove("kind").map(str::parse).transpose();
+        kind.map(Option::unwrap_or_default)
+            .map_err(|reason: String| Fault::invalid(&reason))
     }
 
     pub(super) fn parse<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, Fault> {
@@ -253,7 +261,7 @@ impl Handlers {
                 require(self.messages, "messages need `funk proxy --inbox PATH`")?;
                 let delay = duration(query.0.remove("after").unwrap_or("0"))
                     .ok_or_else(|| Fault::invalid("`after` must be seconds"))?;
-                Change::Send(query.key()?, body, delay)
+                Change::Send(query.kind()?, query.key()?, body, delay)
             }
             ("DELETE", ["expiry"]) => Change::Expiry(None),
             ("PUT", ["jobs", job]) => {

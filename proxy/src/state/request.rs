@@ -11,7 +11,7 @@ use funk_http::internal::proxy::{Interim, TryNextOwner, is_grpc, with_duplicate}
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
 use funk_state::internal::blob::{
-    self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, Upload, Uploads,
+    self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, KindName, Upload, Uploads,
     await_fingerprint,
 };
 use futures_util::stream::try_unfold;
@@ -21,6 +21,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
 
+use super::closing::SocketGuards;
 use super::detached::detached;
 use super::fault::Fault;
 use super::protocol::Operation;
@@ -29,7 +30,7 @@ use super::slots::{Slot, Slots};
 use super::urls::{self, Urls};
 use super::{CHANGES, STATE, VALUE};
 use crate::headers::CALLER;
-use crate::routing::{Delivery, Routes};
+use crate::routing::{Delivery, Routes, kinds};
 use crate::upstream::Upstream;
 use crate::upstream::extensions::StateLifetime;
 
@@ -48,6 +49,7 @@ pub(super) struct Program {
     pub(super) inbox_path: Option<String>,
     pub(super) job_path: Option<String>,
     pub(super) routes: Arc<Routes>,
+    pub(super) socket_guards: Arc<SocketGuards>,
     pub(super) lock_timeout: Duration,
 }
 
@@ -59,6 +61,8 @@ pub(super) struct Attempt {
     lifetime: StateLifetime,
     /// Completes when the last clone of `lifetime` is dropped.
     ended: oneshot::Receiver<()>,
+    /// Set if the connection is upgraded.
+    socket: Option<super::closing::Use>,
 }
 
 impl Program {
@@ -66,6 +70,7 @@ impl Program {
         self: Arc<Self>,
         entities: &Entities,
         shard: Shard,
+        kind: KindName,
         request: Request<Body>,
     ) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
@@ -87,7 +92,7 @@ impl Program {
                 parts.extensions.insert(upload);
             }
         }
-        let entity = BlobRef::new(entities, &shard);
+        let entity = BlobRef::new(entities, &shard).with_kind(kind.clone());
         // Once the program has seen such a request, its client could not be told to retry.
         if !is_repeatable && let Err(error) = entity.check_writable() {
             return blob::respond(&error, is_grpc);
@@ -99,7 +104,7 @@ impl Program {
             Err(error) => return blob::respond(&error, is_grpc),
         };
         let slot = match &self.slots {
-            Some(slots) => match slots.acquire(shard.key()).await {
+            Some(slots) => match slots.acquire(&slot_key(&kind, shard.key())).await {
                 Ok(slot) => Some(slot),
                 Err(failure) => return failure.response(is_grpc),
             },
@@ -195,9 +200,13 @@ impl Program {
         if session.pending.is_some() {
             request.extensions_mut().remove::<Interim>();
         }
+        let shard = request.extensions().get::<Shard>().cloned();
         let response = self.upstream.forward(request);
         let mut response = session.serve_until(response).await;
         session.upload = None;
+        kinds::bind_follower(&mut response, session.kind());
+        let upgraded = shard.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        let socket = upgraded.map(|shard| self.socket_guards.open(&shard));
         let changes: Vec<_> = response
             .headers()
             .get_all(CHANGES)
@@ -217,8 +226,14 @@ impl Program {
             is_grpc,
             lifetime,
             ended,
+            socket,
         }
     }
+}
+
+/// No kind has a slash, so each entity has slots of its own.
+fn slot_key(kind: &KindName, key: &[u8]) -> Bytes {
+    [kind.as_str().as_bytes(), b"/", key].concat().into()
 }
 
 /// Does nothing if the head would become too large, by the count of HTTP/2 and with the key percent-encoded.
@@ -306,6 +321,7 @@ impl Attempt {
                 session.serve(call).await;
             }
             session.serve_until(self.ended).await.ok();
+            drop(self.socket);
             if is_upgrade {
                 session.linger().await;
             }

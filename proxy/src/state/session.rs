@@ -10,7 +10,7 @@ use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
 use funk_http::Shard;
-use funk_state::internal::blob::{Admission, Blob, Upload};
+use funk_state::internal::blob::{Admission, Blob, KindName, Upload};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
 use tokio::sync::oneshot;
@@ -112,6 +112,10 @@ impl Session {
     /// Releases the lock, and ends the URL.
     pub(super) fn into_admission(self) -> Admission {
         self.admission
+    }
+
+    pub(super) fn kind(&self) -> &KindName {
+        self.admission.entity.kind()
     }
 
     pub(super) fn entity_key_bytes(&self) -> usize {

@@ -201,7 +201,7 @@ impl<T: EntityState> Entity<T> {
     /// Sends a message as [`send`](Self::send) does, but it joins the receiver's inbox only after `delay`. It cannot be cancelled.
     pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
         self.writer()
-            .send(key.as_ref(), M::name(), delay, |version| {
+            .send(None, key.as_ref(), M::name(), delay, |version| {
                 to_json(&message, version)
             });
     }

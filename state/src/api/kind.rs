@@ -268,7 +268,7 @@ impl<T: EntityState> Kind<T> {
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        self.fire = Some(Box::new(move |due| {
+        self.fire = Some(Box::new(move |_, due| {
             let handler = handler.clone();
             Box::pin(async move {
                 let mut entity = Entity::<T>::current().await?;
@@ -384,7 +384,7 @@ impl Registry {
         self.jobs.extend(kind.job.map(|job| (name.clone(), job)));
         self.published
             .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
-        let unhandled = |_| -> Handled {
+        let unhandled = |_: &str, _| -> Handled {
             Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
         };
         let check = move |key: &RecordKey, content: &Content| {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,10 @@ pub(crate) const TINY_REPLY_BYTES: usize = 256;
 const RECEIPT_BYTES: usize = 64;
 /// The version of a state that is not JSON.
 pub(crate) const BYTES_VERSION: u32 = 0;
-/// The kind of `funk proxy --state`. Its keys may be credentials, such as session cookies.
+/// The default kind of `funk proxy --state`. Its keys may be credentials, such as session cookies.
 pub(crate) const PROXY_KIND: &str = "proxy";
+/// Whether this process is a proxy, so that the same holds for the keys of all kinds.
+pub(crate) static ARE_KEYS_SECRET: AtomicBool = AtomicBool::new(false);
 const FORMAT: u8 = 1;
 /// After a record of format 1: its [`Head`] follows. Earlier releases reject a record that continues, so they cannot damage it.
 const WITH_HEAD: u8 = 1;
@@ -103,7 +106,9 @@ impl RecordKey {
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.as_entity() {
-            Some((PROXY_KIND, key)) => write!(f, "{PROXY_KIND} {}", redact(&key)),
+            Some((kind, key)) if kind == PROXY_KIND || ARE_KEYS_SECRET.load(Relaxed) => {
+                write!(f, "{kind} {}", redact(&key))
+            }
             Some((kind, key)) => write!(f, "{kind} {:?}", String::from_utf8_lossy(&key)),
             None => match (self.tag(), self.as_part()) {
                 (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),

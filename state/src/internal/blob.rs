@@ -3,6 +3,7 @@
 //! Hidden: it may change in any release.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
 use crate::format::record::{
-    BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact,
+    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact,
 };
 pub use crate::http::fingerprint::await_fingerprint;
 use crate::http::fingerprint::idempotency_key;
@@ -35,9 +36,10 @@ use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
 use crate::types::error::Context;
 use crate::types::error::{Error, ErrorKind};
+pub use crate::types::kind_name::KindName;
 use crate::wire::Identity;
 
-/// The name of the kind. Part of the stored format.
+/// The name of the default kind. Part of the stored format.
 pub const KIND: &str = PROXY_KIND;
 
 /// A request or response body: `Err` if it is streamed.
@@ -68,8 +70,8 @@ impl Handle for Inbox {
     ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
         Box::pin(async move {
             let transaction = Transaction::required()?;
-            let Admitted::New(mut admission) = BlobRef::of(&transaction).admit(None, true).await?
-            else {
+            let entity = BlobRef::of(&transaction, kind_of(&transaction.request));
+            let Admitted::New(mut admission) = entity.admit(None, true).await? else {
                 unreachable!("there is no idempotency key");
             };
             admission.duty = transaction.request.duty.clone();
@@ -79,6 +81,20 @@ impl Handle for Inbox {
                 .map_err(Bytes::from))
         })
     }
+}
+
+/// Makes the logs and errors of this process show a hash in place of a key, whatever its kind.
+pub fn redact_keys() {
+    ARE_KEYS_SECRET.store(true, Relaxed);
+}
+
+/// The kind of the entity whose message or job a request handles.
+fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
+    let Some(Duty::Message(hold, _) | Duty::Job(hold)) = request.duty.as_deref() else {
+        unreachable!("messages and jobs have a duty");
+    };
+    let kind = || hold.key.as_part()?.0.as_entity()?.0.parse().ok();
+    kind().expect("the registry has checked the kind")
 }
 
 /// The time since 1970 that timers follow. The node must have started.
@@ -106,6 +122,7 @@ impl EntitiesBuilder {
         let run = move |shell, request: crate::shell::transaction::Request, name| {
             let entity = BlobRef {
                 shell,
+                kind: kind_of(&request),
                 owned: request.owned,
                 key: request.key,
             };
@@ -121,14 +138,15 @@ impl EntitiesBuilder {
         self
     }
 
-    /// Adds the kind [`KIND`].
+    /// Adds the kind [`KIND`], whose handlers also serve every other [`KindName`].
     #[doc(hidden)]
     pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {
-        let fire = move |due: Due| -> Handled {
+        let fire = move |kind: &str, due: Due| -> Handled {
             let on_timer = on_timer.clone();
+            let kind = kind.parse().expect("the registry has checked the kind");
             Box::pin(async move {
                 let timer = Transaction::current().expect("timers fire in a transaction");
-                let entity = BlobRef::of(&timer);
+                let entity = BlobRef::of(&timer, kind);
                 let name = due.name.clone();
                 let handled = on_timer(
                     Admission {
@@ -141,6 +159,7 @@ impl EntitiesBuilder {
                 Ok(handled.map(|()| Bytes::new()).map_err(Bytes::from))
             })
         };
+        self.kinds.is_proxy = true;
         self.kinds.register(Registered {
             name: KIND.to_owned(),
             fire: Box::new(fire),
@@ -190,6 +209,7 @@ impl IdempotencyKey {
 pub struct BlobRef {
     shell: Arc<Shell>,
     owned: OwnedShard,
+    kind: KindName,
     key: Bytes,
 }
 
@@ -210,6 +230,7 @@ impl BlobRef {
                 shard: shard.shard(),
                 epoch: shard.epoch(),
             },
+            kind: KindName::default(),
             key: shard.key().clone(),
         }
     }
@@ -222,12 +243,28 @@ impl BlobRef {
                 shard: guard.shard(),
                 epoch: guard.epoch(),
             },
+            kind: KindName::default(),
             key,
         }
     }
 
-    fn of(transaction: &Transaction) -> Self {
+    /// The entity of another kind with this key.
+    pub fn with_kind(self, kind: KindName) -> Self {
+        Self { kind, ..self }
+    }
+
+    /// The entity's kind.
+    pub fn kind(&self) -> &KindName {
+        &self.kind
+    }
+
+    fn record_key(&self) -> Result<RecordKey, Error> {
+        RecordKey::entity(self.kind.as_str(), &self.key)
+    }
+
+    fn of(transaction: &Transaction, kind: KindName) -> Self {
         Self {
+            kind,
             shell: transaction.shell.clone(),
             owned: transaction.request.owned,
             key: transaction.request.key.clone(),
@@ -236,7 +273,7 @@ impl BlobRef {
 
     /// Reads the last durable content, without the lock (rule E16). The caller holds a guard.
     pub async fn snapshot(&self) -> Result<BlobSnapshot, Error> {
-        let key = RecordKey::entity(KIND, &self.key)?;
+        let key = self.record_key()?;
         let content = self.shell.snapshot(self.owned, &key).await?;
         check(&key, &content)?;
         Ok(BlobSnapshot {
@@ -279,7 +316,7 @@ impl BlobRef {
         idempotency_key: Option<&IdempotencyKey>,
         has_timers: bool,
     ) -> Result<Admitted, Error> {
-        let (key, mut receipt, mut arrival) = (RecordKey::entity(KIND, &self.key), None, None);
+        let (key, mut receipt, mut arrival) = (self.record_key(), None, None);
         if let Some(IdempotencyKey { identity, caller }) = idempotency_key
             && let Some(record) = identity.own_record(&key.clone()?)?
         {
@@ -365,10 +402,7 @@ impl Admission {
     /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
     /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
-        let (shell, key) = (
-            &self.entity.shell,
-            RecordKey::entity(KIND, &self.entity.key)?,
-        );
+        let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
         let (held, view) = loop {
             let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
             // What another process reads has left the node, so it must be durable (rule E2).
@@ -527,14 +561,15 @@ impl Blob {
         self.changes.discard_rows();
     }
 
-    /// Sends a durable message to another key.
-    pub fn send(&mut self, key: &[u8], data: Bytes, delay: Duration) {
-        self.writer().send(key, MESSAGE, delay, |_| {
-            Ok(State {
-                version: BYTES_VERSION,
-                data,
-            })
-        });
+    /// Sends a durable message to another entity.
+    pub fn send(&mut self, kind: &KindName, key: &[u8], data: Bytes, delay: Duration) {
+        self.writer()
+            .send(Some(kind.as_str()), key, MESSAGE, delay, |_| {
+                Ok(State {
+                    version: BYTES_VERSION,
+                    data,
+                })
+            });
     }
 
     /// Starts a job, in place of one with that name.

@@ -364,9 +364,10 @@ impl Writer<'_> {
         }
     }
 
-    /// `body` gets the version that this program has for the message.
+    /// `body` gets the version that this program has for the message. `kind` chooses among the proxy's kinds, which share a handler.
     pub(crate) fn send(
         &mut self,
+        kind: Option<&str>,
         key: &[u8],
         name: &str,
         delay: Duration,
@@ -379,12 +380,13 @@ impl Writer<'_> {
                     "{name} only reads, so it cannot be sent; use `ask`"
                 )));
             }
+            let kind = kind.filter(|kind| shell.kinds.registered_as(kind) == handler.kind);
             let body = body(handler.schema.version)?;
             check_row(&body)?;
             changes.edits.send(Outgoing {
                 epoch_offset: shell.custody.epoch_offset(),
                 shard: shell.cluster()?.shard_of(key).ok_or_else(Error::moving)?,
-                receiver: RecordKey::entity(&handler.kind, key)?,
+                receiver: RecordKey::entity(kind.unwrap_or(&handler.kind), key)?,
                 delayed_until_ms: (!delay.is_zero()).then(|| later(shell.now_ms(), delay)),
                 message: encode(&StoredMessage {
                     name: name.to_owned(),

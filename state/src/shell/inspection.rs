@@ -262,11 +262,11 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             }
         }
         Import::Messages(messages) => {
-            let key = writer.key.routing_key().unwrap_or_default();
+            let (kind, key) = writer.key.as_entity().unwrap_or_default();
             for (_, due_ms, message) in messages {
                 let delay =
                     Duration::from_millis(due_ms.unwrap_or(0).saturating_sub(shell.now_ms()));
-                writer.send(&key, &message.name, delay, |_| Ok(message.body));
+                writer.send(Some(kind), &key, &message.name, delay, |_| Ok(message.body));
             }
         }
     }

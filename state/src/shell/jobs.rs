@@ -83,7 +83,7 @@ impl Shell {
         let run = self
             .kinds
             .jobs
-            .get(kind)
+            .get(self.kinds.registered_as(kind))
             .ok_or("its kind has no `on_job` handler")?;
         let request = Request::background(owned, key, None, Some(Duty::Job(job.hold.clone())));
         let attempt = AssertUnwindSafe(async { run(self.clone(), request, name.to_owned()).await });

@@ -181,7 +181,7 @@ impl Shell {
             .kinds
             .handler(&name)
             .map_err(|error| error.to_string())?;
-        if handler.kind != kind {
+        if handler.kind != self.kinds.registered_as(kind) {
             return Err(format!(
                 "{name} was sent to the kind {kind:?}, but {:?} handles it",
                 handler.kind

@@ -11,12 +11,14 @@ use serde_json::Value;
 use super::Shell;
 use super::transaction::Request;
 use crate::engine::Due;
-use crate::format::record::{Content, RecordKey, State};
+use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::types::error::Error;
+use crate::types::kind_name::KindName;
 
 /// The encoded reply, which is `Err` if the handler reported failure.
 pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
-pub(crate) type Fire = dyn Fn(Due) -> Handled + Send + Sync;
+/// Gets the name of the kind, and the timer.
+pub(crate) type Fire = dyn Fn(&str, Due) -> Handled + Send + Sync;
 /// Starts an attempt of the job with this name.
 pub(crate) type RunJob =
     dyn Fn(Arc<Shell>, Request, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
@@ -72,6 +74,8 @@ pub(crate) struct Registry {
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
     /// The kinds and logs that clients may follow.
     pub(crate) published: BTreeSet<(String, String)>,
+    /// Whether the handlers of [`PROXY_KIND`] serve every valid [`KindName`].
+    pub(crate) is_proxy: bool,
 }
 
 impl Registry {
@@ -83,9 +87,17 @@ impl Registry {
         );
     }
 
+    /// The name under which the handlers of a kind are registered.
+    pub(crate) fn registered_as<'a>(&self, kind: &'a str) -> &'a str {
+        match self.is_proxy && KindName::is_valid(kind) {
+            true => PROXY_KIND,
+            false => kind,
+        }
+    }
+
     pub(crate) fn by_name(&self, name: &str) -> Result<&Registered, Error> {
         let known = || self.kinds.keys().collect::<Vec<_>>();
-        self.kinds.get(name).ok_or_else(|| {
+        self.kinds.get(self.registered_as(name)).ok_or_else(|| {
             Error::invalid(format!(
                 "the owner has no kind {name:?}; it has {:?}",
                 known()

@@ -240,12 +240,13 @@ impl Shell {
         due: &Due,
     ) -> Result<(), String> {
         let (kind, key) = key.as_entity().ok_or("its record is corrupt")?;
-        let kind = self
+        let registered = self
             .kinds
             .by_name(kind)
             .map_err(|error| error.to_string())?;
         let request = Request::background(owned, key, Some(due.clone()), None);
-        self.run_once(request, (kind.fire)(due.clone())).await
+        self.run_once(request, (registered.fire)(kind, due.clone()))
+            .await
     }
 
     /// One attempt: after a reset the timer or message is found again, under a new hold.

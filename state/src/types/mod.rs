@@ -2,5 +2,6 @@
 
 pub(crate) mod error;
 pub(crate) mod items;
+pub(crate) mod kind_name;
 pub mod limits;
 pub(crate) mod position;

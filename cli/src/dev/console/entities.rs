@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use funk::{Client, ShardId};
-use funk_state::internal::blob::KIND;
+use funk_state::internal::blob::{KIND, KindName};
 use funk_state::{EntityClient, Error, ExportedPart};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Re
     let entities = EntityClient::from(client.clone());
     let keys = stream::iter(0..shards)
         .flat_map_unordered(CONCURRENCY, |shard| entities.list(ShardId(shard)).boxed())
-        .try_filter_map(|entity| std::future::ready(Ok(entity.key)))
+        .try_filter_map(|entity| std::future::ready(Ok(entity.key.map(|key| (entity.kind, key)))))
         .take(MAX_KEYS + 1)
         .boxed();
     let keys = keys.try_collect::<Vec<_>>().await;
@@ -62,32 +62,41 @@ pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Re
     let has_more = keys.len() > MAX_KEYS;
     keys.sort();
     keys.truncate(MAX_KEYS);
-    Ok(respond(&json!({"keys": keys, "more": has_more})))
+    let (kinds, keys): (Vec<_>, Vec<_>) = keys.into_iter().unzip();
+    Ok(respond(
+        &json!({"keys": keys, "kinds": kinds, "more": has_more}),
+    ))
 }
 
 pub(super) async fn entity(
     State(fleet): State<Arc<Fleet>>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, Rejection> {
-    let key = form_urlencoded::parse(query.unwrap_or_default().as_bytes())
-        .find_map(|(name, key)| (name == "key" && !key.is_empty()).then(|| key.into_owned()))
-        .ok_or_else(|| {
-            Rejection(
-                StatusCode::BAD_REQUEST,
-                "name the entity: /entity?key=KEY".to_owned(),
-            )
-        })?;
+    let query = query.unwrap_or_default();
+    let parameter = |wanted: &str| {
+        form_urlencoded::parse(query.as_bytes()).find_map(|(name, value)| {
+            (name == wanted && !value.is_empty()).then(|| value.into_owned())
+        })
+    };
+    let invalid = |reason| Rejection(StatusCode::BAD_REQUEST, reason);
+    let key = parameter("key")
+        .ok_or_else(|| invalid("name the entity: /entity?kind=KIND&key=KEY".to_owned()))?;
+    let kind: KindName = parameter("kind")
+        .as_deref()
+        .unwrap_or(KIND)
+        .parse()
+        .map_err(invalid)?;
     let (client, shards) = connect(&fleet).await?;
-    let view = view(&client.clone().into(), &key, shards).await;
+    let view = view(&client.clone().into(), kind.as_str(), &key, shards).await;
     client.close().await;
     Ok(respond(&view.map_err(Rejection::unavailable)?))
 }
 
 /// The line of `funk state get`, with `parts`, `messages`, and why the first of these fails.
-async fn view(entities: &EntityClient, key: &str, shards: u32) -> Result<Value, Error> {
+async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Result<Value, Error> {
     let bytes = Bytes::from(key.to_owned());
-    let entity = entities.get(KIND, bytes.clone()).await?;
-    let mut view = entity.map_or(json!({"kind": KIND, "key": key}), |entity| {
+    let entity = entities.get(kind, bytes.clone()).await?;
+    let mut view = entity.map_or(json!({"kind": kind, "key": key}), |entity| {
         clip(json!(entity), MAX_VALUE_BYTES)
     });
     let (mut parts, mut messages) = (Vec::new(), Vec::new());
@@ -103,15 +112,15 @@ async fn view(entities: &EntityClient, key: &str, shards: u32) -> Result<Value, 
             _ => messages.extend(rows),
         }
     };
-    entities.preview(KIND, bytes, MAX_ROWS, visit).await?;
+    entities.preview(kind, bytes, MAX_ROWS, visit).await?;
     messages.truncate(MAX_ROWS);
     if !messages.is_empty() {
         let failing = entities
             .failing_messages(funk::key::shard_of(key.as_bytes(), shards))
             .await?;
-        let own = failing
-            .into_iter()
-            .find(|message| message.entity.key.as_deref() == Some(key));
+        let own = failing.into_iter().find(|message| {
+            message.entity.kind == kind && message.entity.key.as_deref() == Some(key)
+        });
         view["message_error"] = own.map(|message| message.last_error).into();
     }
     view["max_rows"] = MAX_ROWS.into();

@@ -9,9 +9,10 @@ const byId = (id) => document.getElementById(id);
 const time = (ms) => new Date(ms).toLocaleString();
 const note = (text) => make('small', {}, text);
 const problem = (text) => make('p', { className: 'error' }, text);
-const button = (label, onclick) => make('button', { type: 'button', onclick }, label);
+const label = (kind, key) => (kind === 'proxy' ? key : `${kind} ${key}`);
+const button = (text, onclick) => make('button', { type: 'button', onclick }, text);
 
-/** The key whose entity is shown. */
+/** The kind and key of the entity that is shown. */
 let chosen = null;
 /** Listing reads every shard, so it repeats only until it has found a key. */
 let isListed = false;
@@ -118,28 +119,30 @@ function sections(entity) {
     ...(entity.message_error ? [problem(`The first message fails: ${entity.message_error}`)] : []),
     ...entity.parts.flatMap((part) => collection(entity, part)),
   ];
-  return [make('h2', {}, entity.key), ...(all.length ? all : [note('This key holds nothing.')])];
+  return [make('h2', {}, label(entity.kind, entity.key)), ...(all.length ? all : [note('This key holds nothing.')])];
 }
 
 async function showEntity() {
-  const key = chosen;
-  if (key === null) return;
-  const entity = await call(`entity?${new URLSearchParams({ key })}`);
-  if (key === chosen) draw(byId('entity'), entity, sections);
+  const name = chosen;
+  if (name === null) return;
+  const entity = await call(`entity?${new URLSearchParams(name)}`);
+  if (name === chosen) draw(byId('entity'), entity, sections);
 }
 
-function choose(key) {
-  chosen = byId('key').value = key;
+function choose(kind, key) {
+  chosen = { kind, key };
+  byId('kind').value = kind;
+  byId('key').value = key;
   showEntity();
 }
 
 async function showKeys() {
   const listing = await call('keys');
   isListed = listing.keys?.length > 0;
-  draw(byId('keys'), listing, ({ error, keys, more }) => {
+  draw(byId('keys'), listing, ({ error, kinds, keys, more }) => {
     if (error) return [problem(error)];
     if (!keys.length) return [note('No key holds anything yet.')];
-    return [...keys.map((key) => button(key, () => choose(key))), note(more ? 'There are more: enter a key above.' : '')];
+    return [...keys.map((key, at) => button(label(kinds[at], key), () => choose(kinds[at], key))), note(more ? 'There are more: enter a key above.' : '')];
   });
 }
 
@@ -151,7 +154,7 @@ async function poll(show, interval) {
 byId('list').onclick = showKeys;
 byId('lookup').onsubmit = (event) => {
   event.preventDefault();
-  choose(byId('key').value);
+  choose(byId('kind').value, byId('key').value);
 };
 poll(showStatus, STATUS_INTERVAL);
 poll(showEntity, ENTITY_INTERVAL);

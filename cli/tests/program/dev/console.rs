@@ -128,6 +128,13 @@ fn the_view_of_a_large_entity_is_bounded() {
     );
     assert_eq!(dev.read("/entity?key=receive")["messages"], json!([]));
     assert_eq!(ask(&dev.console, "GET /entity").0, 400);
+
+    let delayed = change("POST", "/send?kind=cart&key=large&after=3600", "message");
+    store(&dev, "large", &[delayed]);
+    let cart = dev.read("/entity?kind=cart&key=large");
+    assert!(cart["kind"] == "cart" && cart["messages"][0]["text"] == "message");
+    assert_eq!(cart["parts"], json!([]));
+    assert_eq!(dev.read("/keys")["kinds"], json!(["proxy"]));
 }
 
 #[test]

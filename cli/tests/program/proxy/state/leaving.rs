@@ -8,6 +8,11 @@ use crate::common::{Scratch, free, until};
 
 /// Two proxies, each with a key that it owns. The second one joins the first, and is to leave.
 fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
+    pair_with(scratch, ["", ""])
+}
+
+/// The same with further flags for each.
+pub(super) fn pair_with(scratch: &Scratch, flags: [&str; 2]) -> [(Puppet, String); 2] {
     let addrs: [String; 2] = free();
     let [first, mut second] =
         [(0, "--bootstrap-expect 1"), (1, "--non-voting")].map(|(n, role)| {
@@ -18,7 +23,10 @@ fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
             // Long leases: one that expires on a busy machine would move a shard before the test does.
             Puppet::start(
                 scratch,
-                &format!("{node} --shards 2 --timing wan --state log --timer /fired"),
+                &format!(
+                    "{node} --shards 2 --timing wan --state log --timer /fired {}",
+                    flags[n]
+                ),
             )
         });
     second.node.event("shards_gained");
@@ -86,6 +94,28 @@ fn a_websocket_saves_after_a_hand_over_has_closed_it() {
     socket.put("disconnected").is(204, "");
     socket.state("POST", "/commit").is(204, "");
     staying.value(&key).is(200, "disconnected");
+}
+
+#[test]
+fn transactions_that_begin_when_a_hand_over_closes_a_websocket_are_stored() {
+    let scratch = Scratch::new("state-leaving-outside");
+    let file = scratch.join("secret");
+    let [(staying, _), (mut leaving, key)] =
+        pair_with(&scratch, ["", &format!("--state-url-file {file}")]);
+    let (mut client, mut socket) = leaving.call(&format!("GET /c/{key}"), UPGRADE);
+    socket
+        .peer
+        .write(&format!("HTTP/1.1 101 X\r\n{UPGRADE}\r\n"));
+    client.read().is(101, "");
+    leaving.node.signal("TERM");
+    socket.peer.closed();
+    socket.peer.close();
+    let epoch = socket.request.header("funk-epoch").unwrap();
+    for value in ["last message", "disconnected"] {
+        super::kinds::save(&file, &format!("key={key}&epoch={epoch}"), value);
+    }
+    staying.value(&key).is(200, "disconnected");
+    assert!(leaving.node.ended().success());
 }
 
 #[test]
