@@ -4,7 +4,7 @@ use funk_http::{EPOCH, EXECUTED, OWNER, SHARD};
 use http::header::TRAILER;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job` or `hook`.
+/// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job`, `call` or `hook`.
 pub(crate) const CALLER: HeaderName = HeaderName::from_static("funk-caller");
 
 /// Request header: the kind of the entity, unless that is `proxy`.
@@ -22,6 +22,7 @@ const RESERVED: &[&str] = &[
     "follow",
     "follow-kind",
     "follow-last",
+    "held",
     "id",
     "job",
     "key",

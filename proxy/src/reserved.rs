@@ -5,6 +5,9 @@
 use http::HeaderMap;
 use http::header::UPGRADE;
 
+/// Where calls are posted, and the timers, messages and jobs that no flag has a path for. It is always reserved.
+pub(crate) const HANDLERS: &str = "/.funk";
+
 /// Protocols that carry further HTTP requests.
 const CARRY_HTTP: [&str; 4] = ["h2c", "h2", "http", "tls"];
 
@@ -16,12 +19,14 @@ impl Reserved {
     /// Queries do not count: programs read them in too many ways.
     pub(crate) fn new(paths: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let plain = |path: &str| plain(path.split(['?', '#']).next().unwrap_or(path));
-        Self(paths.into_iter().map(|path| plain(path.as_ref())).collect())
+        let paths = paths.into_iter().map(|path| plain(path.as_ref()));
+        Self(paths.chain([HANDLERS.to_owned()]).collect())
     }
 
     /// Whether the program might take this path for a reserved one.
     pub(crate) fn contains(&self, path: &str) -> bool {
-        if self.0.is_empty() {
+        // Most proxies have no hooks, and most paths cannot be a spelling of `HANDLERS`.
+        if self.0.len() == 1 && !path.contains(['.', '%']) {
             return false;
         }
         let path = plain(path);

@@ -156,7 +156,8 @@ impl Proxy {
         let layer = self.state.start(cluster, self.state_listener, layer);
         let routed = self
             .routing
-            .around(cluster.clone(), layer.around(self.state));
+            .around(cluster.clone(), layer.around(self.state.clone()));
+        self.state.send_calls_through(&routed);
         let serve = leaving::serve(self.front, routed, cluster.clone());
         cluster.spawn_supervised("the HTTP server", serve)
     }

@@ -135,7 +135,7 @@ impl Node {
         result
     }
 
-    fn state_url_file(&self, launch: &Launch) -> Option<PathBuf> {
+    pub(super) fn state_url_file(&self, launch: &Launch) -> Option<PathBuf> {
         let file = launch.dir.path.join(format!("{}.state-url", self.name));
         launch.settings.has_state.then_some(file)
     }

@@ -278,6 +278,9 @@ pub(crate) fn read_request(message: &Bytes) -> Option<Received> {
     if head.version == 2 {
         *request.version_mut() = Version::HTTP_2;
     }
+    if message.first() == Some(&LAYOUT_WITH_KIND) {
+        request.extensions_mut().insert(HasKind);
+    }
     Some(Received {
         request,
         content: head.content,

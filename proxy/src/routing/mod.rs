@@ -124,6 +124,18 @@ impl Routed {
         Arc::strong_count(&self.keyless) > 1
     }
 
+    /// Sends a request that the proxy itself has made to the owner of a key.
+    pub(crate) async fn call(
+        &self,
+        key: Bytes,
+        head: &mut Parts,
+        body: Body,
+        deadline: Duration,
+    ) -> Response<Body> {
+        let chosen = Chosen::new(Some(key), deadline, None);
+        self.sharded.serve(head, body, chosen).await
+    }
+
     async fn serve(
         &self,
         head: &mut Parts,

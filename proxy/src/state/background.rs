@@ -13,9 +13,14 @@ use http_body_util::{BodyExt, Full};
 use super::fault::Fault;
 use super::request::Program;
 use super::session::Phase;
+use super::trace::{self, Trace};
 use super::{JOB, TIMER};
 use crate::headers::CALLER;
+use crate::reserved::HANDLERS;
 use crate::upstream::extensions::FromProxy;
+
+/// How much of the SDK's reason for a failure is logged.
+const MAX_REASON_BYTES: usize = 1 << 10;
 
 pub(super) enum Work {
     Timer(String),
@@ -55,8 +60,15 @@ impl Program {
             ),
             Work::Job(name) => ("--job", &self.job_path, (JOB, name.as_str()), Bytes::new()),
         };
+        let entity = &admission.entity;
+        let (trace, body) = match &work {
+            Work::Timer(name) => (Trace::load(entity, &trace::timer(name)).await, body),
+            Work::Job(name) => (Trace::load(entity, &trace::job(name)).await, body),
+            Work::Message(_) => Trace::unwrap(entity.kind(), body),
+        };
         let path = path
             .as_deref()
+            .or(entity.kind().unless_default().map(|_| HANDLERS))
             .ok_or_else(|| format!("this proxy was started without {flag}"))?;
         let guard = admission.entity.guard().ok_or("the shard is moving")?;
         let shard = funk_http::internal::proxy::shard(guard, admission.entity.key().clone());
@@ -70,6 +82,7 @@ impl Program {
             .body(boxed(Full::new(body)))
             .map_err(|error| error.to_string())?;
         crate::routing::kinds::add_header(request.headers_mut(), admission.entity.kind());
+        trace.add_to(request.headers_mut());
         let (mut session, is_job) = (self.session(admission, shard), matches!(work, Work::Job(_)));
         session.phase = if is_job { Phase::Stream } else { Phase::Single };
         // It reads a successful response to its end, because the program may send the head before it does its work.
@@ -82,7 +95,16 @@ impl Program {
             {
                 frame.map_err(|_| Fault::incomplete())?;
             }
-            session.check().map(|()| (session, status))
+            let mut reason = String::new();
+            if !status.is_success()
+                && path == HANDLERS
+                && let Some(Ok(frame)) = session.serve_until(body.frame()).await
+            {
+                let mut text = frame.into_data().unwrap_or_default();
+                text.truncate(MAX_REASON_BYTES);
+                reason = format!(": {}", String::from_utf8_lossy(&text).trim());
+            }
+            session.check().map(|()| (session, status, reason))
         };
         // Requests wait for a timer, and later messages for this one, even if it has not locked the key.
         let attempt = match is_job {
@@ -92,15 +114,23 @@ impl Program {
                 .await
                 .ok_or("the program did not respond within --lock-timeout")?,
         };
-        let (mut session, status) = attempt.map_err(|fault| fault.text)?;
+        let (mut session, status, reason) = attempt.map_err(|fault| fault.text)?;
         if !status.is_success() {
-            return Err(format!("POST {path} failed with {status}"));
+            return Err(format!("POST {path} failed with {status}{reason}"));
         }
         // Locking removes a timer, and any commit consumes a message.
         let blob = session.lock().await.map_err(|fault| fault.text)?;
         if let Work::Job(name) = &work {
             blob.end_job(name);
         }
+        // Unless the handler has set it again.
+        let ended = match &work {
+            Work::Timer(name) if blob.timer(name).is_none() => Some(trace::timer(name)),
+            Work::Job(name) if !blob.has_job(name) => Some(trace::job(name)),
+            _ => None,
+        };
+        let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));
+        removed.map_err(|error| error.to_string())?;
         session.succeed(None).await.map_err(|fault| fault.text)
     }
 }

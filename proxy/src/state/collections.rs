@@ -4,18 +4,19 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 use funk_state::internal::blob::Blob;
-use funk_state::{Error, Log, Map, Readable};
+use funk_state::{Entry, Error, Log, Map, Readable};
 use percent_encoding::percent_encode;
 use serde_json::{Value, json};
 
 use super::protocol::{Change, Read, Reply, with_body};
+use super::trace::{self, Trace};
 use crate::upstream::own_headers::ESCAPED;
 
 pub(super) fn map(name: &str) -> Map<Bytes> {
     Map::bytes("").named(name)
 }
 
-fn log(name: &str) -> Log<Bytes> {
+pub(super) fn log(name: &str) -> Log<Bytes> {
     Log::bytes("").named(name)
 }
 
@@ -50,12 +51,7 @@ pub(super) async fn read(entity: &impl Readable, read: &Read) -> Result<Reply, E
             (name, log(name).before(entity, *index, *limit).await?)
         }
     };
-    let entries = entries.iter().map(|entry| {
-        with_body(
-            json!({"index": entry.position.index(), "id": entry.position.to_string()}),
-            &entry.value,
-        )
-    });
+    let entries = entries.iter().map(entry);
     let indexes = log(name).indexes(entity);
     Ok(Reply::Json(
         json!({"first": indexes.start, "next": indexes.end, "entries": Value::from_iter(entries)})
@@ -63,7 +59,14 @@ pub(super) async fn read(entity: &impl Readable, read: &Read) -> Result<Reply, E
     ))
 }
 
-pub(super) fn change(blob: &mut Blob, change: Change) -> Result<Reply, Error> {
+pub(super) fn entry(entry: &Entry<Bytes>) -> Value {
+    with_body(
+        json!({"index": entry.position.index(), "id": entry.position.to_string()}),
+        &entry.value,
+    )
+}
+
+pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<Reply, Error> {
     let mut reply = Reply::Done;
     match change {
         Change::Row(name, item, Some(value)) => map(&name).put(blob, item, &value),
@@ -73,10 +76,18 @@ pub(super) fn change(blob: &mut Blob, change: Change) -> Result<Reply, Error> {
         Change::Trim(name, index) => log(&name).trim(blob, index),
         Change::KeepLast(name, count) => log(&name).keep_last(blob, count),
         Change::ClearLog(name) => log(&name).clear(blob),
-        Change::Send(kind, key, message, delay) => blob.send(&kind, &key, message, delay),
+        Change::Send(kind, key, message, delay) => {
+            blob.send(&kind, &key, trace.wrap(&kind, message), delay)
+        }
         Change::Expiry(at) => blob.set_expiry(at),
-        Change::StartJob(name) => blob.start_job(&name),
-        Change::CancelJob(name) => blob.cancel_job(&name),
+        Change::StartJob(name) => {
+            blob.start_job(&name);
+            trace.store(blob, &trace::job(&name))?
+        }
+        Change::CancelJob(name) => {
+            blob.cancel_job(&name);
+            Trace::default().store(blob, &trace::job(&name))?
+        }
     }
     blob.check().map(|()| reply)
 }

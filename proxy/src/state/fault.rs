@@ -40,6 +40,36 @@ impl Fault {
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
+    pub(super) fn newer(stored: u64, written: u64) -> Self {
+        let text = format!(
+            "the value has version {stored}, and cannot be replaced by version {written}; complete the rollout of the newer program"
+        );
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, 15, text)
+    }
+
+    pub(super) fn unfinished() -> Self {
+        let text = "the program reported success before it had sent all its changes, so none is stored; \
+                    does middleware replace the handler's response?";
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, 13, text)
+    }
+
+    pub(super) fn unhandled() -> Self {
+        let text = "the response to POST /.funk has no funk-changes, so no handler has run; \
+                    give the SDK its kinds, or the proxy --timer, --inbox and --job";
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, 13, text)
+    }
+
+    /// Not 404, which the program would take for a key without a value.
+    pub(super) fn gone() -> Self {
+        let text = "this state URL has expired: its request is over";
+        Self::new(StatusCode::GONE, 13, text)
+    }
+
+    pub(super) fn no_outcome() -> Self {
+        let text = "the commit has failed, or its outcome is unknown";
+        Self::new(StatusCode::GONE, 13, text)
+    }
+
     pub(super) fn obsolete() -> Self {
         let text = "a request has cancelled or moved this timer, message or job meanwhile; stop handling it";
         Self::new(StatusCode::CONFLICT, 10, text)

@@ -8,6 +8,9 @@
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
 //! | [`background`] | posts timers, messages and jobs |
+//! | [`trace`] | their trace context |
+//! | [`calls`] | calls between entities |
+//! | [`waits`] | waits for a commit, or for a log to grow |
 //! | [`outside`] | transactions outside any request |
 //! | [`closing`] | lets those save when a hand-over closes WebSockets |
 //! | [`slots`] | limits one key's requests in the program |
@@ -15,6 +18,7 @@
 //! | [`store`] | the value of `--state` |
 
 mod background;
+mod calls;
 mod closing;
 mod collections;
 mod detached;
@@ -27,7 +31,9 @@ mod serial;
 mod session;
 mod slots;
 mod store;
+mod trace;
 mod urls;
+mod waits;
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -47,7 +53,7 @@ use tokio::net::TcpListener;
 
 use crate::error::StartError;
 use crate::files::Files;
-use crate::routing::{Routes, kinds};
+use crate::routing::{Routed, Routes, kinds};
 use crate::upstream::client::parse_path;
 use crate::upstream::{Guard, Upstream};
 use background::Work;
@@ -79,7 +85,7 @@ pub(crate) struct StateArgs {
     /// Size from which --state log rejects growth, in MiB; a proxy needs up to four times as much memory
     #[arg(long, value_name = "MIB", default_value = "256", value_parser = state_limit)]
     state_limit: usize,
-    /// Path of the program to which timers of --state are posted
+    /// Path of the program to which timers of --state are posted; the kinds of routes default to /.funk, as with --inbox and --job
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) timer: Option<String>,
     /// Path of the program to which durable messages are posted
@@ -226,6 +232,7 @@ impl State {
             job_path: arguments.job,
             routes: routes.clone(),
             socket_guards: Arc::default(),
+            routed: std::sync::OnceLock::new(),
             lock_timeout: arguments.lock_timeout,
         });
         let [timers, messages, jobs] = [(); 3].map(|()| program.clone());
@@ -255,6 +262,15 @@ impl State {
         match &self.mode {
             Mode::Durable(durable) => durable.entities.install(builder),
             _ => builder,
+        }
+    }
+
+    pub(crate) fn send_calls_through(&self, routed: &Arc<Routed>) {
+        if let Mode::Durable(durable) = &self.mode {
+            durable
+                .program
+                .routed
+                .get_or_init(|| Arc::downgrade(routed));
         }
     }
 
@@ -288,6 +304,12 @@ impl State {
 /// Forwards a request from the cluster to the program.
 impl Application for State {
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        if let (Mode::Durable(durable), Some(shard)) = (&self.mode, request.shard)
+            && calls::is_call(request.head)
+        {
+            let program = durable.program.clone();
+            return Box::pin(program.serve_call(&durable.entities, shard.clone(), request));
+        }
         let kind = request
             .shard
             .map(|_| self.routes.confirm_kind(request.head));

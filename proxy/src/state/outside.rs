@@ -9,8 +9,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use funk::Cluster;
 use funk_http::EPOCH;
-use funk_state::Entities;
 use funk_state::internal::blob::{Admitted, BlobRef};
+use funk_state::{Entities, EntityClient};
 use http::StatusCode;
 use http::header::LOCATION;
 use tokio::sync::Semaphore;
@@ -44,13 +44,15 @@ pub(super) fn publish(path: &Path, url: &[u8]) -> io::Result<()> {
 pub(super) struct Outside {
     cluster: Cluster,
     pub(super) entities: Entities,
-    program: Arc<Program>,
+    pub(super) client: EntityClient,
+    pub(super) program: Arc<Program>,
     open: Arc<Semaphore>,
 }
 
 impl Outside {
     pub(super) fn new(cluster: Cluster, entities: Entities, program: Arc<Program>) -> Self {
         Self {
+            client: cluster.clone().into(),
             cluster,
             entities,
             program,
@@ -89,10 +91,8 @@ impl Outside {
             guard => guard.ok_or_else(Fault::not_owner)?,
         };
         let entity = BlobRef::guarded(&self.entities, &guard, key).with_kind(kind);
-        let Admitted::New(admission) = entity
-            .admit(None, self.program.timer_path.is_some())
-            .await?
-        else {
+        let has_timers = self.program.has_timers(entity.kind());
+        let Admitted::New(admission) = entity.admit(None, has_timers).await? else {
             unreachable!("there is no idempotency key");
         };
         let session = self.program.session(admission, guard);

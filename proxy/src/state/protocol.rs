@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_state::internal::blob::KindName;
+use funk_state::internal::blob::{BlobRef, Calling, KindName};
 use funk_state::{Items, Position};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
@@ -15,6 +15,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::fault::Fault;
+use super::trace::Trace;
 
 /// The largest transaction fits, in Base64.
 pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
@@ -41,6 +42,12 @@ pub(super) enum Operation {
     Change(Change),
     Commit,
     Rollback,
+    /// Whether more changes are due before a success may commit.
+    Pending(bool),
+    /// The program will ask for the outcome of the next commit.
+    KeepOutcome,
+    /// The program is about to call this entity.
+    Calling(KindName, Bytes),
     Batch(Vec<Operation>),
     /// The program's request was invalid.
     Fail(Fault),
@@ -76,6 +83,8 @@ pub(super) enum Reply {
     Appended(Position),
     Json(String),
     Batch(Vec<Reply>),
+    /// The caller, and its mark as waiting if it holds the lock. The program does not see this.
+    Calling(BlobRef, Trace, Option<Calling>),
 }
 
 /// Which of `--timer`, `--inbox` and `--job` the proxy has.
@@ -103,7 +112,7 @@ impl<'a> Query<'a> {
         Ok(Self(parameters))
     }
 
-    fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
+    pub(super) fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
         Some(percent_decode_str(&self.0.remove(name)?.replace('+', " ")).collect())
     }
 
@@ -141,7 +150,7 @@ impl<'a> Query<'a> {
 }
 
 /// A negative delay, as from a subtraction of times, is none.
-fn duration(seconds: &str) -> Option<Duration> {
+pub(super) fn duration(seconds: &str) -> Option<Duration> {
     let seconds = seconds
         .parse()
         .ok()
@@ -159,13 +168,29 @@ fn due_time(query: &str, now: Duration) -> Option<Duration> {
 }
 
 /// Names are used as they are written, here and in headers.
-fn name(text: &str) -> Result<String, Fault> {
+pub(super) fn name(text: &str) -> Result<String, Fault> {
     match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(text.to_owned()),
         false => Err(Fault::invalid(
             "a name must be one or more visible ASCII characters",
         )),
     }
+}
+
+/// The version of a value: 1, unless it begins with a line such as `funk:v2`.
+pub(super) fn version(value: &[u8]) -> u64 {
+    let version = || {
+        let rest = value.strip_prefix(b"funk:v")?;
+        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit());
+        let (digits, rest) = rest.split_at(digits.count());
+        let is_valid = rest.starts_with(b"\n") && !digits.starts_with(b"0");
+        str::from_utf8(digits)
+            .ok()
+            .filter(|_| is_valid)?
+            .parse()
+            .ok()
+    };
+    version().unwrap_or(1)
 }
 
 fn require(has_flag: bool, text: &str) -> Result<(), Fault> {
@@ -178,6 +203,16 @@ impl Handlers {
         messages: true,
         jobs: true,
     };
+
+    /// The timers and jobs of other kinds than `proxy` need no flag.
+    pub(super) fn of(self, kind: &KindName) -> Self {
+        let is_named = kind.unless_default().is_some();
+        Self {
+            timers: self.timers || is_named,
+            jobs: self.jobs || is_named,
+            ..self
+        }
+    }
 
     /// `target` is the path below the state URL with its query, and `now` the time since 1970.
     pub(super) fn operation(
@@ -202,6 +237,8 @@ impl Handlers {
             ("DELETE", "", None) => Operation::Delete,
             ("POST", "commit", None) => Operation::Commit,
             ("POST", "rollback", None) => Operation::Rollback,
+            ("PUT" | "DELETE", "pending", None) => Operation::Pending(method == "PUT"),
+            ("PUT", "outcome", None) => Operation::KeepOutcome,
             ("GET", "timers", Some(timer)) if !timer.is_empty() => {
                 Operation::GetTimer(timer.to_owned())
             }
@@ -258,10 +295,14 @@ impl Handlers {
                     }),
             },
             ("POST", ["send"]) => {
-                require(self.messages, "messages need `funk proxy --inbox PATH`")?;
+                let kind = query.kind()?;
+                require(
+                    self.messages || kind.unless_default().is_some(),
+                    "messages need `funk proxy --inbox PATH`",
+                )?;
                 let delay = duration(query.0.remove("after").unwrap_or("0"))
                     .ok_or_else(|| Fault::invalid("`after` must be seconds"))?;
-                Change::Send(query.kind()?, query.key()?, body, delay)
+                Change::Send(kind, query.key()?, body, delay)
             }
             ("DELETE", ["expiry"]) => Change::Expiry(None),
             ("PUT", ["jobs", job]) => {
@@ -364,7 +405,7 @@ impl Reply {
 
     fn in_batch(&self) -> Value {
         match self {
-            Self::Done => json!({"status": 204}),
+            Self::Done | Self::Calling(..) => json!({"status": 204}),
             Self::Appended(position) => json!({"status": 204, "id": position.to_string()}),
             Self::Value(None) => json!({"status": 404}),
             Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
@@ -377,7 +418,7 @@ impl Reply {
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
         match self {
-            Self::Done => StatusCode::NO_CONTENT.into_response(),
+            Self::Done | Self::Calling(..) => StatusCode::NO_CONTENT.into_response(),
             Self::Appended(position) => {
                 (StatusCode::NO_CONTENT, [("funk-id", position.to_string())]).into_response()
             }
@@ -410,6 +451,23 @@ mod tests {
             "after=1&at=2",
         ] {
             assert_eq!(due(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_an_exact_first_line_is_a_version() {
+        assert_eq!(version(b"funk:v12\n{}"), 12);
+        for other in [
+            "",
+            "{}",
+            "funk:v",
+            "funk:v\n",
+            "funk:v2",
+            "funk:v0\n",
+            "funk:v02\n",
+            "funk:v+2\n",
+        ] {
+            assert_eq!(version(other.as_bytes()), 1, "{other:?}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! Forwards a request to the program with a state URL, and commits before the response leaves.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -21,16 +21,19 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
 
+use super::calls::Locking;
 use super::closing::SocketGuards;
 use super::detached::detached;
 use super::fault::Fault;
 use super::protocol::Operation;
 use super::session::{Call, Phase, Session};
 use super::slots::{Slot, Slots};
+use super::trace::Trace;
 use super::urls::{self, Urls};
 use super::{CHANGES, STATE, VALUE};
 use crate::headers::CALLER;
-use crate::routing::{Delivery, Routes, kinds};
+use crate::reserved::HANDLERS;
+use crate::routing::{Delivery, Routed, Routes, kinds};
 use crate::upstream::Upstream;
 use crate::upstream::extensions::StateLifetime;
 
@@ -50,6 +53,8 @@ pub(super) struct Program {
     pub(super) job_path: Option<String>,
     pub(super) routes: Arc<Routes>,
     pub(super) socket_guards: Arc<SocketGuards>,
+    /// For calls. Weak, because it holds this.
+    pub(super) routed: OnceLock<Weak<Routed>>,
     pub(super) lock_timeout: Duration,
 }
 
@@ -97,7 +102,7 @@ impl Program {
         if !is_repeatable && let Err(error) = entity.check_writable() {
             return blob::respond(&error, is_grpc);
         }
-        let admitted = entity.admit(idempotency_key.as_ref(), self.timer_path.is_some());
+        let admitted = entity.admit(idempotency_key.as_ref(), self.has_timers(&kind));
         let admission = match admitted.await {
             Ok(Admitted::New(admission)) => admission,
             Ok(Admitted::Replayed(response)) => return response,
@@ -110,11 +115,14 @@ impl Program {
             },
             None => None,
         };
-        let delivery = self.routes.delivery(&parts);
+        let (caller, delivery) = match parts.extensions.get::<Locking>() {
+            Some(_) => ("call", Delivery::Inline),
+            None => ("client", self.routes.delivery(&parts)),
+        };
         parts.extensions.insert(delivery);
         parts
             .headers
-            .insert(CALLER, HeaderValue::from_static("client"));
+            .insert(CALLER, HeaderValue::from_static(caller));
         let request = Request::from_parts(parts, either(body));
         let response = match idempotency_key {
             Some(key) => {
@@ -133,11 +141,14 @@ impl Program {
         shard: Shard,
         key: IdempotencyKey,
         slot: Option<Slot>,
-        request: Request<Body>,
+        mut request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
-        let (session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
+        let (mut session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
         let work = async move {
             let _slot = slot;
+            if let Some(locking) = request.extensions_mut().remove::<Locking>() {
+                Box::pin(locking.lock(&mut session)).await?;
+            }
             self.attempt(session, request)
                 .await
                 .finish(Some(&key))
@@ -175,7 +186,12 @@ impl Program {
     }
 
     pub(super) fn session(&self, admission: Admission, shard: Shard) -> Session {
-        Session::new(self.urls.create(), admission, shard, self.lock_timeout)
+        let url = self.urls.create(admission.entity.kind());
+        Session::new(url, admission, shard, self.lock_timeout)
+    }
+
+    pub(super) fn has_timers(&self, kind: &KindName) -> bool {
+        self.timer_path.is_some() || kind.unless_default().is_some()
     }
 
     pub(super) async fn attempt(
@@ -190,6 +206,8 @@ impl Program {
         session.upload = request.extensions_mut().remove::<Upload>();
         request.headers_mut().insert(STATE, session.url.header());
         request.extensions_mut().insert(lifetime.clone());
+        session.trace = Trace::of(request.headers());
+        let is_for_sdk = request.uri().path() == HANDLERS;
         let is_grpc = is_grpc(request.headers());
         let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();
         if delivery != Delivery::Url
@@ -211,8 +229,12 @@ impl Program {
             .headers()
             .get_all(CHANGES)
             .iter()
-            .map(|json| self.urls.batch(json.as_bytes()))
+            .map(|json| session.url.batch(json.as_bytes()))
             .collect();
+        // A route for all paths must not consume a message.
+        if is_for_sdk && changes.is_empty() && response.status().as_u16() < 400 {
+            session.abort(Fault::unhandled());
+        }
         response.headers_mut().remove(CHANGES);
         for changes in changes {
             if let Some(Err(fault)) = Box::pin(session.run(changes, std::future::pending())).await {

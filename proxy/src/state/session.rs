@@ -17,7 +17,8 @@ use tokio::sync::oneshot;
 
 use super::collections::{self, hash};
 use super::fault::Fault;
-use super::protocol::{Change, Operation, Read, Reply};
+use super::protocol::{Change, Operation, Read, Reply, version};
+use super::trace::{self, Trace};
 use super::urls::Url;
 
 /// How long the program of a WebSocket can still begin transactions once its shard drains.
@@ -64,6 +65,11 @@ pub(super) struct Session {
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
     pub(super) pending: Option<Shared<BoxFuture<'static, Result<(), funk_state::Error>>>>,
+    pub(super) trace: Trace,
+    /// Whether the program has announced changes that have not arrived (rule E22).
+    expects_changes: bool,
+    /// Tells the program that the next commit is durable.
+    outcome: Option<oneshot::Sender<()>>,
     /// Set while that value is read.
     is_early: bool,
     admission: Admission,
@@ -96,6 +102,9 @@ impl Session {
             is_upgraded: false,
             upload: None,
             pending: None,
+            trace: Trace::default(),
+            expects_changes: false,
+            outcome: None,
             is_early: false,
             admission,
             shard: Some(shard),
@@ -279,6 +288,7 @@ impl Session {
         cancelled: Option<impl Future<Output = ()>>,
     ) -> Option<Result<Reply, Fault>> {
         let is_end = matches!(operation, Operation::Commit | Operation::Rollback);
+        let is_commit = matches!(operation, Operation::Commit);
         // Writes wait only before they change anything, so cancelling them has no effect. The others release the lock.
         let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
         let result = tokio::select! {
@@ -295,6 +305,8 @@ impl Session {
         if is_end {
             (self.known, self.has_ended) = (None, true);
             self.known_rows.clear();
+            self.expects_changes = false;
+            self.report_outcome(is_commit && result.is_ok());
         }
         Some(result)
     }
@@ -358,8 +370,31 @@ impl Session {
             Operation::Batch(_) => unreachable!("no batch contains another"),
             Operation::Put(value) => self.write(Some(value)).await?,
             Operation::Delete => self.write(None).await?,
-            Operation::SetTimer(name, due) => self.lock().await?.set_timer(&name, due)?,
-            Operation::CancelTimer(name) => self.lock().await?.cancel_timer(&name),
+            Operation::SetTimer(name, due) => {
+                let (trace, blob) = (self.trace.clone(), self.lock().await?);
+                blob.set_timer(&name, due)?;
+                trace.store(blob, &trace::timer(&name))?;
+            }
+            Operation::CancelTimer(name) => {
+                let blob = self.lock().await?;
+                blob.cancel_timer(&name);
+                Trace::default().store(blob, &trace::timer(&name))?;
+            }
+            Operation::Pending(is_pending) => self.expects_changes = is_pending,
+            Operation::KeepOutcome => {
+                self.outcome.get_or_insert_with(|| self.url.keep_outcome());
+            }
+            Operation::Calling(kind, key) => {
+                let waits = match &self.transaction {
+                    Transaction::Open(blob, _) => Some(blob.begin_call(&kind, &key)?),
+                    _ => None,
+                };
+                return Ok(Reply::Calling(
+                    self.admission.entity.clone(),
+                    self.trace.clone(),
+                    waits,
+                ));
+            }
             Operation::Commit | Operation::Rollback if self.phase == Phase::Single => {
                 return Err(Fault::invalid(
                     "the changes of a timer or a message are committed by its response",
@@ -404,7 +439,8 @@ impl Session {
             }
             self.known_rows.insert(hash((map, item)), hash(value));
         }
-        Ok(collections::change(self.lock().await?, change)?)
+        let trace = self.trace.clone();
+        Ok(collections::change(self.lock().await?, change, &trace)?)
     }
 
     pub(super) async fn lock(&mut self) -> Result<&mut Blob, Fault> {
@@ -432,6 +468,12 @@ impl Session {
         if known.is_some_and(|known| known != blob.value_hash()) {
             return Err(Fault::conflict());
         }
+        // Rule E23.
+        let versions = blob.value().zip(value.as_ref());
+        let versions = versions.map(|(stored, written)| (version(&stored), version(written)));
+        if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written) {
+            return Err(Fault::newer(stored, written));
+        }
         match value {
             Some(value) => blob.put(value)?,
             None => blob.delete(),
@@ -451,7 +493,18 @@ impl Session {
     /// The program has responded with success. Commits, and waits until that is durable. `response` is recorded for an idempotency key.
     pub(super) async fn succeed(&mut self, response: Option<Bytes>) -> Result<(), Fault> {
         let blob = self.end()?;
-        Ok(self.admission.finish(blob, true, response).await?)
+        if self.expects_changes {
+            return Err(Fault::unfinished());
+        }
+        self.admission.finish(blob, true, response).await?;
+        self.report_outcome(true);
+        Ok(())
+    }
+
+    fn report_outcome(&mut self, is_durable: bool) {
+        if let Some(outcome) = self.outcome.take().filter(|_| is_durable) {
+            _ = outcome.send(());
+        }
     }
 
     /// The program has responded with a failure. Records that if the request has committed a change before (rule E12).

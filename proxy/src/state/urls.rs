@@ -9,9 +9,10 @@ use std::time::Duration;
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
 use funk::runtime::Environment;
+use funk_state::internal::blob::KindName;
 use funk_state::limits::MAX_STATE_BYTES;
 use futures_util::FutureExt;
-use http::{HeaderValue, Method, Request, StatusCode};
+use http::{HeaderValue, Method, Request};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -24,11 +25,14 @@ use super::fault::Fault;
 use super::outside::Outside;
 use super::protocol::{Handlers, MAX_BATCH_BYTES, Operation, Reply};
 use super::session::Call;
+use super::waits::{self, Outcomes};
 use crate::error::StartError;
 use crate::files::Files;
 
 /// How long a connection beyond the budget of files may take to send its request and get the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Begins each token. An earlier release passes on a client's headers, so the SDKs could not trust one that named the version.
+const VERSION: &str = "v2_";
 
 /// The URLs that are in use.
 pub(super) struct Urls {
@@ -39,13 +43,17 @@ pub(super) struct Urls {
     files: Arc<Files>,
     /// Weak, because it holds these URLs.
     outside: OnceLock<Weak<Outside>>,
-    sessions: Mutex<BTreeMap<u128, mpsc::Sender<Call>>>,
+    sessions: Mutex<Sessions>,
+    outcomes: Arc<Outcomes>,
 }
+
+type Sessions = BTreeMap<u128, (mpsc::Sender<Call>, Handlers)>;
 
 /// A state URL. It works until this is dropped.
 pub(super) struct Url {
     urls: Arc<Urls>,
     token: u128,
+    handlers: Handlers,
     pub(super) sender: mpsc::Sender<Call>,
     pub(super) calls: mpsc::Receiver<Call>,
 }
@@ -53,6 +61,15 @@ pub(super) struct Url {
 impl Url {
     pub(super) fn header(&self) -> HeaderValue {
         self.urls.url(self.token)
+    }
+
+    pub(super) fn batch(&self, json: &[u8]) -> Operation {
+        let batch = self.handlers.batch(json, self.urls.now());
+        batch.unwrap_or_else(Operation::Fail)
+    }
+
+    pub(super) fn keep_outcome(&self) -> oneshot::Sender<()> {
+        self.urls.outcomes.keep(self.token)
     }
 }
 
@@ -80,21 +97,23 @@ impl Urls {
             files,
             outside: OnceLock::new(),
             sessions: Mutex::default(),
+            outcomes: Arc::default(),
         };
         Ok((Arc::new(urls), listener))
     }
 
-    fn sessions(&self) -> MutexGuard<'_, BTreeMap<u128, mpsc::Sender<Call>>> {
+    fn sessions(&self) -> MutexGuard<'_, Sessions> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn create(self: &Arc<Self>) -> Url {
-        let token = new_token();
+    pub(super) fn create(self: &Arc<Self>, kind: &KindName) -> Url {
+        let (token, handlers) = (new_token(), self.handlers.of(kind));
         let (sender, calls) = mpsc::channel(1);
-        self.sessions().insert(token, sender.clone());
+        self.sessions().insert(token, (sender.clone(), handlers));
         Url {
             urls: self.clone(),
             token,
+            handlers,
             sender,
             calls,
         }
@@ -133,7 +152,7 @@ impl Urls {
     }
 
     pub(super) fn url(&self, token: u128) -> HeaderValue {
-        HeaderValue::try_from(format!("http://{}/{token:032x}", self.address))
+        HeaderValue::try_from(format!("http://{}/{VERSION}{token:032x}", self.address))
             .expect("an address and digits are valid")
     }
 
@@ -144,19 +163,13 @@ impl Urls {
             None => Duration::from_nanos(Environment::current().wall_nanos()),
         }
     }
-
-    pub(super) fn batch(&self, json: &[u8]) -> Operation {
-        self.handlers
-            .batch(json, self.now())
-            .unwrap_or_else(Operation::Fail)
-    }
 }
 
 #[allow(
     clippy::disallowed_methods,
     reason = "a secret must not come from a seed"
 )]
-fn new_token() -> u128 {
+pub(super) fn new_token() -> u128 {
     rand::random()
 }
 
@@ -174,20 +187,54 @@ async fn respond(
         .trim_start_matches('/');
     let (token, target) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
     let (token, is_post) = (
-        u128::from_str_radix(token, 16).ok(),
+        token
+            .strip_prefix(VERSION)
+            .and_then(|token| u128::from_str_radix(token, 16).ok()),
         parts.method == Method::POST,
     );
     let failure = |fault: Fault| (fault.status, fault.text + "\n").into_response();
-    if token == Some(urls.secret) {
+    let gone = || failure(Fault::gone());
+    let session = token.and_then(|token| urls.sessions().get(&token).cloned());
+    let is_secret = token == Some(urls.secret);
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    // These are no part of a transaction, and do not hold up its operations.
+    match (parts.method.as_str(), path, token) {
+        ("GET", "/outcome" | "/wait" | "/end", _) | ("POST", "/call", _) if is_over_limit => {
+            return failure(Fault::no_files());
+        }
+        ("GET", "/outcome", Some(token)) => {
+            let outcome = urls.outcomes.wait(token).await;
+            return outcome.map_or_else(failure, Reply::into_response);
+        }
+        _ if session.is_none() && !is_secret => return gone(),
+        ("GET", "/wait", _) => {
+            let entries = Box::pin(waits::entries(&outside.client, query)).await;
+            return entries.map_or_else(failure, Reply::into_response);
+        }
+        ("POST", "/call", _) => {
+            let session = session.map(|(session, _)| session);
+            let called = async {
+                let body = read(body, MAX_STATE_BYTES).await?;
+                outside
+                    .program
+                    .call(session, query, &parts.headers, body)
+                    .await
+            };
+            return Box::pin(called).await.unwrap_or_else(failure);
+        }
+        _ => {}
+    }
+    let Some((session, handlers)) = session else {
         return match target.strip_prefix('?').filter(|_| is_post) {
             _ if is_over_limit => failure(Fault::no_files()),
             Some(query) => Box::pin(outside.begin(query)).await.unwrap_or_else(failure),
             None => failure(Fault::invalid("begin a transaction with POST URL?key=KEY")),
         };
-    }
-    let Some(session) = token.and_then(|token| urls.sessions().get(&token).cloned()) else {
-        return gone();
     };
+    if parts.method == Method::GET && target == "/end" {
+        session.closed().await;
+        return gone();
+    }
     let is_batch = is_post && target == "/batch";
     let operation = match read(
         body,
@@ -200,22 +247,14 @@ async fn respond(
     .await
     {
         _ if is_over_limit => Err(Fault::no_files()),
-        Ok(body) if is_batch => Ok(urls.batch(&body)),
-        body => body.and_then(|body| {
-            urls.handlers
-                .operation(parts.method.as_str(), target, body, urls.now())
-        }),
+        Ok(body) if is_batch => handlers.batch(&body, urls.now()),
+        body => body
+            .and_then(|body| handlers.operation(parts.method.as_str(), target, body, urls.now())),
     };
     let result = call(&session, operation.unwrap_or_else(Operation::Fail)).await;
     result.map_or_else(gone, |result| {
         result.map_or_else(failure, Reply::into_response)
     })
-}
-
-/// Not 404, which the program would take for a key without a value.
-fn gone() -> Response {
-    let text = "this state URL has expired: its request is over\n";
-    (StatusCode::GONE, text).into_response()
 }
 
 /// `None`: the session has ended.

@@ -31,6 +31,7 @@ pub use crate::http::{is_success, respond, statuses};
 use crate::shell::Shell;
 use crate::shell::access::{self, Reader, Write as _, Writer};
 use crate::shell::changes::Changes;
+pub use crate::shell::cycles::Calling;
 use crate::shell::locking::{Held, Outcome};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
@@ -281,6 +282,14 @@ impl BlobRef {
             key,
             content,
         })
+    }
+
+    /// Completes if this entity's lock is that of a caller, or waits for it (rule E8).
+    pub async fn find_cycle(&self, kind: &KindName, key: &[u8]) -> Error {
+        match (RecordKey::entity(kind.as_str(), key), self.record_key()) {
+            (Ok(caller), Ok(target)) => self.shell.find_cycle(&[caller], &target).await,
+            _ => std::future::pending().await,
+        }
     }
 
     /// Fails while no change can be committed because of an operator: the store is suspended, being restored, or not the cluster's.
@@ -538,6 +547,23 @@ impl Blob {
     /// The value, with this transaction's changes.
     pub fn value(&self) -> Option<Bytes> {
         self.content.state.as_ref().map(|state| state.data.clone())
+    }
+
+    /// The entity's kind.
+    pub fn kind(&self) -> &KindName {
+        &self.entity.kind
+    }
+
+    /// Whether a map may have rows.
+    pub fn has_map(&self, name: &str) -> bool {
+        self.content.head().maps.contains_key(name)
+    }
+
+    /// Shows, until the result is dropped, that the holder of this lock waits for another entity (rule E8).
+    pub fn begin_call(&self, kind: &KindName, key: &[u8]) -> Result<Calling, Error> {
+        let target = RecordKey::entity(kind.as_str(), key).ok();
+        let calling = self.held.begin_call(target);
+        calling.map_err(|_| self.entity.shell.unavailable())
     }
 
     /// A hash of [`value`](Self::value), to detect a change without keeping a copy.

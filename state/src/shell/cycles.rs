@@ -18,7 +18,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_VISITED: usize = 64;
 
 /// Shows, while it exists, that the holder of a lock is calling another entity.
-pub(super) struct Calling {
+#[cfg_attr(
+    not(feature = "http"),
+    allow(unreachable_pub, reason = "for the proxy")
+)]
+pub struct Calling {
     shard: Arc<SharedShard>,
     hold: Hold,
     /// `None` if this node has no handler for the message.
@@ -40,6 +44,13 @@ impl Calling {
     }
 }
 
+#[cfg(feature = "http")]
+impl super::locking::Held {
+    pub(crate) fn begin_call(&self, target: Option<RecordKey>) -> Result<Calling, Reset> {
+        Calling::new(self.shard.clone(), self.hold.clone(), target)
+    }
+}
+
 impl Drop for Calling {
     fn drop(&mut self) {
         if let Some(target) = &self.target {
@@ -50,7 +61,7 @@ impl Drop for Calling {
 
 impl Shell {
     /// Completes if `target` is one of the locks in `chain`, or waits for one.
-    pub(super) async fn find_cycle(&self, chain: &[RecordKey], target: &RecordKey) -> Error {
+    pub(crate) async fn find_cycle(&self, chain: &[RecordKey], target: &RecordKey) -> Error {
         let mut interval = FIRST_PROBE_DELAY;
         let mut closing = chain.iter().position(|held| held == target);
         loop {

@@ -19,7 +19,7 @@ pub(crate) mod access;
 pub(crate) mod changes;
 mod clock;
 pub(crate) mod custody;
-mod cycles;
+pub(crate) mod cycles;
 mod inspection;
 mod jobs;
 pub(crate) mod locking;

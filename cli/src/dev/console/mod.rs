@@ -143,6 +143,7 @@ async fn describe(fleet: &Fleet, node: &Node) -> Value {
         "problem": status.and_then(|status| status.ready().err()),
         "url": node.url(&fleet.launch),
         "console": format!("http://{}/console", node.node_http),
+        "state_url_file": node.state_url_file(&fleet.launch).map(|file| std::path::absolute(&file).unwrap_or(file).display().to_string()),
         "connect": status.map(|status| status.addr),
     })
 }

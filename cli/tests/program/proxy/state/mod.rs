@@ -3,6 +3,7 @@
 mod callers;
 mod collections;
 mod examples;
+mod handlers;
 mod kinds;
 mod leaving;
 mod log;

@@ -1,0 +1,155 @@
+//! `URL/call`: one entity calls another, on whichever node. A cycle of calls fails before it closes (rule E8).
+//!
+//! A call travels like a client's request for [`HANDLERS`], and is marked as one for a kind. Only proxies that reject that path
+//! from their clients set the mark, so no client can make a call.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use axum::response::Response as AxumResponse;
+use bytes::Bytes;
+use funk_http::internal::identity::boxed;
+use funk_http::internal::proxy::{HasKind, Lent, error_response};
+use funk_http::{Body, Shard};
+use funk_state::Entities;
+use funk_state::internal::blob::{BlobRef, KindName};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use http_body_util::Full;
+use percent_encoding::{percent_decode_str, percent_encode};
+use tokio::sync::mpsc;
+
+use super::fault::Fault;
+use super::protocol::{Operation, Query, Reply};
+use super::request::Program;
+use super::session::{Call, Session};
+use super::urls;
+use crate::headers::KIND;
+use crate::reserved::HANDLERS;
+use crate::routing::kinds;
+use crate::upstream::extensions::FromProxy;
+use crate::upstream::own_headers::ESCAPED;
+
+/// Between proxies: `KIND/KEY` of the entity whose lock the caller holds.
+const HELD: HeaderName = HeaderName::from_static("funk-held");
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Request extension of a call. The first to decide wins: the call that has its lock, or the search that has found a cycle.
+#[derive(Clone)]
+pub(super) struct Locking(mpsc::Sender<()>);
+
+impl Locking {
+    /// Locks the key, and fails if the caller has meanwhile been told that the call has not run.
+    pub(super) async fn lock(self, session: &mut Session) -> Result<(), Fault> {
+        session.prefetch(false).await;
+        let is_wanted = self.0.try_send(());
+        is_wanted.map_err(|_| Fault::lost("the call was given up"))
+    }
+}
+
+/// On the owner: whether a request is a call.
+pub(super) fn is_call(head: &Parts) -> bool {
+    head.extensions.get::<HasKind>().is_some() && head.uri.path() == HANDLERS
+}
+
+impl Program {
+    /// On the caller's node. `session` is that of the URL, unless it is the secret one.
+    pub(super) async fn call(
+        &self,
+        session: Option<mpsc::Sender<Call>>,
+        query: &str,
+        headers: &HeaderMap,
+        body: Vec<u8>,
+    ) -> Result<AxumResponse, Fault> {
+        let mut query = Query::new(query)?;
+        let (kind, key) = (query.kind()?, Bytes::from(query.key()?));
+        query.end()?;
+        let idempotency_key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty());
+        // With one, the layer repeats the call on the next owner.
+        let idempotency_key = idempotency_key.cloned().unwrap_or_else(|| {
+            let random = format!("{:032x}", urls::new_token());
+            random.try_into().expect("digits are valid in a header")
+        });
+        let request = Request::post(HANDLERS)
+            .header(IDEMPOTENCY_KEY, idempotency_key)
+            .header(CONTENT_LENGTH, body.len())
+            .extension(HasKind);
+        let (mut head, ()) = request.body(()).expect("it is valid").into_parts();
+        kinds::add_header(&mut head.headers, &kind);
+        let mut _waits = None;
+        if let Some(session) = session {
+            let reply = urls::call(&session, Operation::Calling(kind, key.clone())).await;
+            if let Reply::Calling(caller, trace, waits) = reply.ok_or_else(Fault::gone)?? {
+                let held = waits.is_some().then(|| held(&caller));
+                head.headers.extend(held.map(|held| (HELD, held)));
+                trace.add_to(&mut head.headers);
+                _waits = waits;
+            }
+        }
+        let routed = self.routed.get().and_then(std::sync::Weak::upgrade);
+        let routed = routed.ok_or_else(Fault::not_owner)?;
+        let body = boxed(Full::new(Bytes::from(body)));
+        let response = routed.call(key, &mut head, body, self.lock_timeout).await;
+        let (head, body) = response.into_parts();
+        let mut response = AxumResponse::new(axum::body::Body::new(body));
+        *response.status_mut() = head.status;
+        let content_type = head.headers.get(CONTENT_TYPE).cloned();
+        let headers = response.headers_mut();
+        headers.extend(content_type.map(|value| (CONTENT_TYPE, value)));
+        Ok(response)
+    }
+
+    /// On the owner.
+    pub(super) async fn serve_call(
+        self: Arc<Self>,
+        entities: &Entities,
+        shard: Shard,
+        request: Lent<'_>,
+    ) -> Response<Body> {
+        let mut request = request.into_request();
+        let kind = request.headers().get(KIND);
+        let kind = kind.map_or(Some(KindName::default()), |kind| {
+            kind.to_str().ok()?.parse().ok()
+        });
+        let Some(kind) = kind else {
+            return Fault::invalid("the kind of the call").response(false, true);
+        };
+        let caller = request.headers_mut().remove(HELD);
+        let entity = BlobRef::new(entities, &shard).with_kind(kind.clone());
+        let cycle = async {
+            match caller.as_ref().and_then(parse_held) {
+                Some((kind, key)) => entity.find_cycle(&kind, &key).await,
+                None => std::future::pending().await,
+            }
+        };
+        let (sender, mut locked) = mpsc::channel(1);
+        request.extensions_mut().insert(Locking(sender));
+        request.extensions_mut().insert(FromProxy);
+        let mut response = pin!(self.forward(entities, shard, kind, request));
+        let error = tokio::select! {
+            biased;
+            response = &mut response => return response,
+            _ = locked.recv() => None,
+            error = cycle => Some(error),
+        };
+        locked.close();
+        match error.filter(|_| locked.try_recv().is_err()) {
+            Some(error) => {
+                error_response(StatusCode::LOOP_DETECTED, None, false, error.to_string())
+            }
+            None => response.await,
+        }
+    }
+}
+
+fn held(entity: &BlobRef) -> HeaderValue {
+    let (kind, key) = (entity.kind().as_str(), entity.key());
+    let text = format!("{kind}/{}", percent_encode(key, ESCAPED));
+    text.try_into().expect("it is percent-encoded")
+}
+
+fn parse_held(value: &HeaderValue) -> Option<(KindName, Vec<u8>)> {
+    let (kind, key) = value.to_str().ok()?.split_once('/')?;
+    Some((kind.parse().ok()?, percent_decode_str(key).collect()))
+}

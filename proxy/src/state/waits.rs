@@ -1,0 +1,92 @@
+//! What the program can wait for beside its transaction: the commit of its response, and the growth of a log.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use funk::runtime::Environment;
+use funk_state::limits::MAX_READ_BYTES;
+use funk_state::{EntityClient, ErrorKind, Start};
+use futures_util::{FutureExt, StreamExt};
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use super::collections;
+use super::fault::Fault;
+use super::protocol::{self, Query, Reply};
+
+/// How long the outcome of a commit is kept for the program.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(20);
+const MAX_WAIT: Duration = Duration::from_secs(60);
+const MAX_ENTRIES: usize = 1_024;
+
+/// Asks for an outcome. The inner channel closes unless the commit is durable.
+type Inquiry = oneshot::Sender<oneshot::Sender<()>>;
+
+/// The commits that the program has asked about with `PUT URL/outcome`, by the token of their URL, which they outlive.
+#[derive(Default)]
+pub(super) struct Outcomes(Mutex<BTreeMap<u128, Inquiry>>);
+
+impl Outcomes {
+    fn inquiries(&self) -> MutexGuard<'_, BTreeMap<u128, Inquiry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Send on the result once the commit is durable, and drop it otherwise.
+    pub(super) fn keep(self: &Arc<Self>, token: u128) -> oneshot::Sender<()> {
+        let ((durable, committed), (inquiry, asked)) = (oneshot::channel(), oneshot::channel());
+        self.inquiries().insert(token, inquiry);
+        let outcomes = self.clone();
+        Environment::current().spawn(async move {
+            let is_durable = committed.await.is_ok();
+            match Environment::current().timeout(OUTCOME_TIMEOUT, asked).await {
+                Some(Ok(reply)) if is_durable => _ = reply.send(()),
+                Some(_) => {}
+                None => drop(outcomes.inquiries().remove(&token)),
+            }
+        });
+        durable
+    }
+
+    pub(super) async fn wait(&self, token: u128) -> Result<Reply, Fault> {
+        let (reply, replied) = oneshot::channel();
+        let inquiry = self.inquiries().remove(&token);
+        drop(inquiry.ok_or_else(Fault::no_outcome)?.send(reply));
+        let replied = replied.await.map_err(|_| Fault::no_outcome());
+        replied.map(|()| Reply::Done)
+    }
+}
+
+/// `GET URL/wait`: the durable entries after a position, as soon as there is one (rule E18).
+pub(super) async fn entries(client: &EntityClient, query: &str) -> Result<Reply, Fault> {
+    let mut query = Query::new(query)?;
+    let (kind, key) = (query.kind()?, query.key()?);
+    let log = String::from_utf8(query.bytes("log").unwrap_or_default()).unwrap_or_default();
+    let log = collections::log(&protocol::name(&log)?);
+    let start = query.parse("after")?.map_or(Start::First, Start::After);
+    let timeout = query.parse::<String>("timeout")?;
+    let timeout = timeout.map_or(Some(DEFAULT_WAIT), |text| protocol::duration(&text));
+    let timeout = timeout.filter(|timeout| *timeout <= MAX_WAIT);
+    let timeout = timeout.ok_or_else(|| Fault::invalid("`timeout` must be at most 60 seconds"))?;
+    query.end()?;
+    let mut subscription = client
+        .subscribe(kind.as_str(), key, &log, start)
+        .filter(|entry| {
+            let error = entry.as_ref().err();
+            std::future::ready(error.is_none_or(|error| error.kind() != ErrorKind::Trimmed))
+        });
+    let environment = Environment::current();
+    let mut next = environment.timeout(timeout, subscription.next()).await;
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    while entries.len() < MAX_ENTRIES
+        && bytes < MAX_READ_BYTES
+        && let Some(Some(entry)) = next
+    {
+        let entry = entry?;
+        bytes += entry.value.len();
+        entries.push(collections::entry(&entry));
+        next = subscription.next().now_or_never();
+    }
+    Ok(Reply::Json(json!({"entries": entries}).to_string()))
+}
