@@ -8,13 +8,12 @@
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from fastapi import FastAPI, HTTPException
-from funk_cluster.fastapi import AsyncEntity, FunkMiddleware
+from funk_cluster import Kind
+from funk_cluster.fastapi import AsyncEntity, install
 from pydantic import BaseModel, Field
-
-app = FastAPI()
-app.add_middleware(FunkMiddleware)
 
 
 class Question(BaseModel):
@@ -27,6 +26,12 @@ class Turn:
     answer: list[str] = field(default_factory=list)
 
 
+chats = Kind("chat", Turn)
+Chat = Annotated[AsyncEntity, chats.keyed_by("name")]
+app = FastAPI()
+install(app, [chats])
+
+
 async def fake_model(turn: Turn) -> AsyncIterator[str]:
     """Continues a partial answer, as a real model does when its prompt ends with one."""
     for word in f"You asked: {turn.question}".split()[len(turn.answer) :]:
@@ -35,17 +40,16 @@ async def fake_model(turn: Turn) -> AsyncIterator[str]:
 
 
 @app.post("/chats/{name}", status_code=202)
-async def ask(chat: AsyncEntity, question: Question) -> None:
+async def ask(chat: Chat, question: Question) -> None:
     if await chat.has_job("answer"):
         raise HTTPException(409, "wait for the end of the last answer")
     chat.set(Turn(question.text))
     chat.start_job("answer")
 
 
-@app.post("/job")
+@chats.job("answer")
 async def answer(chat: AsyncEntity) -> None:
     """After a crash this runs again on the next owner, and finds the words that were committed."""
-    chat.require_caller("job")
     events = chat.log("events", dict)
     async for word in fake_model(await chat.snapshot.get(Turn)):
         (await chat.get(Turn)).answer.append(word)
@@ -55,5 +59,5 @@ async def answer(chat: AsyncEntity) -> None:
 
 
 @app.get("/chats/{name}/events")
-async def events(chat: AsyncEntity) -> None:
+async def events(chat: Chat) -> None:
     chat.follow("events")

@@ -4,14 +4,18 @@
 """
 
 from pathlib import Path
+from typing import Annotated
 
 from fastapi import FastAPI
 from fastapi.responses import FileResponse
-from funk_cluster.fastapi import AsyncEntity, FunkMiddleware
+from funk_cluster import Kind
+from funk_cluster.fastapi import AsyncEntity, install
 from pydantic import BaseModel, Field
 
+rooms = Kind("room")
+Room = Annotated[AsyncEntity, rooms.keyed_by("name")]
 app = FastAPI()
-app.add_middleware(FunkMiddleware)
+install(app, [rooms])
 
 
 class Post(BaseModel):
@@ -20,14 +24,14 @@ class Post(BaseModel):
 
 
 @app.post("/rooms/{name}/posts", status_code=204)
-async def add_post(room: AsyncEntity, post: Post) -> None:
+async def add_post(room: Room, post: Post) -> None:
     posts = room.log("posts", Post)
     posts.append(post)
     posts.keep_last(10_000)
 
 
 @app.get("/rooms/{name}/events")
-async def events(room: AsyncEntity) -> None:
+async def events(room: Room) -> None:
     # Check the user here. The proxy then serves the events, also after the room's owner has died.
     room.follow("posts", last=100)
 

@@ -12,11 +12,12 @@ from funk_cluster.testing import Cluster, start
 
 # The tests do not retry, so a loaded machine must not cost the node its lease.
 PATIENT = "--failover 10 --hang-timeout 60"
-FLAGS = "--key path:1 --route '/inline state=inline' --timer /timer --inbox /inbox --job /job --shards 16"
+ROUTES = ["/inline state=inline", "/table state=inline", "/carts/{key} kind=cart state=inline", "/misplaced/*/{key} kind=cart"]
+FLAGS = "--key path:1 --shards 16 " + " ".join(f"--route '{route}'" for route in ROUTES)
 COMMANDS = {
-    "fastapi": "uvicorn on_fastapi:app --port {port} --log-level warning",
-    "flask": "gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
-    "django": "gunicorn on_django:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
+    "fastapi": "--timer /timer --inbox /inbox --job /job -- uvicorn on_fastapi:app --port {port} --log-level warning",
+    "flask": "-- gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
+    "django": "-- gunicorn on_django:app --threads 4 --bind 127.0.0.1:{port} --no-control-socket",
 }
 
 
@@ -28,7 +29,7 @@ def servers() -> Iterator[dict[str, Cluster]]:
         env = {"http_proxy": f"http://127.0.0.1:{refusing.getsockname()[1]}", "no_proxy": ""}
 
         def serve(command: str) -> Cluster:
-            cluster = cleanup.enter_context(start(f"{FLAGS} {PATIENT} -- {command}", cwd=Path(__file__).parent / "apps", env=env))
+            cluster = cleanup.enter_context(start(f"{FLAGS} {PATIENT} {command}", cwd=Path(__file__).parent / "apps", env=env))
             cluster.post("/url/first/add").raise_for_status()
             # Retries would hide failures.
             cluster.retry_for = 0
@@ -55,4 +56,11 @@ def key() -> str:
 @pytest.fixture
 def outside(fastapi: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets the test itself use `transaction`."""
-    monkeypatch.setenv("FUNK_STATE_URL_FILE", fastapi.get("/url-file").json())
+    monkeypatch.setenv("FUNK_STATE_URL_FILE", fastapi.get("/url/any/url_file").json())
+
+
+@pytest.fixture
+def beside(server: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """Each server, with the same."""
+    monkeypatch.setenv("FUNK_STATE_URL_FILE", server.get("/url/any/url_file").json())
+    return server

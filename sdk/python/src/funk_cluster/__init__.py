@@ -3,6 +3,8 @@
 from ._client import AsyncClient, Client
 from ._collections import AsyncLog, AsyncMap, Entry, Log, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
+from ._kind import Kind
+from ._messages import CallError, message
 from ._wire import FunkError
 
 __all__ = [
@@ -11,12 +13,15 @@ __all__ = [
     "AsyncLog",
     "AsyncMap",
     "AsyncSnapshot",
+    "CallError",
     "Client",
     "Entity",
     "Entry",
     "FunkError",
+    "Kind",
     "Log",
     "Map",
     "Snapshot",
+    "message",
     "transaction",
 ]

@@ -10,6 +10,8 @@ from typing import Any
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
+from . import _read_back
+
 # The row and the field names that lead to an object. An element of a list has none, because it may move.
 Path = tuple[str, ...] | None
 # What Pydantic writes in place of a secret.
@@ -27,6 +29,11 @@ def dump(model: Any, value: Any) -> bytes:
 
 def load(model: Any, data: bytes) -> Any:
     return data if model is bytes else _adapter(model).validate_json(data, by_name=True)
+
+
+def shape(model: Any) -> Any:
+    """Equal for two models that accept the same JSON."""
+    return {name: part for name, part in _adapter(model).json_schema().items() if name not in ("title", "description")}
 
 
 def _fields(value: Any, data: dict[str, Any]) -> dict[str, Any] | None:
@@ -86,12 +93,14 @@ class Codec:
                     self._by_row.setdefault(row, {})[path, type(found)] = unknown
         return value
 
-    def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
+    def encode(self, model: Any, value: Any, row: str | None = None, *, is_strict: bool = False) -> bytes:
         data = dump(model, value)
         # Assignments are not validated, and a value that cannot be read would fail every later request.
         read_back = load(model, data)
         if MASK.encode() in data and _is_masked(_adapter(model).dump_python(read_back)):
             raise TypeError("a secret would be stored as asterisks; use `str`, or give its field a serializer")
+        if model is not bytes:
+            _read_back.check(value, read_back, is_strict)
         if model is bytes or row is None or not self._by_identity:
             return data
         merged = json.loads(data)

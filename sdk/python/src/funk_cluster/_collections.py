@@ -1,12 +1,20 @@
 """Maps and logs. Writes are buffered, so only reads have a synchronous and an asynchronous form."""
 
 import json
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic
 
+import httpx2
+
+from . import _wire
 from ._codec import load
+from ._schema import Schema
 from ._session import Session
-from ._wire import FunkError, Steps, T, body_of, escape, named, query, unescape
+from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
+
+# In seconds.
+WAIT_TIMEOUT = 20
 
 
 @dataclass(frozen=True)
@@ -21,8 +29,9 @@ class Entry(Generic[T]):
 class Collection(Generic[T]):
     _resource: str
 
-    def __init__(self, session: Session, name: str, model: type[T], is_snapshot: bool = False) -> None:
-        self._session, self._model, self._is_snapshot = session, model, is_snapshot
+    def __init__(self, session: Session, name: str, model: type[T], is_snapshot: bool = False, schema: Schema | None = None) -> None:
+        self._session, self._name, self._model, self._is_snapshot = session, name, model, is_snapshot
+        self._schema = schema or Schema(f"a row of {name}")
         self._path = ("/snapshot" if is_snapshot else "") + named(self._resource, name)
 
     def clear(self) -> None:
@@ -46,7 +55,8 @@ class BaseMap(Collection[T]):
 
     def put(self, item: str, value: T) -> None:
         """Stores the value as it is now. Unlike the entity's value, a row must be put again after a change."""
-        self._write("PUT", f"/{escape(item)}", self._session.codec.encode(self._model, value, self._row(item)))
+        data = self._session.encode(self._model, value, self._row(item))
+        self._write("PUT", f"/{escape(item)}", self._schema.write(self._model, data))
 
     def delete(self, item: str) -> None:
         self._write("DELETE", f"/{escape(item)}")
@@ -56,6 +66,7 @@ class BaseMap(Collection[T]):
         return f"{self._path}/{escape(item)}"
 
     def _decode(self, item: str, data: bytes) -> Any:
+        data = self._schema.read(self._model, data)
         return load(self._model, data) if self._is_snapshot else self._session.codec.decode(self._model, data, self._row(item))
 
     def _get(self, *items: str) -> Steps[list[T | None]]:
@@ -114,7 +125,7 @@ class BaseLog(Collection[T]):
 
     def append(self, value: T) -> None:
         """Followers get the entry once it is durable."""
-        self._write("POST", "", self._session.codec.encode(self._model, value))
+        self._write("POST", "", self._session.encode(self._model, value))
 
     def trim(self, before: int) -> None:
         """Deletes the entries with a lower index."""
@@ -129,6 +140,12 @@ class BaseLog(Collection[T]):
 
     def _entries(self, page: Any) -> list[Entry[T]]:
         return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
+
+    def _wait(self, after: str | None, timeout: float) -> Steps[list[Entry[T]]]:
+        session = self._session
+        wanted = query({"key": session.key, "kind": session.kind_name, "log": self._name, "after": after, "timeout": timeout})
+        response = yield from exchange(httpx2.Request("GET", f"{session.url_for_others()}/wait{wanted}"))
+        return self._entries(response.json())
 
     def _read(self, start: int, limit: int) -> Steps[list[Entry[T]]]:
         entries: list[Entry[T]] = []
@@ -160,6 +177,21 @@ class Log(BaseLog[T]):
         """The indexes that have not been trimmed. The next entry gets `stop`."""
         return self._session.run(self._indexes())
 
+    def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT) -> list[Entry[T]]:
+        """The durable entries after the one with this `id`, as soon as there are any, or none after `timeout` seconds (at most 60).
+
+        It takes no lock, and releases none: commit first, or no other request can append.
+        """
+        _wire.check_may_block()
+        return _wire.run(self._wait(after, timeout))
+
+    def tail(self, after: str | None = None) -> Iterator[Entry[T]]:
+        """The same without end."""
+        while True:
+            for entry in self.wait(after):
+                after = entry.id
+                yield entry
+
 
 class AsyncLog(BaseLog[T]):
     """A `Log` whose reads are awaited."""
@@ -172,3 +204,12 @@ class AsyncLog(BaseLog[T]):
 
     async def indexes(self) -> range:
         return await self._session.arun(self._indexes())
+
+    async def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT) -> list[Entry[T]]:
+        return await _wire.arun(self._wait(after, timeout))
+
+    async def tail(self, after: str | None = None) -> AsyncIterator[Entry[T]]:
+        while True:
+            for entry in await self.wait(after):
+                after = entry.id
+                yield entry

@@ -1,13 +1,21 @@
 """The state of one key, as handlers see it."""
 
+import threading
+from collections.abc import Callable
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, overload
 
+from . import _wire
 from ._caller import Posted, WrongCaller, check_caller
 from ._codec import load
 from ._collections import AsyncLog, AsyncMap, Log, Map
+from ._kind import DEFAULT_KIND, Kind
+from ._schema import Migrate, Schema
 from ._session import OutsideSession, Session, initial
 from ._wire import FunkError, Steps, T, escape, named
+
+_transactions: ContextVar[tuple[OutsideSession, ...]] = ContextVar("transactions", default=())
 
 
 def _after(delay: float | timedelta) -> str:
@@ -40,8 +48,9 @@ class View:
     def _get(self, model: Any, default: Any) -> Steps[Any]:
         if not self._is_snapshot:
             return (yield from self._session.get(model, default))
+        self._session.check_model(model)
         [data] = yield from self._session.read("/snapshot")
-        return initial(model, default) if data is None else load(model, data)
+        return initial(model, default) if data is None else load(model, self._session.schema.read(model, data))
 
 
 class Snapshot(View):
@@ -55,8 +64,9 @@ class Snapshot(View):
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return self._session.run(self._get(model, default))
 
-    def map(self, name: str, model: type[T]) -> Map[T]:
-        return Map(self._session, name, model, self._is_snapshot)
+    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> Map[T]:
+        """Its rows have versions as the value of a `Kind` does."""
+        return Map(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
 
     def log(self, name: str, model: type[T]) -> Log[T]:
         return Log(self._session, name, model, self._is_snapshot)
@@ -73,8 +83,8 @@ class AsyncSnapshot(View):
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return await self._session.arun(self._get(model, default))
 
-    def map(self, name: str, model: type[T]) -> AsyncMap[T]:
-        return AsyncMap(self._session, name, model, self._is_snapshot)
+    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> AsyncMap[T]:
+        return AsyncMap(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
 
     def log(self, name: str, model: type[T]) -> AsyncLog[T]:
         return AsyncLog(self._session, name, model, self._is_snapshot)
@@ -82,6 +92,20 @@ class AsyncSnapshot(View):
 
 class BaseEntity(View):
     _is_snapshot = False
+
+    @property
+    def traceparent(self) -> str | None:
+        """The trace context of the request, or of the one that has caused this timer, message, job or call."""
+        return self._session.traceparent
+
+    @property
+    def cancelled(self) -> threading.Event:
+        """Set when a job is to stop. A thread cannot be cancelled, so a `def` handler checks it, or waits on it."""
+        return self._session.cancelled
+
+    def after_commit(self, callback: Callable[[], object]) -> None:
+        """Calls a function, which may be `async`, once this transaction is durable. After a rollback or a crash it is not called."""
+        self._session.after_commit(callback)
 
     def require_caller(self, expected: Posted) -> None:
         """Fails the request with 403 unless the proxy itself has posted it. Begin the handlers of `--timer`, `--inbox` and `--job` with it."""
@@ -101,12 +125,35 @@ class BaseEntity(View):
         """Deletes the value, the collections, the timers and the jobs."""
         self._session.delete()
 
-    def send(self, key: str, message: object, *, after: float | timedelta = 0) -> None:
-        """Commits a message with this transaction. It is posted to `--inbox` for `key`, and takes effect once."""
-        self._session.write("POST", f"/send?key={escape(key)}&{_after(after)}", self._session.codec.encode(type(message), message))
+    @overload
+    def send(self, key: str, message: object, *, after: float | timedelta = 0) -> None: ...
+    @overload
+    def send(self, kind: Kind, key: str, message: object, /, *, after: float | timedelta = 0) -> None: ...
+    def send(self, *arguments: Any, after: float | timedelta = 0, **named: Any) -> None:
+        """Commits a message with this transaction. It takes effect once, in the handler that `kind` has for its class.
+
+        Without a kind it carries no type, and is posted to `--inbox` for the kind `proxy`.
+        """
+        if arguments and isinstance(arguments[0], Kind):
+            self._send_typed(_after(after), *arguments, **named)
+        else:
+            self._send_plain(_after(after), *arguments, **named)
+
+    def _send_typed(self, when: str, kind: Kind, key: str, message: object) -> None:
+        receiver = f"key={escape(key)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
+        self._session.write("POST", f"/send?{receiver}&{when}", kind._pack(message))
+
+    def _send_plain(self, when: str, key: str, message: object) -> None:
+        self._session.write("POST", f"/send?key={escape(key)}&{when}", self._session.codec.encode(type(message), message))
+
+    def _check_handler(self, work: str, name: str) -> None:
+        """Without one it would be retried for ever. The kind `proxy` may have a route in its place."""
+        if (kind := self._session.kind) and kind.name != DEFAULT_KIND:
+            kind._handler(work, name)
 
     def set_timer(self, name: str, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
-        """Sets or replaces a timer, which is posted to `--timer`. A number is in seconds."""
+        """Sets or replaces a timer, for the handler of its name or for `--timer`. A number is in seconds."""
+        self._check_handler("timer", name)
         self._session.write("PUT", f"{named('timers', name)}?{_when(after, at)}")
 
     def cancel_timer(self, name: str) -> None:
@@ -120,7 +167,8 @@ class BaseEntity(View):
         self._session.write("DELETE", "/expiry")
 
     def start_job(self, name: str) -> None:
-        """Starts a job anew. It is posted to `--job` until it succeeds, so store its input in this transaction."""
+        """Starts a job anew. Its handler, or `--job`, runs until it succeeds, so store its input in this transaction."""
+        self._check_handler("job", name)
         self._session.write("PUT", named("jobs", name))
 
     def cancel_job(self, name: str) -> None:
@@ -157,6 +205,18 @@ class Entity(BaseEntity, Snapshot):
     def has_job(self, name: str) -> bool:
         return self._session.run(self._has_job(name))
 
+    @overload
+    def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
+    def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+        """Runs the handler that `kind` has for the message, and returns its result as a `reply`. Raises `CallError`.
+
+        The other entity commits by itself, whatever becomes of this transaction. Calls with one `idempotency_key` take effect once.
+        """
+        _wire.check_may_block()
+        return _wire.run(kind._call(self._session.url_for_others, key, message, reply, idempotency_key))
+
     def commit(self) -> None:
         """Makes the changes durable and unlocks the key. Afterwards `get` the value again."""
         self._session.run(self._session.end("commit"))
@@ -182,6 +242,14 @@ class AsyncEntity(BaseEntity, AsyncSnapshot):
     async def has_job(self, name: str) -> bool:
         return await self._session.arun(self._has_job(name))
 
+    @overload
+    async def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
+    async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+        """See `Entity.call`."""
+        return await _wire.arun(kind._call(self._session.url_for_others, key, message, reply, idempotency_key))
+
     async def commit(self) -> None:
         await self._session.arun(self._session.end("commit"))
 
@@ -192,21 +260,28 @@ class AsyncEntity(BaseEntity, AsyncSnapshot):
 class transaction:
     """An entity outside any request, for `with` or `async with`. The end of the block commits, and an exception rolls back.
 
+    The transactions of one process for one entity run in the order in which they are entered.
     Raises `FunkError` with 421 if another node owns the key, and with 412 if the key has changed its owner since `epoch`.
     """
 
-    def __init__(self, key: str, epoch: int | None = None) -> None:
-        self._session, self._epoch = OutsideSession(key, 0, ""), epoch
+    def __init__(self, key: str, epoch: int | None = None, *, kind: Kind | None = None) -> None:
+        self._session, self._epoch = OutsideSession(kind, key), epoch
+
+    def _begin(self) -> Steps[None]:
+        around = [session for session in _transactions.get() if session.is_open]
+        self._session.is_nested = bool(around)
+        yield from self._session.begin(self._epoch)
+        _transactions.set((*around, self._session))
 
     def __enter__(self) -> Entity:
-        self._session.run(self._session.begin(self._epoch))
+        self._session.run(self._begin())
         return Entity(self._session)
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
         self._session.run(self._session.finish(error is None))
 
     async def __aenter__(self) -> AsyncEntity:
-        await self._session.arun(self._session.begin(self._epoch))
+        await self._session.arun(self._begin())
         return AsyncEntity(self._session)
 
     async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:

@@ -3,27 +3,44 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ._kind import Kind
 from ._session import Session
 from ._wire import FunkError, Steps
 
 SESSION = "funk_cluster.session"
+# Their `send` and `start_response` write the head as it is.
+SERVERS = ("uvicorn", "gunicorn")
 
 
-def session_of(request: Mapping[str, Any]) -> Session:
+def writes_head(send: Any) -> bool:
+    """Whether this function is the server's own. Middleware in between could drop the header with the changes, and still report success."""
+    module, code = getattr(send, "__globals__", {}).get("__name__", ""), getattr(send, "__code__", None)
+    # Starlette puts this one around all middleware. It only notes whether the response has begun.
+    if module == "starlette.middleware.errors" and code and "send" in code.co_freevars:
+        return writes_head(send.__closure__[code.co_freevars.index("send")].cell_contents)
+    return module.partition(".")[0] in SERVERS
+
+
+def session_of(request: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> Session:
+    if (kind is None) != (key is None):
+        raise TypeError("give both the kind and the key")
     if SESSION not in request:
         raise FunkError(500, "the application lacks FunkMiddleware; add it")
     session: Session | None = request[SESSION]
     if session is None:
-        raise FunkError(500, "this request has no state; send it through `funk dev` or `funk proxy --state`, with a --key that it has")
+        text = "this request has no state; send it through `funk dev` or `funk proxy --state`, with a --key or --route that it matches"
+        raise FunkError(500, f"{text}. A TestClient bypasses the proxy: in tests, use the fixture `funk`")
+    if kind:
+        session.bind(kind, key)
     return session
 
 
 class Response:
-    def __init__(self, session: Session, status: int, headers: Iterable[tuple[str, str]]) -> None:
+    def __init__(self, session: Session, status: int, headers: Iterable[tuple[str, str]], writes_head: bool) -> None:
         lengths = (int(value) for name, value in headers if name.lower() == "content-length")
         self.remaining_bytes = 0 if status in (204, 304) else next(lengths, None)
         self._has_ended = status >= 400
-        self._session = session
+        self._session, self._writes_head = session, writes_head
         if self._has_ended:
             session.close()
 
@@ -34,7 +51,7 @@ class Response:
             return {}
         is_whole = self.ends_with(chunk, is_last)
         # The later calls of a stream could overtake changes in its head.
-        return headers | (yield from self._session.flush(is_last=is_whole, may_use_header=is_whole))
+        return headers | (yield from self._session.flush(is_last=is_whole, may_use_header=is_whole and self._writes_head))
 
     def ends_with(self, chunk: bytes, is_last: bool) -> bool:
         """Whether the proxy takes this chunk for the end, so that the last changes must precede it."""

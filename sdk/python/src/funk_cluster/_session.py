@@ -3,21 +3,28 @@
 import asyncio
 import base64
 import copy
-import os
+import inspect
+import json
 import re
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from types import EllipsisType
 from typing import Any, Literal
+
+import httpx2
 
 from . import _wire
 from ._caller import caller_of
 from ._codec import Codec, dump
-from ._wire import FunkError, Steps, T, batches, body_of, operation, post, query, unescape
+from ._kind import DEFAULT_KIND, Kind
+from ._read_back import has_generated_default
+from ._schema import Schema
+from ._tasks import in_thread, logger, spawn
+from ._turns import Turn
+from ._wire import FunkError, Steps, T, batches, body_of, exchange, operation, post, query, unescape
 
 STATE_URL = re.compile(r"http://127\.0\.0\.1:\d+/\w+")
 # Common servers allow 4 KiB for a response header.
@@ -26,6 +33,28 @@ MAX_CHANGES_HEADER_BYTES = 4000
 MAX_BUFFERED_BYTES = 16 << 20
 # How many values of ended transactions are watched for changes that nothing would store.
 MAX_STALE_VALUES = 4
+SAFE_METHODS = ("GET", "HEAD", "OPTIONS", "TRACE")
+# The work was cancelled, or its shard has moved. That is routine, and needs no traceback.
+INTERRUPTED = (409, 410, 502, 503)
+UNVERSIONED = Schema("the value")
+# Between these two the proxy takes no response for a success.
+PENDING, COMPLETE = operation("PUT", "/pending"), operation("DELETE", "/pending")
+
+
+@dataclass
+class Callback:
+    """What `after_commit` was given. It runs where it was registered: in the event loop, or in a thread."""
+
+    function: Callable[[], object]
+    may_block: bool
+
+    async def run(self) -> None:
+        try:
+            result = await in_thread(self.function) if self.may_block else self.function()
+            if inspect.isawaitable(result):
+                await result
+        except Exception:
+            logger.exception("a callback of after_commit() failed; the commit stands")
 
 
 @dataclass
@@ -46,6 +75,15 @@ class Session:
         self.epoch = epoch
         # Empty outside a request.
         self.caller = ""
+        self.kind_name = DEFAULT_KIND
+        self.kind: Kind | None = None
+        self.kinds: Mapping[str, Kind] = {}
+        self.traceparent: str | None = None
+        # Whether the request only reads, by its method.
+        self.is_safe = False
+        self.cancelled = threading.Event()
+        # That of the server, if it has one.
+        self.loop: asyncio.AbstractEventLoop | None = None
         self.codec = Codec()
         # For the response. None once it has begun, or if there is none.
         self.headers: dict[str, str] | None = None
@@ -59,6 +97,10 @@ class Session:
         self._is_closed = False
         self._has_sent_writes = False
         self._owes_commit = False
+        self._is_pending = False
+        # Of the open transaction, and of those that have been committed.
+        self._callbacks: list[Callback] = []
+        self._due_callbacks: list[Callback] = []
         self._writes: list[str] = []
         self._buffered_bytes = 0
         # An ellipsis if it has not been read.
@@ -70,27 +112,100 @@ class Session:
         self._async_lock = asyncio.Lock()
 
     @staticmethod
-    def of_request(header: Callable[[str], str]) -> "Session | None":
+    def of_request(header: Callable[[str], str], method: str, kinds: Mapping[str, Kind]) -> "Session | None":
         """`header` takes a name in lower case, and returns an empty string for a missing one."""
         if not (STATE_URL.fullmatch(header("funk-state")) and header("funk-epoch").isdecimal()):
             return None
         session = Session(unescape(header("funk-key")), int(header("funk-epoch")), header("funk-state"))
         session.caller = caller_of(header)
-        session.headers = {}
+        session.headers, session.is_safe, session.traceparent = {}, method in SAFE_METHODS, header("traceparent") or None
+        if _wire.is_current(session._url):
+            session.kind_name = header("funk-kind") or DEFAULT_KIND
+        session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
             session._stored = None if value == "none" else base64.b64decode(value.strip(":"))
         return session
 
+    @property
+    def schema(self) -> Schema:
+        return self.kind._schema if self.kind else UNVERSIONED
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether what the program sends reaches a client at once, ahead of any commit."""
+        return self.caller == "client" and self.headers is None
+
+    def bind(self, kind: Kind, key: object) -> None:
+        """Fails unless the proxy has given the request the entity that its handler names."""
+        if self.kind_name != kind.name:
+            _wire.require_current(self._url)
+            raise FunkError(500, f"the handler expects the kind {kind.name}, not {self.kind_name}; add kind={kind.name} to its --route")
+        if self.key != str(key):
+            raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; check {{key}} in its --route")
+        if kind._handlers and self.kinds.get(kind.name) is not kind:
+            raise FunkError(500, f"the handlers of {kind} would never run; add it to `kinds` of install() or FunkMiddleware")
+        self.kind = kind
+
+    def url_for_others(self) -> str:
+        """For calls and waits, which are no part of the transaction. Through its own URL the proxy learns which lock the caller holds."""
+        return _wire.require_current(self._url) if self._url and not self._is_closed else _wire.current_secret_url()
+
+    def is_interrupted_by(self, error: BaseException) -> bool:
+        return error is self.failure and self.failure.status in INTERRUPTED
+
     def run(self, steps: Steps[T]) -> T:
-        if _is_in_event_loop():
-            raise RuntimeError("this call would block the event loop, and with it the holder of the lock; use its async form")
+        _wire.check_may_block()
         with self._lock:
             result: T = self.runner(steps)
-            return result
+        if self._due_callbacks:
+            spawn(self._run_callbacks(), self.loop).result()
+        return result
 
     async def arun(self, steps: Steps[T]) -> T:
+        result = await self.arun_for_thread(steps)
+        await self._run_callbacks()
+        return result
+
+    async def arun_for_thread(self, steps: Steps[T]) -> T:
+        """Leaves the callbacks to `run`, which holds a lock that they may need."""
         async with self._async_lock:
             return await _wire.arun(steps)
+
+    def after_commit(self, function: Callable[[], object]) -> None:
+        self._check()
+        if self.caller:
+            _wire.require_current(self._url)
+        self._callbacks.append(Callback(function, may_block=not _wire.is_in_event_loop()))
+
+    async def _run_callbacks(self) -> None:
+        while self._due_callbacks:
+            await self._due_callbacks.pop(0).run()
+
+    async def _wait(self, what: str) -> None:
+        await _wire.arun(exchange(httpx2.Request("GET", f"{self._url}/{what}")))
+
+    async def ended(self) -> None:
+        """Returns when the URL has expired."""
+        with suppress(FunkError):
+            await self._wait("end")
+
+    async def _after_response(self, callbacks: list[Callback]) -> None:
+        with suppress(FunkError):
+            await self._wait("outcome")
+            for callback in callbacks:
+                await callback.run()
+
+    def stop(self) -> None:
+        """The job is to stop. A thread notices that at its next use of the entity."""
+        self.failure = FunkError(409, "this job was cancelled, has moved, or its program shuts down")
+        self.cancelled.set()
+
+    def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
+        return self.codec.encode(model, value, row, is_strict=self.kind is not None)
+
+    def check_model(self, model: Any) -> None:
+        if self.kind and self.kind.model not in (None, model):
+            raise TypeError(f"the value of {self.kind} is a {self.kind.model}, not a {model}")
 
     def write(self, method: str, path: str, body: bytes = b"") -> None:
         self._check()
@@ -105,11 +220,15 @@ class Session:
         self._check()
         # Writes would take the lock that a snapshot avoids.
         writes = [] if all(path.startswith("/snapshot") for path in paths) else self._take_writes()
+        # Not in a stream, whose head may still be on its way to the proxy.
+        if writes and self._can_mark() and self.headers is not None and not self._is_pending:
+            writes, self._is_pending = [PENDING, *writes], True
         replies = yield from self._call(writes + [operation("GET", path) for path in paths])
         return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(writes) :]]
 
     def get(self, model: Any, default: Any) -> Steps[Any]:
         self._check()
+        self.check_model(model)
         if self._stored is ... and not self._tracked:
             [stored] = yield from self.read("")
             # Another task may have deleted the value meanwhile.
@@ -117,9 +236,13 @@ class Session:
         if self._tracked and self._tracked.model == model:
             return self._tracked.value
         self._write_value()
-        value = self.codec.decode(model, self._stored, "") if isinstance(self._stored, bytes) else initial(model, default)
+        data = self.schema.read(model, self._stored) if isinstance(self._stored, bytes) else None
+        value = initial(model, default) if data is None else self.codec.decode(model, data, "")
         if value is not None:
-            self._tracked = Tracked(model, value, dump(model, value))
+            clean = dump(model, value)
+            # The next request would generate another, and this one may show it.
+            is_generated = not self.is_safe and clean != data and has_generated_default(value, data and json.loads(data))
+            self._tracked = Tracked(model, value, None if is_generated else clean)
         return value
 
     def set(self, value: object) -> None:
@@ -127,6 +250,8 @@ class Session:
         self._stale = deque((stale for stale in self._stale if stale.value is not value), MAX_STALE_VALUES)
         old = self._tracked
         model = old.model if old and type(old.value) is type(value) else type(value)
+        if self.kind and self.kind.model is not None:
+            model = self.kind.model
         self._tracked = Tracked(model, value, old.clean if old and self._stored is not None else self._stored)
 
     def delete(self) -> None:
@@ -138,8 +263,10 @@ class Session:
         if how == "rollback":
             self._discard()
             self.failure = None
-        yield from self._end(self._changes(), how)
-        self._has_sent_writes = False
+        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        yield from self._end(changes, how)
+        self._has_sent_writes = self._is_pending = False
+        self._due_callbacks += callbacks
 
     def abandon(self) -> Steps[None]:
         """Undoes the open transaction after an exception, which an error handler may yet turn into a success."""
@@ -149,13 +276,25 @@ class Session:
             with suppress(FunkError):
                 yield from self.end("rollback")
 
+    def end_stream(self) -> Steps[None]:
+        """Precedes the last chunk of a stream."""
+        if self._callbacks:
+            yield from self.end("commit")
+        yield from self.flush(is_last=True)
+
     def flush(self, *, is_last: bool, may_use_header: bool = False) -> Steps[dict[str, str]]:
         """Hands over the changes before the proxy commits by itself. Returns the response headers that carry them, if any."""
-        changes = self._changes()
-        self._is_closed = is_last
-        if may_use_header and sum(len(change) + 1 for change in changes) < MAX_CHANGES_HEADER_BYTES:
-            return {"funk-changes": batch for batch in batches(changes)}
-        yield from self._call(changes)
+        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        is_pending, self._is_pending, self._is_closed = self._is_pending, False, is_last
+        if may_use_header and not callbacks and sum(len(change) + 1 for change in changes) < MAX_CHANGES_HEADER_BYTES:
+            return {"funk-changes": batch for batch in batches(changes + [COMPLETE] * is_pending)}
+        if callbacks:
+            changes.append(operation("PUT", "/outcome"))
+        # They may take several batches.
+        yield from self._call([PENDING, *changes, COMPLETE] if is_pending or (changes and self._can_mark()) else changes)
+        if callbacks:
+            # Not awaited: middleware may hold the response back until the application returns.
+            spawn(self._after_response(callbacks), self.loop)
         self._owes_commit, self._has_sent_writes = self._has_sent_writes, False
         return {}
 
@@ -167,10 +306,15 @@ class Session:
             raise FunkError(410, "a value was changed too late to be stored; get() it again after a commit, and before the response ends")
 
     def _check(self) -> None:
+        if self.failure and self.cancelled.is_set():
+            raise self.failure
         if self._is_closed:
             raise FunkError(410, "the response or transaction of this entity has ended; use a job, or a new transaction()")
         if self.failure:
             raise self.failure
+
+    def _can_mark(self) -> bool:
+        return bool(self.caller) and _wire.is_current(self._url)
 
     def _take_writes(self) -> list[str]:
         writes, self._writes, self._buffered_bytes = self._writes, [], 0
@@ -178,9 +322,12 @@ class Session:
         return writes
 
     def _write_value(self) -> None:
-        if self._tracked and self._tracked.has_changed():
-            self._stored = self.codec.encode(self._tracked.model, self._tracked.value, "")
+        if (tracked := self._tracked) and tracked.has_changed():
+            self._stored = self.schema.write(tracked.model, self.encode(tracked.model, tracked.value, ""))
             self.write("PUT", "", self._stored)
+        elif tracked and self.kind and not self.is_safe:
+            # A change that the JSON does not show, such as to another class with the same fields, must fail too.
+            self.encode(tracked.model, tracked.value)
         self._untrack()
 
     def _untrack(self) -> None:
@@ -196,7 +343,7 @@ class Session:
         self.generation += 1
 
     def _discard(self) -> None:
-        self._writes, self._buffered_bytes = [], 0
+        self._writes, self._buffered_bytes, self._callbacks = [], 0, []
         self._stale.clear()
         self._forget()
 
@@ -235,13 +382,27 @@ class Session:
 class OutsideSession(Session):
     """Outside a request a URL serves one transaction. This gets a new one for each, all in the epoch of the first."""
 
+    def __init__(self, kind: Kind | None, key: str) -> None:
+        super().__init__(key, 0, "")
+        self.kind, self.kind_name = kind, kind.name if kind else DEFAULT_KIND
+        # A nested transaction would wait for the turn of the one around it.
+        self.is_nested = False
+        self._turn: Turn | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return not self._is_closed
+
     def begin(self, epoch: int | None) -> Steps[None]:
         try:
-            # Each start of the proxy writes a new secret.
-            secret = Path(os.environ["FUNK_STATE_URL_FILE"]).read_text().strip()
-        except (KeyError, OSError) as error:
-            raise FunkError(503, "FUNK_STATE_URL_FILE must name the file of a running `funk proxy --state-url-file`") from error
-        response = yield from post(secret + query({"key": self.key, "epoch": epoch}))
+            if not self.is_nested:
+                self._turn = Turn((self.kind_name, self.key))
+                yield from self._turn.take()
+            kind = None if self.kind_name == DEFAULT_KIND else self.kind_name
+            response = yield from post(_wire.secret_url() + query({"key": self.key, "kind": kind, "epoch": epoch}))
+        except BaseException:
+            self._end_turn()
+            raise
         self._url, self.epoch = response.headers["location"], int(response.headers["funk-epoch"])
 
     def finish(self, has_succeeded: bool) -> Steps[None]:
@@ -249,9 +410,17 @@ class OutsideSession(Session):
             if has_succeeded:
                 yield from self.end("commit")
         finally:
-            with suppress(FunkError):
-                yield from self.end("rollback")
-            self.close()
+            try:
+                with suppress(FunkError):
+                    yield from self.end("rollback")
+            finally:
+                self.close()
+                self._end_turn()
+
+    def _end_turn(self) -> None:
+        if self._turn:
+            self._turn.end()
+            self._turn = None
 
     def _post(self, batch: str) -> Steps[Any]:
         if not self._url:
@@ -268,16 +437,9 @@ class OutsideSession(Session):
                 raise
             self.failure = None
         self._url = ""
+        self._end_turn()
 
 
 def initial(model: Any, default: Any) -> Any:
     """The value of a key that has none. A default is copied, because the program will change it."""
     return model() if default is ... else copy.deepcopy(default)
-
-
-def _is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

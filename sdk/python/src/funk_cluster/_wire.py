@@ -5,18 +5,31 @@ All logic is written once, as `Steps`: a generator that yields requests and rece
 
 import asyncio
 import base64
+import concurrent.futures
 import functools
 import json
 import os
 import re
+import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 import httpx2
 
+
+@dataclass(frozen=True)
+class Pause:
+    """A step that waits, for less time if `until` completes."""
+
+    seconds: float
+    until: concurrent.futures.Future[Any] | None = None
+
+
 T = TypeVar("T")
-Steps = Generator[httpx2.Request, httpx2.Response, T]
+Steps = Generator[httpx2.Request | Pause, Any, T]
 
 MAX_BATCH_BYTES = 2 << 20
 MAX_BATCH_OPERATIONS = 4096
@@ -76,9 +89,40 @@ def body_of(reply: Mapping[str, Any]) -> bytes:
     return str.encode(reply["text"]) if "text" in reply else base64.b64decode(reply["base64"])
 
 
-def post(url: str, content: str = "") -> Steps[httpx2.Response]:
+def secret_url() -> str:
     try:
-        response = yield httpx2.Request("POST", url, content=content)
+        # Each start of the proxy writes a new secret.
+        return Path(os.environ["FUNK_STATE_URL_FILE"]).read_text().strip()
+    except (KeyError, OSError) as error:
+        text = "FUNK_STATE_URL_FILE must name the file of a running `funk proxy --state-url-file`; in a test, use the fixture `funk`"
+        raise FunkError(503, text) from error
+
+
+def current_secret_url() -> str:
+    # Not 503, which is retried.
+    if "FUNK_STATE_URL_FILE" not in os.environ:
+        raise FunkError(500, "this needs FUNK_STATE_URL_FILE, which `funk dev` sets; in a test, use the fixture `funk`")
+    return require_current(secret_url())
+
+
+def is_current(url: str) -> bool:
+    """Whether the proxy has version 2 of the protocol. An older one would pass on a client's header that said so, but never its URL."""
+    return url.rpartition("/")[2].startswith("v2_")
+
+
+def require_current(url: str) -> str:
+    if not is_current(url):
+        raise FunkError(500, "this needs `funk proxy` 0.1.2 or later; upgrade the proxy before the program")
+    return url
+
+
+def post(url: str, content: str = "") -> Steps[httpx2.Response]:
+    return exchange(httpx2.Request("POST", url, content=content))
+
+
+def exchange(request: httpx2.Request) -> Steps[httpx2.Response]:
+    try:
+        response: httpx2.Response = yield request
     except httpx2.TransportError as error:
         raise FunkError(502, f"the connection to the proxy failed, and a commit may have succeeded: {error!r}") from error
     if not response.is_success:
@@ -98,13 +142,49 @@ def _async_transport(_loop: asyncio.AbstractEventLoop) -> httpx2.AsyncHTTPTransp
     return httpx2.AsyncHTTPTransport(limits=LIMITS, trust_env=False)
 
 
+def is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def check_may_block() -> None:
+    if is_in_event_loop():
+        raise RuntimeError("this call would block the event loop, and with it the holder of the lock; use its async form")
+
+
+def _perform(step: httpx2.Request | Pause) -> httpx2.Response | None:
+    if isinstance(step, httpx2.Request):
+        response = _transport(os.getpid()).handle_request(step)
+        response.read()
+        return response
+    if step.until:
+        concurrent.futures.wait([step.until], step.seconds)
+    else:
+        time.sleep(step.seconds)
+    return None
+
+
+async def _aperform(step: httpx2.Request | Pause) -> httpx2.Response | None:
+    if isinstance(step, httpx2.Request):
+        response = await _async_transport(asyncio.get_running_loop()).handle_async_request(step)
+        await response.aread()
+        return response
+    if step.until:
+        await asyncio.wait([asyncio.wrap_future(step.until)], timeout=step.seconds)
+    else:
+        await asyncio.sleep(step.seconds)
+    return None
+
+
 def run(steps: Steps[T]) -> T:
     try:
         request = next(steps)
         while True:
             try:
-                response = _transport(os.getpid()).handle_request(request)
-                response.read()
+                response = _perform(request)
             except BaseException as error:
                 request = steps.throw(error)
             else:
@@ -119,8 +199,7 @@ async def arun(steps: Steps[T]) -> T:
         request = next(steps)
         while True:
             try:
-                response = await _async_transport(asyncio.get_running_loop()).handle_async_request(request)
-                await response.aread()
+                response = await _aperform(request)
             except BaseException as error:
                 request = steps.throw(error)
             else:

@@ -1,48 +1,91 @@
 """Middleware for ASGI applications on asyncio, such as those of FastAPI and Starlette."""
 
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
 from typing import Any
 
+from . import _posted
 from ._caller import WrongCaller
-from ._entity import AsyncEntity
-from ._response import SESSION, Response, session_of
+from ._entity import AsyncEntity, Entity
+from ._kind import Kind, by_name
+from ._response import SESSION, Response, session_of, writes_head
 from ._session import Session
+from ._tasks import logger, until_stopped
 from ._wire import FunkError
 
-__all__ = ["FunkMiddleware", "entity"]
+__all__ = ["FunkMiddleware", "entity", "sync_entity"]
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-# The work was cancelled, or its shard has moved. That is routine, and needs no traceback.
-INTERRUPTED = (409, 410, 502, 503)
+
+def entity(scope: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> AsyncEntity:
+    """The entity of a request or a WebSocket. Fails if it has another kind or key."""
+    return AsyncEntity(session_of(scope, kind, key))
 
 
-def entity(scope: Mapping[str, Any]) -> AsyncEntity:
-    """The entity of a request or a WebSocket."""
-    return AsyncEntity(session_of(scope))
+def sync_entity(scope: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> Entity:
+    """The same for a view that runs in a thread."""
+    return Entity(session_of(scope, kind, key))
 
 
 class FunkMiddleware:
-    """Sends the changes of a request's entity with its response."""
+    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware."""
 
-    def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]]) -> None:
-        self.app = app
+    def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]], kinds: Iterable[Kind] = ()) -> None:
+        self.app, self._kinds = app, by_name(kinds)
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         # A mounted application may have this middleware too.
         if SESSION in scope:
             return await self.app(scope, receive, send)
         headers = dict(scope.get("headers", ()))
-        session = scope[SESSION] = Session.of_request(lambda name: headers.get(name.encode(), b"").decode("latin-1"))
+
+        def header(name: str) -> str:
+            return str(headers.get(name.encode(), b"").decode("latin-1"))
+
+        session = scope[SESSION] = Session.of_request(header, scope.get("method", ""), self._kinds)
         if session is None:
             return await self.app(scope, receive, send)
+        session.loop = asyncio.get_running_loop()
         try:
-            await (self._websocket if scope["type"] == "websocket" else self._http)(session, scope, receive, send)
+            if scope["type"] == "websocket":
+                await self._websocket(session, scope, receive, send)
+            elif _posted.is_posted(session, scope["path"].removeprefix(scope.get("root_path", ""))):
+                await _handle(session, header, receive, send)
+            else:
+                await (self._job if session.caller == "job" else self._http)(session, scope, receive, send)
             session.check_stale()
         finally:
             session.close()
+
+    async def _job(self, session: Session, scope: Message, receive: Receive, send: Send) -> None:
+        """A job on a route of the application. It has no body."""
+        messages, is_disconnected = [await receive()], asyncio.Event()
+        has_begun = has_ended = False
+
+        async def replay() -> Message:
+            if messages:
+                return messages.pop()
+            await is_disconnected.wait()
+            return {"type": "http.disconnect"}
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal has_begun, has_ended
+            has_begun, has_ended = True, message["type"] == "http.response.body" and not message.get("more_body")
+            await send(message)
+
+        async def gone() -> None:
+            await _disconnect(receive)
+            is_disconnected.set()
+            # Servers report the end of the response in the same way, and background tasks follow it.
+            if has_ended:
+                await asyncio.Future()
+
+        await until_stopped(self._http(session, scope, replay, send_and_note), gone(), session.stop)
+        if session.cancelled.is_set() and not has_begun:
+            await _reply(_posted.STOPPED, send)
 
     async def _http(self, session: Session, scope: Message, receive: Receive, send: Send) -> None:
         head: Message | None = None
@@ -58,7 +101,7 @@ class FunkMiddleware:
             if message["type"] == "http.response.start":
                 start = {**message, "headers": list(message.get("headers", ()))}
                 headers = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in start["headers"])
-                response = Response(session, start["status"], headers)
+                response = Response(session, start["status"], headers, writes_head(send))
                 # Only the first chunk shows whether a body is whole, but an endless stream must not wait for it.
                 if response.remaining_bytes is None:
                     return await send_head(response, start, b"", False)
@@ -68,17 +111,16 @@ class FunkMiddleware:
                 held, head = head, None
                 await send_head(response, held, chunk, is_last)
             elif response and response.ends_with(chunk, is_last):
-                await session.arun(session.flush(is_last=True))
+                await session.arun(session.end_stream())
             await send(message)
 
         try:
             await self.app(scope, receive, send_with_changes)
         except FunkError as error:
-            is_routine = isinstance(error, WrongCaller) or (error is session.failure and error.status in INTERRUPTED)
+            is_routine = isinstance(error, WrongCaller) or session.is_interrupted_by(error)
             if response or not is_routine:
                 raise
-            await send({"type": "http.response.start", "status": error.status, "headers": [(b"content-type", b"text/plain")]})
-            await send({"type": "http.response.body", "body": error.message.encode()})
+            await _reply(_posted.Reply(error.status, error.message.encode()), send)
 
     async def _websocket(self, session: Session, scope: Message, receive: Receive, send: Send) -> None:
         session.headers, is_accepted = None, False
@@ -90,6 +132,33 @@ class FunkMiddleware:
                 is_accepted = True
             await send(message)
 
-        await self.app(scope, receive, send_with_changes)
-        if is_accepted and not session.failure:
-            await session.arun(session.end("commit"))
+        try:
+            await self.app(scope, receive, send_with_changes)
+            if is_accepted and not session.failure:
+                await session.arun(session.end("commit"))
+        except FunkError as error:
+            if not (is_accepted and session.is_interrupted_by(error)):
+                raise
+            logger.warning("a WebSocket's last changes may not be stored: %s", error)
+
+
+async def _handle(session: Session, header: Callable[[str], str], receive: Receive, send: Send) -> None:
+    body, has_more = b"", True
+    while has_more:
+        if (message := await receive())["type"] == "http.disconnect":
+            return
+        body, has_more = body + message.get("body", b""), message.get("more_body", False)
+    work = _posted.handle(session, header, body)
+    reply = await (until_stopped(work, _disconnect(receive), session.stop) if session.caller == "job" else work)
+    await _reply(reply or _posted.STOPPED, send)
+
+
+async def _disconnect(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass
+
+
+async def _reply(reply: _posted.Reply, send: Send) -> None:
+    headers = [(name.encode(), value.encode()) for name, value in reply.headers]
+    await send({"type": "http.response.start", "status": reply.status, "headers": headers})
+    await send({"type": "http.response.body", "body": reply.body})

@@ -1,25 +1,58 @@
-"""Dependencies for FastAPI. They need `app.add_middleware(FunkMiddleware)`.
+"""Dependencies for FastAPI. They need `install(app)`, or `app.add_middleware(FunkMiddleware)`.
 
 A dependency cannot send the changes itself: its exit code runs after the response has left.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+import inspect
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from itertools import combinations
 from typing import Annotated, Any
 
 from anyio.to_thread import current_default_thread_limiter
-from fastapi import Depends, Request
+from fastapi import Depends, FastAPI, Request
 from fastapi.requests import HTTPConnection
+from fastapi.responses import JSONResponse
+from pydantic import PydanticUserError
+from starlette.middleware.errors import ServerErrorMiddleware
+from starlette.types import ASGIApp
 
 from . import _entity
 from ._caller import caller_of, check_caller
-from ._codec import load
+from ._codec import load, shape
+from ._kind import Kind, by_name
+from ._messages import CallError, members
 from ._response import session_of
 from ._session import Session
 from ._wire import Steps, T
 from .asgi import FunkMiddleware
 
-__all__ = ["AsyncEntity", "Entity", "FunkMiddleware", "Message", "Value"]
+__all__ = ["AsyncEntity", "Entity", "FunkMiddleware", "Message", "Value", "install"]
+
+
+def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
+    """Gives the requests of `app` their entities, and runs the handlers of `kinds`, outside all middleware, whenever that is added.
+
+    A `CallError` that a route does not catch becomes a response with its status.
+    """
+    kinds, build = by_name(kinds).values(), app.build_middleware_stack
+
+    def build_with_funk() -> ASGIApp:
+        # OpenTelemetry's instrumentation works only if this one stays outermost.
+        if isinstance(stack := build(), ServerErrorMiddleware):
+            stack.app = FunkMiddleware(stack.app, kinds)
+            return stack
+        return FunkMiddleware(stack, kinds)
+
+    app.build_middleware_stack = build_with_funk  # type: ignore[method-assign]
+    app.exception_handlers.setdefault(CallError, _respond)
+
+
+async def _respond(connection: HTTPConnection, error: CallError) -> JSONResponse:
+    if error.status == 500 or connection.scope["type"] != "http":
+        raise error
+    return JSONResponse({"detail": error.message}, error.status)
 
 
 async def _session(connection: HTTPConnection) -> AsyncIterator[Session]:
@@ -30,7 +63,7 @@ async def _session(connection: HTTPConnection) -> AsyncIterator[Session]:
         pool = current_default_thread_limiter()
         pool.total_tokens += 1
         try:
-            return await session.arun(steps)
+            return await session.arun_for_thread(steps)
         finally:
             pool.total_tokens -= 1
 
@@ -57,6 +90,34 @@ AsyncEntity = Annotated[_entity.AsyncEntity, Depends(_async_entity)]
 """The request's entity, as a parameter of an `async def` handler."""
 
 
+def _keyed_entity(kind: Kind, parameter: str, source: Any, sync: bool | None) -> Any:
+    async def entity(**found: Any) -> _entity.Entity | _entity.AsyncEntity:
+        session, endpoint = found["funk_session"], found["funk_connection"].scope.get("endpoint")
+        session.bind(kind, found[parameter])
+        is_async = inspect.iscoroutinefunction(endpoint) or inspect.isasyncgenfunction(endpoint) if sync is None else not sync
+        return (_entity.AsyncEntity if is_async else _entity.Entity)(session)
+
+    # As a parameter of the dependency, the key is in the OpenAPI document even if the handler does not take it.
+    annotations = {
+        parameter: str if source is None else Annotated[str, source],
+        "funk_connection": HTTPConnection,
+        "funk_session": Annotated[Session, Depends(_session)],
+    }
+    parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=hint) for name, hint in annotations.items()]
+    entity.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    return Depends(entity)
+
+
+def _keyed_value(kind: Kind, parameter: str, source: Any) -> Any:
+    if kind.model is None:
+        raise ValueError(f"{kind} has no model; give it one, or use keyed_by()")
+
+    async def value(entity: Annotated[_entity.AsyncEntity, _keyed_entity(kind, parameter, source, False)]) -> Any:
+        return await entity.get(kind.model)
+
+    return Depends(value)
+
+
 def Value(model: type[Any], default: Any = ...) -> Any:
     """The dependency for `entity.get(model, default)`: `cart: Annotated[Cart, Value(Cart)]`. Changes in place are stored."""
 
@@ -68,6 +129,10 @@ def Value(model: type[Any], default: Any = ...) -> Any:
 
 def Message(model: Any) -> Any:
     """The dependency for the message that is posted to `--inbox`. `model` may be a union. Any other request gets 403."""
+    for first, second in combinations(members(model), 2):
+        with suppress(PydanticUserError):
+            if shape(first) == shape(second):
+                raise TypeError(f"a {second} would arrive as a {first}, which has the same fields; send them to the handlers of a Kind")
 
     async def message(request: Request) -> Any:
         check_caller(caller_of(lambda name: ",".join(request.headers.getlist(name))), "message")

@@ -9,21 +9,27 @@ import subprocess
 import sysconfig
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import httpx2
 
+from . import _wire
 from ._client import Client
-from ._wire import FunkError
+from ._kind import Kind
+from ._wire import FunkError, named, operation, query
 
 __all__ = ["Cluster", "program", "start"]
 
 # In seconds, and generous for a loaded machine.
 START_TIMEOUT = 180
 STOP_TIMEOUT = 30
+POLL_INTERVAL = 0.1
+NOT_THE_OWNER = (410, 421, 502, 503, 504)
 
 
 def program() -> str:
@@ -66,6 +72,32 @@ class Cluster(Client):
         """Whether `--chaos` has yet to complete so many rounds, each of which kills every node. False without that flag."""
         status = self.status()
         return bool(status["chaos"] and status["rounds"] < rounds)
+
+    def fire_timer(self, kind: Kind | str, key: str, name: str) -> None:
+        """Makes a timer due, and returns once its handler has run. Raises `FunkError` with 404 if it is not set."""
+        entity = query({"key": key, "kind": kind if isinstance(kind, str) else kind.name})
+        timer, rollback = named("timers", name), operation("POST", "/rollback")
+        if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
+            raise FunkError(404, f"the entity has no timer {name}")
+        self._transact(entity, operation("PUT", f"{timer}?at=0"), operation("POST", "/commit"))
+        # A transaction begins after the timers that are due.
+        self._transact(entity, rollback)
+
+    def _transact(self, entity: str, *operations: str) -> Any:
+        """Tries each node until it finds the owner."""
+        deadline = time.monotonic() + self.retry_for
+        while True:
+            for node in self.status()["nodes"]:
+                try:
+                    if node["state"] == "running" and node["state_url_file"]:
+                        begun = _wire.run(_wire.post(Path(node["state_url_file"]).read_text().strip() + entity))
+                        return _wire.run(_wire.post(f"{begun.headers['location']}/batch", f"[{','.join(operations)}]")).json()
+                except FunkError as error:
+                    if error.status not in NOT_THE_OWNER:
+                        raise
+            if time.monotonic() >= deadline:
+                raise FunkError(503, "no node serves this key's state")
+            time.sleep(POLL_INTERVAL)
 
     def _control(self, method: str, path: str) -> httpx2.Response:
         # Without retries, which would repeat a fault.

@@ -2,33 +2,48 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+from . import _posted, _wire
 from ._caller import WrongCaller
 from ._entity import Entity
-from ._response import SESSION, Response, session_of
+from ._kind import Kind, by_name
+from ._response import SESSION, Response, session_of, writes_head
 from ._session import Session
+from ._tasks import Shutdown, spawn, until_stopped
 
 __all__ = ["FunkMiddleware", "entity"]
 
 
-def entity(environ: Mapping[str, Any]) -> Entity:
-    """The entity of a request: pass `request.environ` in Flask, and `request.META` in Django."""
-    return Entity(session_of(environ))
+def entity(environ: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> Entity:
+    """The entity of a request: pass `request.environ` in Flask, and `request.META` in Django. Fails if it has another kind or key."""
+    return Entity(session_of(environ, kind, key))
 
 
 class FunkMiddleware:
-    """Sends the changes of a request's entity with its response."""
+    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware."""
 
-    def __init__(self, app: WSGIApplication) -> None:
-        self.app = app
+    def __init__(self, app: WSGIApplication, kinds: Iterable[Kind] = ()) -> None:
+        self.app, self._kinds = app, by_name(kinds)
+        if self._kinds:
+            # Only the main thread can do that.
+            Shutdown.watch()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         # A mounted application may have this middleware too.
         if SESSION in environ:
             return self.app(environ, start_response)
-        session = environ[SESSION] = Session.of_request(lambda name: environ.get("HTTP_" + name.upper().replace("-", "_"), ""))
+
+        def header(name: str) -> str:
+            return str(environ.get("HTTP_" + name.upper().replace("-", "_"), ""))
+
+        session = environ[SESSION] = Session.of_request(header, environ.get("REQUEST_METHOD", ""), self._kinds)
+        if session and _posted.is_posted(session, environ.get("PATH_INFO", "")):
+            reply = spawn(_handle(session, header, _read_body(environ))).result()
+            start_response(f"{reply.status} {responses.get(reply.status, 'Error')}", reply.headers)
+            return [reply.body]
         return self._respond(session, environ, start_response) if session else self.app(environ, start_response)
 
     def _respond(self, session: Session, environ: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
@@ -57,13 +72,26 @@ class FunkMiddleware:
                 yield session.failure.message.encode()
                 return
             status, headers = heads[-1]
-            response = Response(session, int(status[:3]), headers)
+            response = Response(session, int(status[:3]), headers, writes_head(start_response))
             start_response(status, [*headers, *session.run(response.before_head(first, is_whole)).items()])
             yield first
             for chunk in chunks:
                 if response.ends_with(chunk, False):
-                    session.run(session.flush(is_last=True))
+                    session.run(session.end_stream())
                 yield chunk
             if response.ends_with(b"", True):
-                session.run(session.flush(is_last=True))
+                session.run(session.end_stream())
         session.check_stale()
+
+
+def _read_body(environ: WSGIEnvironment) -> bytes:
+    length = environ.get("CONTENT_LENGTH")
+    return bytes(environ["wsgi.input"].read(int(length))) if length else b""
+
+
+async def _handle(session: Session, header: Callable[[str], str], body: bytes) -> _posted.Reply:
+    work = _posted.handle(session, header, body)
+    if session.caller != "job" or not _wire.is_current(header("funk-state")):
+        return await work
+    # WSGI does not report a closed connection, but the job's URL ends with it.
+    return await until_stopped(work, session.ended(), session.stop) or _posted.STOPPED

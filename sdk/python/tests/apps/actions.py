@@ -1,6 +1,7 @@
 """Handlers that are the same under each framework. `/ROUTE/KEY/NAME` runs the one with that name."""
 
 import json
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +26,10 @@ def calls(_: Entity) -> int:
     count = posts.call_count
     posts.reset_mock()
     return count
+
+
+def url_file(_: Entity) -> str:
+    return os.environ["FUNK_STATE_URL_FILE"]
 
 
 def only_messages(entity: Entity) -> int:

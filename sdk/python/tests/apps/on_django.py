@@ -1,16 +1,31 @@
+from typing import Any
+
 import actions
-from django.conf import settings
+import kinds
+import table
 from django.core.wsgi import get_wsgi_application
-from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse, StreamingHttpResponse
 from django.urls import path
 from funk_cluster.wsgi import FunkMiddleware, entity
 
 
 def act(request: HttpRequest, route: str, key: str, name: str) -> HttpResponseBase:
+    if "authorization" in request.headers:
+        return JsonResponse(kinds.act(entity(request.META, kinds.carts, key), name), safe=False)
     body = actions.run(name, entity(request.META))
     return (HttpResponse if isinstance(body, str) else StreamingHttpResponse)(body, headers=request.GET.dict())
 
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"])
-urlpatterns = [path("<route>/<key>/<name>", act)]
-app = FunkMiddleware(get_wsgi_application())
+table.configure_django(
+    # Only the routes of `actions` are exempt. A timer on a route of its own would get 301.
+    MIDDLEWARE=["django.middleware.security.SecurityMiddleware"],
+    SECURE_SSL_REDIRECT=True,
+    SECURE_REDIRECT_EXEMPT=["^(url|inline)/"],
+)
+table.urlpatterns.append(path("<route>/<key>/<name>", act))
+site = FunkMiddleware(get_wsgi_application(), kinds.KINDS)
+
+
+def app(environ: Any, start_response: Any) -> Any:
+    is_row = environ["PATH_INFO"].startswith("/table/")
+    return (table.app_for(environ["PATH_INFO"]) if is_row else site)(environ, start_response)

@@ -1,16 +1,17 @@
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
 import actions
+import kinds
+import table
 from actions import Counter
 from anyio.to_thread import current_default_thread_limiter
-from fastapi import Depends, FastAPI, Header, Request, Response, WebSocket
+from fastapi import Depends, FastAPI, Header, HTTPException, Request, Response, WebSocket
 from fastapi.responses import StreamingResponse
 from funk_cluster import FunkError
-from funk_cluster.fastapi import AsyncEntity, Entity, FunkMiddleware, Message, Value
+from funk_cluster.fastapi import AsyncEntity, Entity, FunkMiddleware, Message, Value, install
 
 
 @asynccontextmanager
@@ -26,7 +27,40 @@ late_errors: asyncio.Queue[str] = asyncio.Queue()
 Count = Annotated[Counter, Value(Counter)]
 
 
+def signed_in(authorization: Annotated[str, Header()] = "") -> None:
+    if not authorization:
+        raise HTTPException(401)
+
+
+shop = FastAPI(dependencies=[Depends(signed_in)])
+install(shop, kinds.KINDS)
+
+
+@shop.middleware("http")
+async def only_https(request: Request, call_next: Any) -> Any:
+    return await call_next(request) if request.url.scheme == "https" else Response(status_code=301)
+
+
+@shop.post("/carts/{id}/reserve")
+async def reserve(cart: Annotated[AsyncEntity, kinds.carts.keyed_by("id")], name: str = "") -> None:
+    await cart.call(kinds.stock, cart.key, kinds.Reserve(name))
+
+
+@shop.post("/{route}/{id}/{action}")
+def change(cart: Annotated[Entity, kinds.carts.keyed_by("id")], route: str, action: str) -> list[str]:
+    return kinds.act(cart, action)
+
+
+@shop.get("/carts/{id}")
+async def show(cart: Annotated[kinds.Cart, kinds.carts.value("id")]) -> kinds.Cart:
+    return cart
+
+
 async def app(scope: Any, receive: Any, send: Any) -> None:
+    if scope.get("path", "").startswith("/table/"):
+        return await table.app_for(scope["path"])(scope, receive, send)  # type: ignore[no-any-return]
+    if dict(scope.get("headers", ())).keys() & {b"funk-kind", b"authorization"}:
+        return await shop(scope, receive, send)
     try:
         await api(scope, receive, send)
     except FunkError as error:
@@ -38,11 +72,6 @@ async def app(scope: Any, receive: Any, send: Any) -> None:
 @api.get("/late-error")
 async def late_error() -> str:
     return await late_errors.get()
-
-
-@api.get("/url-file")
-async def url_file() -> str:
-    return os.environ["FUNK_STATE_URL_FILE"]
 
 
 async def write_on_exit(entity: AsyncEntity, counter: Count, how: str) -> AsyncIterator[None]:
@@ -102,6 +131,8 @@ async def timer(entity: AsyncEntity, funk_timer: Annotated[str, Header()]) -> No
 @api.post("/job")
 def job(entity: Entity, funk_job: Annotated[int, Header()]) -> None:
     entity.require_caller("job")
+    if not funk_job:
+        return kinds.thread(entity)
     entity.log("counts", int).append(funk_job)
     entity.commit()
     entity.log("counts", int).append(-funk_job)

@@ -1,0 +1,123 @@
+"""Kinds of entities, and their handlers."""
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar, overload
+
+from . import _messages, _wire
+from ._schema import Migrate, Schema
+from ._wire import FunkError, Steps, T, named
+
+F = TypeVar("F", bound=Callable[..., Any])
+Handler = Callable[..., Any]
+
+DEFAULT_KIND = "proxy"
+
+
+class Kind:
+    """Entities with keys of their own, a model for their value, and handlers: `orders = Kind("order", Order)`.
+
+    The name is stored, and is the `kind=` of their routes. `migrate(version, data)` takes the JSON of an earlier version of the value, and
+    returns that of the current one. A handler takes an `AsyncEntity` if it is `async`, and otherwise an `Entity`.
+    """
+
+    def __init__(self, name: str, model: Any = None, *, version: int = 1, migrate: Migrate | None = None) -> None:
+        if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
+            raise ValueError(f"the name of a kind has 1 to 64 letters, digits, '_' and '-', unlike {name!r}")
+        if version > 1 and model in (None, bytes):
+            raise ValueError(f"the kind {name} needs a model other than bytes to have versions")
+        self.name, self.model = name, model
+        self._schema = Schema(f"the value of this {name}", version, migrate)
+        # By `timer`, `job` or `message`, and name.
+        self._handlers: dict[tuple[str, str], Handler] = {}
+        self._messages: dict[str, type] = {}
+
+    def __repr__(self) -> str:
+        return f"Kind({self.name!r})"
+
+    def on(self, model: type) -> Callable[[F], F]:
+        """Registers `handler(entity, message)` for the messages and calls of this class. Its result is the reply to a call."""
+        name = _messages.schema_of(model).name
+        register: Callable[[F], F] = self._registrar("message", name)
+        if self._messages.setdefault(name, model) is not model:
+            raise ValueError(f"{self} has two messages called {name}; rename one with @message(name)")
+        return register
+
+    def timer(self, name: str) -> Callable[[F], F]:
+        """Registers `handler(entity)` for the timers `NAME` and `NAME:ANYTHING`. A second parameter gets what follows the colon."""
+        return self._registrar("timer", _plain(name))
+
+    def job(self, name: str) -> Callable[[F], F]:
+        """The same for jobs. The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down."""
+        return self._registrar("job", _plain(name))
+
+    def keyed_by(self, parameter: str, source: Any = None, *, sync: bool | None = None) -> Any:
+        """FastAPI's dependency for the entity whose key is this parameter: `order: Annotated[AsyncEntity, orders.keyed_by("id")]`.
+
+        `source` is `Header()` or `Cookie()` for a key that is neither in the path nor in the query. A `def` handler gets an `Entity`. In a
+        dependency of your own, choose with `sync`.
+        """
+        from .fastapi import _keyed_entity
+
+        return _keyed_entity(self, parameter, source, sync)
+
+    def value(self, parameter: str, source: Any = None) -> Any:
+        """The same for the entity's value, whose changes are stored: `cart: Annotated[Cart, carts.value("id")]`."""
+        from .fastapi import _keyed_value
+
+        return _keyed_value(self, parameter, source)
+
+    @overload
+    async def call(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
+    async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+        """Calls an entity from code that has none, such as a route without a key. It needs FUNK_STATE_URL_FILE. See `AsyncEntity.call`."""
+        return await _wire.arun(self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+
+    @overload
+    def call_sync(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
+    def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+        """`call` for threads."""
+        _wire.check_may_block()
+        return _wire.run(self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+
+    def _call(self, url: Callable[[], str], key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
+        return _messages.call(url, self.name, key, self._pack(message), reply, idempotency_key)
+
+    def _pack(self, message: object) -> bytes:
+        """A message without a handler would block its inbox."""
+        self._handler("message", _messages.schema_of(type(message)).name)
+        return _messages.pack(message)
+
+    def _registrar(self, work: str, name: str) -> Callable[[F], F]:
+        def register(handler: F) -> F:
+            if self._handlers.setdefault((work, name), handler) is not handler:
+                raise ValueError(f"{self} already has a handler for the {work} {name}")
+            return handler
+
+        return register
+
+    def _handler(self, work: str, name: str) -> Handler:
+        name = name if work == "message" else name.partition(":")[0]
+        if handler := self._handlers.get((work, name)):
+            return handler
+        decorator = f"on({name})" if work == "message" else f"{work}({name!r})"
+        raise FunkError(500, f"{self} has no handler for the {work} {name}; register one with `.{decorator}`")
+
+
+def _plain(name: str) -> str:
+    named("", name)
+    if ":" in name:
+        raise ValueError(f"register the part of {name!r} before the colon; its handler gets the rest")
+    return name
+
+
+def by_name(kinds: Iterable[Kind]) -> dict[str, Kind]:
+    found: dict[str, Kind] = {}
+    for kind in kinds:
+        if found.setdefault(kind.name, kind) is not kind:
+            raise ValueError(f"two kinds are called {kind.name}")
+    return found

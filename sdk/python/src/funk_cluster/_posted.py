@@ -1,0 +1,110 @@
+"""Runs the registered handler of a timer, message, job or call that the proxy has posted."""
+
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from ._entity import AsyncEntity, Entity
+from ._messages import Envelope, pack_reply
+from ._session import Session
+from ._tasks import in_thread, logger
+from ._wire import FunkError
+
+PATH = "/.funk"
+
+
+@dataclass
+class Reply:
+    status: int
+    body: bytes = b""
+    added: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def headers(self) -> list[tuple[str, str]]:
+        kind = "application/json" if self.status < 400 else "text/plain; charset=utf-8"
+        content = {} if self.status == 204 else {"content-type": kind, "content-length": str(len(self.body))}
+        return [*(content | self.added).items()]
+
+
+STOPPED = Reply(503, b"the job was stopped")
+
+
+def is_posted(session: Session, path: str) -> bool:
+    """Whether the SDK responds by itself. With --timer, --inbox or --job, the work of all kinds arrives at those paths."""
+    if path == PATH:
+        return True
+    if session.caller not in ("timer", "message", "job") or not session.kind:
+        return False
+    return any(work == session.caller for work, _ in session.kind._handlers)
+
+
+async def handle(session: Session, header: Callable[[str], str], body: bytes) -> Reply:
+    if session.caller not in ("timer", "message", "job", "call"):
+        return Reply(403, b"this path is reserved for the proxy")
+    try:
+        with _trace(header):
+            result = await _run(session, header, body)
+        reply = pack_reply(result) if session.caller == "call" and result is not None else b""
+        # The proxy takes no success from here without this header, so it cannot be lost unnoticed.
+        added = {"funk-changes": "[]"} | await session.arun(session.flush(is_last=True, may_use_header=True))
+        return Reply(200 if reply else 204, reply, added)
+    except Exception as error:
+        is_rejection = isinstance(error, FunkError) and session.caller == "call" and 400 <= error.status < 500
+        if not (is_rejection or session.is_interrupted_by(error)):
+            logger.exception("the handler of a %s for the kind %s failed", session.caller, session.kind_name)
+        if isinstance(error, FunkError):
+            return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"))
+        return Reply(500, f"the handler raised {type(error).__name__}; see the program's log".encode())
+    finally:
+        session.close()
+
+
+async def _run(session: Session, header: Callable[[str], str], body: bytes) -> Any:
+    if not (kind := session.kind):
+        raise FunkError(500, f"the program has no kind {session.kind_name}; add it to `kinds`")
+    if session.caller in ("timer", "job"):
+        name = header(f"funk-{session.caller}")
+        handler = kind._handler(session.caller, name)
+        arguments = [name.partition(":")[2]] * _takes_suffix(handler)
+    else:
+        envelope = Envelope(body)
+        handler = kind._handler("message", str(envelope.type))
+        arguments = [envelope.open(kind._messages[envelope.type])]
+    if inspect.iscoroutinefunction(handler):
+        return await handler(AsyncEntity(session), *arguments)
+    result = await in_thread(handler, Entity(session), *arguments)
+    # Its work would count as done.
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{handler!r} returned a {type(result).__name__}; make it and its decorators `async def`, without `yield`")
+    return result
+
+
+@functools.cache
+def _takes_suffix(handler: Callable[..., Any]) -> bool:
+    return len(inspect.signature(handler).parameters) > 1
+
+
+@functools.cache
+def _opentelemetry() -> Any:
+    try:
+        import opentelemetry.context
+        import opentelemetry.propagate
+    except ImportError:
+        return None
+    return opentelemetry
+
+
+@contextmanager
+def _trace(header: Callable[[str], str]) -> Iterator[None]:
+    """Makes the spans of the handler children of the request that caused it, if the program uses OpenTelemetry."""
+    if not (header("traceparent") and (api := _opentelemetry())):
+        yield
+        return
+    token = api.context.attach(api.propagate.extract({name: header(name) for name in ("traceparent", "tracestate")}))
+    try:
+        yield
+    finally:
+        api.context.detach(token)

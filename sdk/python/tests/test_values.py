@@ -1,0 +1,197 @@
+"""A value reads back as it was written, or its write fails. Also versions, generated defaults, and the order of transactions."""
+
+import asyncio
+import math
+import re
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any, Literal
+
+import pytest
+from funk_cluster import FunkError, Kind, _turns, transaction
+from funk_cluster._codec import Codec, load
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field
+
+
+class Reserved(BaseModel):
+    sku: str = ""
+
+
+class SoldOut(BaseModel):
+    sku: str = ""
+
+
+class Special(Reserved):
+    reason: str = ""
+
+
+class Paid(BaseModel):
+    type: Literal["paid"] = "paid"
+    at: datetime
+    amount: Decimal
+
+
+@dataclass
+class Order:
+    events: list[Reserved | SoldOut | Paid] = field(default_factory=list)
+    by_id: dict[int, tuple[int, str]] = field(default_factory=dict)
+    price: float | None = None
+    extra: Any = None
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.text()
+FINITE = st.floats(allow_nan=False, allow_infinity=False)
+JSON = st.recursive(SCALARS | FINITE, lambda x: st.lists(x) | st.dictionaries(st.text(), x), max_leaves=5)
+ANYTHING = st.recursive(
+    SCALARS | st.floats() | st.binary() | st.dates() | st.uuids() | st.builds(Reserved),
+    lambda x: st.lists(x) | st.tuples(x) | st.sets(SCALARS) | st.dictionaries(st.integers() | st.text(), x),
+    max_leaves=4,
+)
+EVENTS = st.builds(Reserved, sku=st.text()) | st.builds(Paid, at=st.datetimes(), amount=st.decimals(allow_nan=False, allow_infinity=False))
+BY_ID = st.dictionaries(st.integers(), st.tuples(st.integers(), st.text()))
+generated = settings(derandomize=True, database=None, deadline=None, max_examples=100, suppress_health_check=[*HealthCheck])
+
+
+@generated
+@given(st.builds(Order, st.lists(EVENTS, max_size=3), BY_ID, FINITE, JSON))
+def test_what_the_model_describes_reads_back(order: Order) -> None:
+    assert load(Order, Codec().encode(Order, order, is_strict=True)) == order
+
+
+@generated
+@given(st.builds(Order, st.lists(EVENTS | st.builds(SoldOut) | st.builds(Special), max_size=1), price=st.floats(), extra=ANYTHING))
+def test_anything_else_reads_back_or_fails(order: Order) -> None:
+    try:
+        data = Codec().encode(Order, order, is_strict=True)
+    except ValueError:
+        return
+    assert load(Order, data) == order
+
+
+@pytest.mark.parametrize(
+    ("order", "path", "is_conversion"),
+    [
+        (Order([Reserved(), SoldOut()]), "value.events[1] (SoldOut) would read back as Reserved", False),
+        (Order([Special()]), "value.events[0] (Special)", False),
+        (Order(price=math.inf), "value.price (inf)", False),
+        (Order(extra={"at": datetime.now(UTC)}), "value.extra['at'] (datetime) would read back as str", True),
+        (Order(extra=[{1: 2}]), "the keys of value.extra[0]", True),
+        (Order(extra=(1, 2)), "value.extra (tuple)", True),
+    ],
+)
+def test_the_error_names_the_path_and_conversions_stay_without_a_kind(order: Order, path: str, is_conversion: bool) -> None:
+    with pytest.raises(ValueError, match=re.escape(path)):
+        Codec().encode(Order, order, is_strict=True)
+    with nullcontext() if is_conversion else pytest.raises(ValueError, match=re.escape(path)):
+        Codec().encode(Order, order)
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_change_that_the_json_does_not_show_fails(key: str) -> None:
+    orders = Kind("order", Order)
+    with transaction(key, kind=orders) as order:
+        order.set(Order([Reserved()]))
+    with pytest.raises(ValueError, match="SoldOut"), transaction(key, kind=orders) as order:
+        order.get(Order).events[0] = SoldOut()
+
+
+@dataclass
+class Old:
+    credit: int = 0
+
+
+@dataclass
+class New:
+    balance: int = 0
+
+
+def rename(version: int, data: Any) -> Any:
+    assert version == 1
+    return {"balance": data["credit"]}
+
+
+@pytest.mark.usefixtures("outside")
+def test_an_older_program_cannot_damage_a_newer_value(key: str) -> None:
+    old, new = Kind("account", Old), Kind("account", New, version=2, migrate=rename)
+    with transaction(key, kind=old) as account:
+        account.get(Old).credit += 100
+        account.map("rows", Old).put("a", Old(1))
+    with transaction(key, kind=new) as account:
+        assert account.get(New) == account.snapshot.get(New) == New(100)
+        rows = account.map("rows", New, version=2, migrate=rename)
+        assert rows.range() == {"a": New(1)}
+        rows.put("a", New(2))
+    # A read has not migrated it.
+    with transaction(key, kind=old) as account:
+        assert account.get(Old) == Old(100)
+    with transaction(key, kind=new) as account:
+        account.get(New).balance += 50
+    uses: list[Any] = [lambda it: it.get(Old), lambda it: it.set(Old()), lambda it: it.map("rows", Old).get("a")]
+    for use in uses:
+        with pytest.raises(FunkError, match="has version 2"), transaction(key, kind=old) as account:
+            use(account)
+    with transaction(key, kind=new) as account:
+        assert account.get(New) == New(150)
+
+
+class Invite(BaseModel):
+    token: str = Field(default_factory=lambda: uuid.uuid4().hex)
+
+
+@dataclass
+class Party:
+    invites: list[Invite] = field(default_factory=list)
+    host: Invite = field(default_factory=Invite)
+    id: uuid.UUID = field(default_factory=uuid.uuid4)
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.parametrize("missing", [None, "id", "host", "token"])
+def test_a_generated_default_is_stored(key: str, missing: str | None) -> None:
+    whole = {"invites": [{"token": "t"} if missing != "token" else {}], "host": {"token": "t"}, "id": str(uuid.uuid4())}
+    with transaction(key) as entity:
+        if missing:
+            entity.set({name: part for name, part in whole.items() if name != missing})
+    with transaction(key) as entity:
+        shown = entity.get(Party)
+    with transaction(key) as entity:
+        assert entity.get(Party) == shown
+
+
+@pytest.mark.usefixtures("outside")
+def test_transactions_run_in_the_order_in_which_they_begin(key: str) -> None:
+    async def append(number: int) -> None:
+        async with transaction(key) as entity:
+            await asyncio.sleep(0.01 * (number % 3 == 0))
+            entity.log("numbers", int).append(number)
+            if number == 7:
+                raise KeyError
+
+    async def check() -> None:
+        tasks = [asyncio.create_task(append(number)) for number in range(20)]
+        await asyncio.sleep(0)
+        tasks[5].cancel()
+        await asyncio.wait(tasks)
+        assert isinstance(tasks[7].exception(), KeyError)
+
+    asyncio.run(check())
+    with transaction(key) as entity:
+        assert [entry.value for entry in entity.log("numbers", int).read()] == [n for n in range(20) if n not in (5, 7)]
+    assert not _turns._queues
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_transaction_that_hangs_loses_its_turn(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write() -> None:
+        with transaction(key) as entity:
+            entity.set(1)
+
+    monkeypatch.setattr(_turns, "MAX_TURN", 0.05)
+    with transaction(key), ThreadPoolExecutor() as pool:
+        pool.submit(write).result()
