@@ -1,18 +1,23 @@
 """The checkpointer, with LangGraph's own conformance suite and with real graphs."""
 
 import asyncio
+import contextvars
+import functools
+import operator
 import random
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 from unittest.mock import patch
 
 import pytest
-from funk_cluster import FunkError, _wire, transaction
+from funk_cluster import AsyncEntity, Entity, FunkError, _wire, transaction
+from funk_cluster._session import Session
 from funk_cluster.langgraph import FunkSaver
 from funk_cluster.testing import Cluster
 from langchain_core.runnables import RunnableConfig
+from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.graph import START, StateGraph
@@ -43,7 +48,7 @@ def test_conformance(key: str, atomic: bool) -> None:
     report = asyncio.run(validate(saver))
     assert [failure for result in report.results.values() for failure in result.failures] == []
     assert report.passed_all_base()
-    assert sum(result.tests_passed for result in report.results.values()) == 58
+    assert sum(result.tests_passed for result in report.results.values()) == 66
 
 
 @pytest.mark.usefixtures("outside")
@@ -102,6 +107,83 @@ def test_a_synchronous_graph_resumes_and_forks(key: str) -> None:
         assert graph.invoke(answer, THREAD) == {"text": "ab"}
         graph.update_state(waiting.config, {"text": "fork"})
         assert [state.values.get("text") for state in graph.get_state_history(THREAD)] == ["fork", "ab", "a", None]
+
+
+class Chat(TypedDict):
+    turns: Annotated[list[str], lambda old, new: (old + new)[-3:]]
+
+
+def chat(saver: FunkSaver, state: Any = Chat, node: Any = lambda _: {}) -> Any:
+    return StateGraph(state).add_node("model", node).add_edge(START, "model").compile(saver)
+
+
+def stored_bytes(entity: Entity) -> int:
+    return sum(map(len, entity._session.run(FunkSaver(entity)._rows("a/thread")._range("", None, None, False, 10_000)).values()))
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_thread_that_keeps_few_checkpoints_stops_growing(key: str, atomic: bool) -> None:
+    texts, sizes = [random.Random(number).randbytes(3000).hex() for number in range(8)], []
+    for text in texts:
+        with transaction(key) as entity:
+            saver = FunkSaver(entity, atomic=atomic, keep=1)
+            # A subgraph has a new namespace in each turn.
+            inner = StateGraph(Chat).add_node("inner", lambda _: {}).add_edge(START, "inner").compile()
+            chat(saver, node=inner).invoke({"turns": [text]}, THREAD)
+            sizes.append(stored_bytes(entity))
+    assert sizes[-1] < sizes[4] * 1.05
+    with transaction(key) as entity:
+        saver = FunkSaver(entity)
+        before = chat(saver).get_state(THREAD).values
+        saver.prune(["a/thread"])
+        assert chat(saver).get_state(THREAD).values == before and before["turns"][-1] == texts[-1]
+        assert len([*chat(saver).get_state_history(THREAD)]) == 1 and stored_bytes(entity) < sizes[-1]
+
+
+@pytest.mark.usefixtures("outside")
+def test_pruning_keeps_what_a_delta_channel_is_rebuilt_from(key: str) -> None:
+    class Deltas(TypedDict):
+        turns: Annotated[list[int], DeltaChannel(lambda old, new: functools.reduce(operator.add, new, old), snapshot_frequency=4)]
+
+    with transaction(key) as entity:
+        graph = chat(FunkSaver(entity, atomic=True, keep=1), Deltas)
+        for turn in range(10):
+            assert graph.invoke({"turns": [turn]}, THREAD)["turns"] == [*range(turn + 1)]
+        assert len([*graph.get_state_history(THREAD)]) < 20
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_turn_that_another_has_overtaken_fails(key: str) -> None:
+    async def turn(text: str, node: Any = lambda _: {}) -> Any:
+        async with transaction(key) as entity:
+            return await chat(FunkSaver(entity), node=node).ainvoke({"turns": [text]}, THREAD, durability="sync")
+
+    async def overtake(_: Chat) -> dict[str, Any]:
+        # In a context of its own, or LangGraph would take it for a subgraph.
+        await asyncio.create_task(turn("second"), context=contextvars.Context())
+        return {}
+
+    with pytest.raises(FunkError, match="another run"):
+        asyncio.run(turn("first", overtake))
+    assert asyncio.run(turn("third"))["turns"][-2:] == ["second", "third"]
+
+
+@pytest.mark.usefixtures("outside")
+def test_an_atomic_turn_in_a_stream_needs_a_block_that_commits(key: str) -> None:
+    async def check(entity: AsyncEntity) -> None:
+        with pytest.raises(FunkError, match="async with FunkSaver"):
+            await chat(FunkSaver(entity, atomic=True)).ainvoke({"turns": ["lost"]}, THREAD)
+        async with FunkSaver(entity, atomic=True) as saver:
+            await chat(saver).ainvoke({"turns": ["seen"]}, THREAD)
+        assert (await chat(FunkSaver(entity.snapshot)).aget_state(THREAD)).values == {"turns": ["seen"]}
+
+    async def stream() -> None:
+        async with transaction(key) as entity:
+            await check(entity)
+
+    with patch.object(Session, "is_streaming", True):
+        asyncio.run(stream())
 
 
 @pytest.mark.long

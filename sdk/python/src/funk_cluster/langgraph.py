@@ -9,6 +9,7 @@ The map `langgraph` lists the threads. Each thread has a map of its own, so that
 
 A chunk is named by its content, so the versions of a growing conversation share most of theirs. Rows are written after their chunks,
 and a checkpoint after its values, so one that takes several commits is visible either whole or not at all.
+Pruning deletes them in the opposite order.
 """
 
 import base64
@@ -17,7 +18,8 @@ import json
 import secrets
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Any
+from itertools import groupby, islice
+from typing import Any, Self
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -63,8 +65,42 @@ def _config(thread: str, namespace: str, checkpoint: str) -> RunnableConfig:
     return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace, "checkpoint_id": checkpoint}}
 
 
+def _checkpoint_of(rows: dict[str, bytes]) -> str | None:
+    return next((_parts(item)[2] for item in rows), None)
+
+
+def _parts(item: str) -> list[str]:
+    return [*map(unescape, item.split("/"))]
+
+
 def _place(config: RunnableConfig) -> tuple[str, str]:
     return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns", "")
+
+
+def _values(records: dict[tuple[str, str], Any], places: set[tuple[str, str]]) -> set[str]:
+    return {_item("value", place[0], *version) for place in places for version in records[place]["checkpoint"]["channel_versions"].items()}
+
+
+def _kept(records: dict[tuple[str, str], Any], rows: dict[str, bytes], keep: int, parent: str | None) -> set[tuple[str, str]]:
+    """The checkpoints that pruning keeps, by namespace and id. `records` has the newest of each namespace first."""
+    kept = {place for _, places in groupby(records, lambda place: place[0]) for place in islice(places, keep)}
+    if parent:
+        kept |= records.keys() & {("", parent)}
+        # Each run of a subgraph has a namespace of its own, which only its checkpoint in the root can resume.
+        roots = {None, *(checkpoint for namespace, checkpoint in kept if not namespace)}
+        kept = {place for place in kept if ":" not in place[0] or records[place]["metadata"].get("parents", {}).get("") in roots}
+    for namespace, checkpoint in [*kept]:
+        # A DeltaChannel is rebuilt from the writes since the last ancestor that has its value.
+        record = records[namespace, checkpoint]
+        missing = {*(record["metadata"].get("counters_since_delta_snapshot") or ())}
+        while True:
+            versions = record["checkpoint"]["channel_versions"]
+            missing = {name for name in missing if name in versions and _item("value", namespace, name, versions[name]) not in rows}
+            if not missing or (namespace, record["parent"]) not in records:
+                break
+            kept.add((namespace, record["parent"]))
+            record = records[namespace, record["parent"]]
+    return kept
 
 
 class FunkSaver(BaseCheckpointSaver[str]):
@@ -72,18 +108,48 @@ class FunkSaver(BaseCheckpointSaver[str]):
 
     Each of its operations commits the entity, so a job keeps its progress and holds no lock while a model runs. With `atomic` it never
     commits: the whole run belongs to the request's transaction, and takes effect once. On a snapshot it only reads.
+
+    As a context manager it commits at the end of the block, which an atomic run in a stream or a WebSocket needs. With `keep`, each run
+    first deletes all but so many checkpoints of its thread. A run fails with 409 if another one has written to its thread meanwhile.
     """
 
     def __init__(
-        self, entity: Entity | AsyncEntity | Snapshot | AsyncSnapshot, *, atomic: bool = False, serde: SerializerProtocol | None = None
+        self,
+        entity: Entity | AsyncEntity | Snapshot | AsyncSnapshot,
+        *,
+        atomic: bool = False,
+        keep: int | None = None,
+        serde: SerializerProtocol | None = None,
     ) -> None:
         super().__init__(serde=serde)
+        if keep is not None and keep < 1:
+            raise ValueError("keep at least one checkpoint")
+        self._keep = keep
+        # Shared with the shallow copies that LangGraph makes.
+        self._blocks: set[object] = set()
+        # By thread and checkpoint: the newest checkpoint of the thread when this saver read or wrote that one.
+        self._newest_seen: dict[tuple[str, str | None], str | None] = {}
         self._session, self._is_snapshot = entity._session, entity._is_snapshot
         self._commits = not (atomic or self._is_snapshot)
         self._threads = BaseMap(self._session, "langgraph", bytes, self._is_snapshot)
         self._uncommitted_bytes = 0
         self._known: set[tuple[str, str]] = set()
         self._known_generation = self._session.generation
+
+    def __enter__(self) -> Self:
+        self._blocks.add(self)
+        return self
+
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self._blocks.discard(self)
+        self._session.run(self._session.end("rollback" if error else "commit"))
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self._blocks.discard(self)
+        await self._session.arun(self._session.end("rollback" if error else "commit"))
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return self._run(self._get_tuple(config))
@@ -137,6 +203,12 @@ class FunkSaver(BaseCheckpointSaver[str]):
     async def adelete_thread(self, thread_id: str) -> None:
         await self._arun(self._delete(str(thread_id)))
 
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        self._run(self._prune_all(thread_ids, strategy))
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        await self._arun(self._prune_all(thread_ids, strategy))
+
     def get_next_version(self, current: str | None, channel: None) -> str:
         # The random part keeps the forks of a thread from overwriting each other's values.
         return f"{int(str(current or 0).partition('.')[0]) + 1:016}.{secrets.token_hex(8)}"
@@ -166,14 +238,23 @@ class FunkSaver(BaseCheckpointSaver[str]):
             self._known, self._known_generation = set(), self._session.generation
         return self._known
 
-    def _write(self, thread: str, item: str, data: bytes) -> Steps[None]:
+    def _reserve(self, item: str, data: bytes = b"") -> Steps[None]:
+        """Precedes each change of a row."""
+        if not self._commits and not self._blocks and self._session.is_streaming:
+            problem = "a client that has seen this turn in full could disconnect before it is committed"
+            raise FunkError(500, f"{problem}; run it in `async with FunkSaver(entity, atomic=True) as saver`, and send its end afterwards")
         size = len(item) + len(data) + ROW_OVERHEAD_BYTES
         if self._uncommitted_bytes + size > MAX_COMMIT_BYTES:
             yield from self._commit()
         self._uncommitted_bytes += size
-        self._rows(thread).put(item, data)
 
     def _store(self, thread: str, item: str, value: object) -> Steps[None]:
+        row = yield from self._pack(thread, item, value)
+        self._rows(thread).put(item, row)
+
+    def _pack(self, thread: str, item: str, value: object) -> Steps[bytes]:
+        """Writes the chunks of a value, and returns its row, which fits the open transaction."""
+        generation = self._session.generation
         kind, data = self.serde.dumps_typed(value)
         row: dict[str, Any] = {"type": kind}
         if len(data) <= MAX_INLINE_BYTES:
@@ -184,36 +265,67 @@ class FunkSaver(BaseCheckpointSaver[str]):
                 chunk = data[start : start + CHUNK_BYTES]
                 row["chunks"].append(digest := _digest(chunk))
                 if (thread, digest) not in self._known_chunks():
-                    yield from self._write(thread, _item("chunk", digest), chunk)
+                    yield from self._reserve(_item("chunk", digest), chunk)
+                    self._rows(thread).put(_item("chunk", digest), chunk)
                     self._known_chunks().add((thread, digest))
-        yield from self._write(thread, item, json.dumps(row).encode())
+        yield from self._reserve(item, encoded := json.dumps(row).encode())
+        # Between two commits, another request may have pruned a chunk that no row referred to yet.
+        if generation != self._session.generation:
+            yield from self._chunks(thread, row.get("chunks", []))
+        return encoded
 
-    def _load(self, thread: str, stored: bytes) -> Steps[Any]:
-        row = json.loads(stored)
-        parts, digests = [base64.b64decode(row.get("base64", ""))], row.get("chunks", [])
+    def _chunks(self, thread: str, digests: Sequence[str]) -> Steps[bytes]:
+        parts = []
         for start in range(0, len(digests), CHUNKS_PER_READ):
             for chunk in (yield from self._rows(thread)._get(*(_item("chunk", d) for d in digests[start : start + CHUNKS_PER_READ]))):
                 if chunk is None:
-                    raise FunkError(409, "the thread was deleted while it was in use; cancel its job, and delete it again")
+                    raise FunkError(409, "the thread was deleted or pruned while it was in use; cancel its job first")
                 parts.append(chunk)
         self._known_chunks().update((thread, digest) for digest in digests)
-        return self.serde.loads_typed((row["type"], b"".join(parts)))
+        return b"".join(parts)
+
+    def _load(self, thread: str, stored: bytes) -> Steps[Any]:
+        row = json.loads(stored)
+        data = base64.b64decode(row.get("base64", "")) + (yield from self._chunks(thread, row.get("chunks", [])))
+        return self.serde.loads_typed((row["type"], data))
 
     def _put(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> Steps[RunnableConfig]:
         (thread, namespace), values = _place(config), checkpoint["channel_values"]
+        parent = get_checkpoint_id(config)
+        if not namespace and self._keep and parent and metadata.get("source") == "input":
+            yield from self._check_newest(thread, parent)
+            yield from self._prune(thread, self._keep, parent)
         for channel, version in new_versions.items():
             if channel in values:
                 yield from self._store(thread, _item("value", namespace, channel, version), values[channel])
         record: dict[str, Any] = {
             "checkpoint": {**checkpoint, "channel_values": {}},
             "metadata": get_checkpoint_metadata(config, metadata),
-            "parent": get_checkpoint_id(config),
+            "parent": parent,
         }
-        yield from self._store(thread, _item("checkpoint", namespace, checkpoint["id"]), record)
+        item = _item("checkpoint", namespace, checkpoint["id"])
+        row = yield from self._pack(thread, item, record)
+        # No commit separates the check from the write.
+        if not namespace and (thread, parent) in self._newest_seen:
+            newest = yield from self._check_newest(thread, parent)
+            self._newest_seen[thread, checkpoint["id"]] = max(newest or "", checkpoint["id"])
+        self._rows(thread).put(item, row)
         self._threads.put(thread, b"")
         return _config(thread, namespace, checkpoint["id"])
+
+    def _newest(self, thread: str) -> Steps[str | None]:
+        return _checkpoint_of((yield from self._rows(thread)._range(_item("checkpoint", ""), None, None, True, 1)))
+
+    def _check_newest(self, thread: str, parent: str | None) -> Steps[str | None]:
+        """Two runs that continue one checkpoint would fork the thread, and the next run would see only one of them."""
+        newest = yield from self._newest(thread)
+        is_pruned = parent and parent != newest and (yield from self._rows(thread)._get(_item("checkpoint", "", parent))) == [None]
+        if self._newest_seen.get((thread, parent), newest) != newest or is_pruned:
+            self._session.failure = FunkError(409, "another run has written to this thread meanwhile; repeat the turn, or use `atomic`")
+            raise self._session.failure
+        return newest
 
     def _put_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str, path: str) -> Steps[None]:
         # One row holds them all, because LangGraph does not run a task again that has any writes.
@@ -231,6 +343,9 @@ class FunkSaver(BaseCheckpointSaver[str]):
         thread, namespace = _place(config)
         rows, wanted = self._rows(thread), get_checkpoint_id(config)
         newest = yield from rows._range(_item("checkpoint", namespace) + (_item(wanted) if wanted else ""), None, None, True, 1)
+        if not namespace and not self._is_snapshot:
+            found = _checkpoint_of(newest)
+            self._newest_seen[thread, found] = (yield from self._newest(thread)) if wanted else found
         if not newest:
             return None
         record = yield from self._load(thread, newest.popitem()[1])
@@ -263,7 +378,7 @@ class FunkSaver(BaseCheckpointSaver[str]):
             item, enough = None, len(found) + limit if is_ordered and limit is not None else ALL
             while len(found) < enough and (page := (yield from self._rows(thread)._range(prefix, None, item, True, CHECKPOINTS_PER_READ))):
                 for item, stored in page.items():
-                    _, namespace, checkpoint, _ = map(unescape, item.split("/"))
+                    _, namespace, checkpoint, _ = _parts(item)
                     if (end and checkpoint >= end) or checkpoint != (wanted.get("checkpoint_id") or checkpoint):
                         continue
                     metadata = (yield from self._load(thread, stored))["metadata"] if filter else {}
@@ -271,7 +386,50 @@ class FunkSaver(BaseCheckpointSaver[str]):
                         found.append((checkpoint, thread, namespace))
         return [_config(thread, namespace, checkpoint) for checkpoint, thread, namespace in sorted(found, reverse=True)[:limit]]
 
+    def _prune_all(self, threads: Sequence[str], strategy: str) -> Steps[None]:
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"the strategy is 'keep_latest' or 'delete', not {strategy!r}")
+        for thread in map(str, threads):
+            yield from self._delete(thread) if strategy == "delete" else self._prune(thread, 1)
+
+    def _prune(self, thread: str, keep: int, parent: str | None = None) -> Steps[None]:
+        """Keeps the newest checkpoints of each namespace. A run that begins at `parent` also keeps that, and drops finished subgraphs."""
+        rows, stored = self._rows(thread), dict[str, bytes]()
+        for prefix in ("checkpoint", "writes", "value"):
+            stored |= yield from rows._range(_item(prefix), None, None, True, ALL)
+        records: dict[tuple[str, str], Any] = {}
+        for item, row in stored.items():
+            if item.startswith(_item("checkpoint")):
+                records[_parts(item)[1], _parts(item)[2]] = yield from self._load(thread, row)
+        kept = _kept(records, stored, keep, parent)
+        places = records.keys() - kept
+        # Only what a dropped checkpoint refers to: other rows may belong to one that is being written.
+        values = _values(records, places) - _values(records, kept)
+        dropped = [item for item in stored if (item in values if item.startswith("value") else tuple(_parts(item)[1:3]) in places)]
+        removed = [json.loads(stored.pop(item)) for item in dropped]
+        used = {digest for row in stored.values() for digest in json.loads(row).get("chunks", ())}
+        unused = {digest for row in removed for digest in row.get("chunks", ())} - used
+        self._known_chunks().difference_update((thread, digest) for digest in unused)
+        generation = self._session.generation
+        for item in dropped:
+            yield from self._reserve(item)
+            rows.delete(item)
+        # After a commit, another run may have begun to use a chunk again.
+        while unused:
+            if generation != self._session.generation:
+                for prefix in ("checkpoint", "writes", "value"):
+                    for row in (yield from rows._range(_item(prefix), None, None, False, ALL)).values():
+                        unused.difference_update(json.loads(row).get("chunks", ()))
+                generation = self._session.generation
+                continue
+            item = _item("chunk", digest := next(iter(unused)))
+            yield from self._reserve(item)
+            if generation == self._session.generation:
+                rows.delete(item)
+                unused.remove(digest)
+
     def _delete(self, thread: str) -> Steps[None]:
+        self._newest_seen.clear()
         self._rows(thread).clear()
         self._threads.delete(thread)
         self._session.generation += 1
