@@ -1,0 +1,90 @@
+"""Rooms with WebSockets and presence. In this folder:
+
+    funk dev --config funk.toml -- uvicorn room:app --port {port}
+    python -m websockets 'ws://127.0.0.1:8080/rooms/lobby/socket?user=ann'      # then type {"number": 1, "text": "hello"}
+
+A client numbers its posts. After a disconnect it reconnects with `after`, the last `id` that it got, and repeats its unseen posts.
+"""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Annotated, Literal
+from uuid import uuid4
+
+from fastapi import FastAPI, WebSocket, WebSocketDisconnect
+from funk_cluster import Kind
+from funk_cluster.fastapi import AsyncEntity, install
+from pydantic import BaseModel, Field
+
+# A connection whose node was killed stays present for so long.
+PRESENCE_SECONDS = 15
+
+rooms = Kind("room")
+Room = Annotated[AsyncEntity, rooms.keyed_by("name")]
+app = FastAPI()
+install(app, [rooms])
+
+
+class Post(BaseModel):
+    number: int
+    text: str = Field(max_length=2000)
+
+
+@dataclass
+class Event:
+    type: Literal["joined", "post", "left"]
+    user: str
+    text: str = ""
+
+
+def publish(room: AsyncEntity, event: Event) -> None:
+    room.log("events", Event).append(event)
+    room.log("events", Event).keep_last(10_000)
+
+
+async def stay(room: AsyncEntity, connection: str, user: str) -> None:
+    if await room.map("present", str).get(connection) is None:
+        room.map("present", str).put(connection, user)
+        publish(room, Event("joined", user))
+    room.set_timer(f"leave:{connection}", after=PRESENCE_SECONDS)
+
+
+@rooms.timer("leave")
+async def leave(room: AsyncEntity, connection: str) -> None:
+    if (user := await room.map("present", str).get(connection)) is not None:
+        room.map("present", str).delete(connection)
+        publish(room, Event("left", user))
+    room.cancel_timer(f"leave:{connection}")
+
+
+async def forward(socket: WebSocket, room: AsyncEntity, after: str | None) -> None:
+    """Every client gets the same durable events in the same order, whichever process has appended them."""
+    async for entry in room.log("events", Event).tail(after):
+        await socket.send_json({"id": entry.id, **asdict(entry.value)})
+
+
+@app.websocket("/rooms/{name}/socket")
+async def connect(socket: WebSocket, room: Room, user: str, after: str | None = None) -> None:
+    connection, numbers = uuid4().hex, room.map("numbers", int)
+    await socket.accept()
+    forwarding = asyncio.create_task(forward(socket, room, after))
+    try:
+        while not forwarding.done():
+            await stay(room, connection, user)
+            await room.commit()  # The room is unlocked while this waits.
+            with suppress(TimeoutError):
+                post = Post.model_validate_json(await asyncio.wait_for(socket.receive_text(), PRESENCE_SECONDS / 3))
+                if post.number > (await numbers.get(user) or 0):
+                    numbers.put(user, post.number)
+                    publish(room, Event("post", user, post.text))
+    except WebSocketDisconnect:
+        pass
+    finally:
+        forwarding.cancel()
+    await leave(room, connection)  # Committed when the handler returns.
+
+
+@app.get("/rooms/{name}/present")
+async def present(room: Room) -> list[str]:
+    return sorted({*(await room.snapshot.map("present", str).range(limit=1000)).values()})
