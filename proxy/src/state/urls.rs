@@ -31,8 +31,10 @@ use crate::files::Files;
 
 /// How long a connection beyond the budget of files may take to send its request and get the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Begins each token. An earlier release passes on a client's headers, so the SDKs could not trust one that named the version.
-const VERSION: &str = "v2_";
+/// Begins each token. An earlier release passes on a client's headers, so the SDKs could not trust one that named the version. The
+/// released SDKs for Python and TypeScript together accept no other path than 32 hexadecimal digits.
+const VERSION: u128 = 0xf000_0002;
+const RANDOM_BITS: u32 = 96;
 
 /// The URLs that are in use.
 pub(super) struct Urls {
@@ -152,7 +154,7 @@ impl Urls {
     }
 
     pub(super) fn url(&self, token: u128) -> HeaderValue {
-        HeaderValue::try_from(format!("http://{}/{VERSION}{token:032x}", self.address))
+        HeaderValue::try_from(format!("http://{}/{token:032x}", self.address))
             .expect("an address and digits are valid")
     }
 
@@ -170,7 +172,7 @@ impl Urls {
     reason = "a secret must not come from a seed"
 )]
 pub(super) fn new_token() -> u128 {
-    rand::random()
+    (VERSION << RANDOM_BITS) | (rand::random::<u128>() >> (u128::BITS - RANDOM_BITS))
 }
 
 async fn respond(
@@ -187,9 +189,7 @@ async fn respond(
         .trim_start_matches('/');
     let (token, target) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
     let (token, is_post) = (
-        token
-            .strip_prefix(VERSION)
-            .and_then(|token| u128::from_str_radix(token, 16).ok()),
+        u128::from_str_radix(token, 16).ok(),
         parts.method == Method::POST,
     );
     let failure = |fault: Fault| (fault.status, fault.text + "\n").into_response();

@@ -107,7 +107,7 @@ def current_secret_url() -> str:
 
 def is_current(url: str) -> bool:
     """Whether the proxy has version 2 of the protocol. An older one would pass on a client's header that said so, but never its URL."""
-    return url.rpartition("/")[2].startswith("v2_")
+    return url.rpartition("/")[2].startswith("f0000002")
 
 
 def require_current(url: str) -> str:

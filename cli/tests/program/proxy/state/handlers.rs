@@ -33,6 +33,17 @@ fn call(caller: &Handler, key: &str) -> Peer {
 }
 
 #[test]
+fn a_url_names_its_version_in_a_form_that_the_released_sdks_accept() {
+    let scratch = Scratch::new("state-url-form");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    let (_client, handler) = proxy.call("GET /c/ann", "");
+    let url = handler.request.header("funk-state").unwrap();
+    let (_, random) = url.split_once("/f0000002").unwrap();
+    let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    assert!(random.len() == 24 && random.bytes().all(is_digit), "{url}");
+}
+
+#[test]
 fn a_success_without_the_announced_changes_commits_nothing() {
     let scratch = Scratch::new("state-pending");
     let proxy = Puppet::alone(&scratch, "--state log");
