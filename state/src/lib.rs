@@ -86,6 +86,8 @@ pub use api::subscription::events::Follow;
 pub use operator::backup;
 pub use operator::export::{Exported, FailingTimer};
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
+pub use operator::usage::{KeyUsage, Space, Usage};
+pub use operator::waiting::WaitingMessages;
 pub use types::error::{Error, ErrorKind};
 pub use types::items::Items;
 pub use types::limits;

@@ -1,7 +1,7 @@
 //! `funk state timers` and `funk state messages`: the background work that keeps failing.
 
 use funk::ShardId;
-use funk_state::{Error, FailingMessage, FailingTimer};
+use funk_state::{Error, FailingMessage, FailingTimer, WaitingMessages};
 
 use super::kind_and_key;
 use crate::failure::Failure;
@@ -31,6 +31,15 @@ pub(super) fn message(message: &FailingMessage) -> String {
         "{} {position} (first of {waiting}) has failed {failures} times: {}",
         kind_and_key(&message.entity),
         message.last_error.escape_debug()
+    )
+}
+
+pub(super) fn waiting(messages: &WaitingMessages) -> String {
+    format!(
+        "{} has {} waiting messages, {} of them delayed",
+        kind_and_key(&messages.entity),
+        messages.waiting,
+        messages.delayed
     )
 }
 

@@ -3,6 +3,7 @@
 mod backup;
 mod failing;
 mod import;
+mod usage;
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -10,7 +11,7 @@ use std::pin::pin;
 use clap::{Args, Subcommand};
 use funk::ShardId;
 use funk_state::{EntityClient, Exported};
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::arguments::{HostPort, host_port};
@@ -23,6 +24,9 @@ Examples:
   funk state list cart                     the keys of one kind
   funk state timers                        the timers that fail, and why
   funk state messages                      the messages that block an inbox; see retry and discard
+  funk state messages --waiting            how many messages wait for each receiver, delayed ones included
+  funk state discard cart ann --all        deletes all messages that wait for one receiver
+  funk state usage                         what takes the space of the store
   funk state backup shop.backup            one point in time of all entities
   funk state backup shop.backup --verify   checks that file, without a cluster
   funk state restore shop.backup           loads it into an empty cluster
@@ -102,6 +106,14 @@ enum Command {
     },
     /// Print the messages that block an inbox, with their position and last error
     Messages {
+        /// Print all messages that wait for one entity instead, as lines of an export: the name of its kind
+        #[arg(requires = "key", conflicts_with = "waiting")]
+        kind: Option<String>,
+        /// The key of that entity
+        key: Option<String>,
+        /// Print each receiver with the number of its waiting and delayed messages instead
+        #[arg(long, visible_alias = "all")]
+        waiting: bool,
         /// Print each as a line of JSON, with its content
         #[arg(long)]
         json: bool,
@@ -117,14 +129,29 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete the first message of an entity's inbox
+    /// Delete the first message of an entity's inbox, or all messages that wait for it
     Discard {
         /// Name of its kind
         kind: String,
         /// Its key
         key: String,
         /// The message's position, as `funk state messages` prints it
-        position: funk_state::Position,
+        #[arg(required_unless_present = "all")]
+        position: Option<funk_state::Position>,
+        /// Delete all its messages, also the delayed ones
+        #[arg(long, conflicts_with = "position")]
+        all: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Print what takes the space of the store: by kind and for the largest keys, as states, rows, messages and receipts
+    Usage {
+        /// How many of the largest keys to print
+        #[arg(long, value_name = "N", default_value_t = 10)]
+        top: usize,
+        /// Print it as JSON
+        #[arg(long)]
+        json: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -175,6 +202,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     let (Command::Get { connection, .. }
     | Command::Timers { connection, .. }
     | Command::Messages { connection, .. }
+    | Command::Usage { connection, .. }
     | Command::Retry { connection, .. }
     | Command::Discard { connection, .. }
     | Command::Backup { connection, .. }
@@ -200,8 +228,6 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
 }
 
 async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Result<u8, Failure> {
-    let line =
-        |entity: &Exported| serde_json::to_string(entity).expect("text and JSON always encode");
     match command {
         Command::Get {
             kind, key, rows, ..
@@ -214,12 +240,7 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 let parts = entities
                     .export_rows(kind, key.clone().into())
                     .take(if *rows { usize::MAX } else { 0 });
-                let mut lines = pin!(stream::iter([Ok(entity)]).chain(parts));
-                while let Some(next) = lines.next().await
-                    && crate::write_on(&(line(&next.map_err(Failure::error)?) + "\n"))?
-                {
-                }
-                Ok(0)
+                print_lines(stream::iter([Ok(entity)]).chain(parts)).await
             }
             None => Err(Failure::error(format!(
                 "there is no {kind} {key:?}; `funk state list {kind}` shows the keys"
@@ -252,6 +273,19 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             )
             .await
         }
+        Command::Messages {
+            kind: Some(kind),
+            key: Some(key),
+            ..
+        } => print_lines(entities.export_messages(kind, key.clone().into())).await,
+        Command::Messages {
+            waiting: true,
+            json,
+            ..
+        } => {
+            let find = async |shard| entities.waiting_messages(shard).await;
+            failing::print(shards, find, failing::waiting, *json).await
+        }
         Command::Messages { json, .. } => {
             failing::print(
                 shards,
@@ -268,12 +302,22 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
         Command::Discard {
             kind,
             key,
-            position,
+            position: Some(position),
             ..
         } => failing::repaired(
             entities.discard_message(kind, key.clone(), *position).await,
             "the message was discarded\n",
         ),
+        Command::Discard { kind, key, .. } => {
+            match entities.discard_messages(kind, key.clone()).await {
+                Ok(0) => Err(Failure::error(
+                    "no message waits for this entity; see `funk state messages --waiting`",
+                )),
+                Ok(count) => crate::write_out(&format!("{count} messages were discarded\n")),
+                Err(error) => Err(Failure::error(error)),
+            }
+        }
+        Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
         Command::Restore {
             file,
@@ -291,6 +335,20 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             "the cluster now uses the store that its nodes were started with\n",
         ),
     }
+}
+
+fn line(entity: &Exported) -> String {
+    serde_json::to_string(entity).expect("text and JSON always encode")
+}
+
+async fn print_lines(
+    lines: impl Stream<Item = Result<Exported, funk_state::Error>>,
+) -> Result<u8, Failure> {
+    let mut lines = pin!(lines);
+    while let Some(next) = lines.next().await
+        && crate::write_on(&(line(&next.map_err(Failure::error)?) + "\n"))?
+    {}
+    Ok(0)
 }
 
 fn done(result: Result<(), funk_state::Error>, text: &str) -> Result<u8, Failure> {

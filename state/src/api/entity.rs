@@ -35,6 +35,8 @@ pub struct Entity<T: EntityState> {
     is_own: bool,
     is_state_changed: bool,
     is_changed: bool,
+    /// Whether it had collections, whose deletion makes room in a full store.
+    had_head: bool,
     lock: Hold,
     changes: Changes,
     transaction: Arc<Transaction>,
@@ -82,6 +84,7 @@ impl<T: EntityState> Entity<T> {
         let (value, content, is_own, lock) = opened.await?;
         Ok(Self {
             value,
+            had_head: content.head.is_some(),
             content,
             version: schema.version,
             is_own,
@@ -296,7 +299,7 @@ impl<T: EntityState> Drop for Entity<T> {
         if std::thread::panicking() {
             return self.transaction.give_back(Some(Box::new(panicked)), None);
         }
-        let has_more = self.content.head.is_some() || !self.changes.is_empty();
+        let has_more = self.had_head || self.content.head.is_some() || !self.changes.is_empty();
         let changes = has_more.then(|| Box::new(std::mem::take(&mut self.changes)));
         let draft = self.is_changed.then(|| -> Draft {
             let value = self

@@ -26,8 +26,8 @@ const MAX_REASON_BYTES: usize = 1 << 10;
 /// The background work that a transaction is part of, with the hold of its record.
 #[derive(Clone, Debug)]
 pub(crate) enum Duty {
-    /// The transaction consumes this entry of the inbox.
-    Message(Hold, Position),
+    /// The transaction consumes this entry of the inbox, whose value has this length.
+    Message(Hold, Position, usize),
     Job(Hold),
 }
 
@@ -133,7 +133,7 @@ impl Shard {
     /// Fails unless the message is still to be handled, or the job's attempt still runs.
     pub(crate) fn check_duty(&mut self, duty: &Duty) -> Result<(), Error> {
         let (is_current, reason) = match duty {
-            Duty::Message(inbox, message) => (
+            Duty::Message(inbox, message, _) => (
                 self.is_first(inbox, *message) == Ok(true),
                 "the message is no longer the first of its inbox",
             ),

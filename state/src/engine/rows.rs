@@ -44,6 +44,8 @@ pub(crate) struct Edits {
     pub(crate) sends: Vec<Outgoing>,
     /// An upper bound of their size in a commit.
     pub(super) bytes: usize,
+    /// A lower bound of the space that deleted and replaced rows take. Measured only while the store is full (rule E21).
+    pub(crate) freed: usize,
 }
 
 fn size(key: &Bytes, value: Option<&Bytes>) -> usize {

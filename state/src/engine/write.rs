@@ -111,11 +111,10 @@ impl Shard {
         }
         let mut growth = std::cmp::Ordering::Equal;
         if let Some((hold, new, _)) = &write.content {
+            let balance = self.balance(hold, new, &write.edits, write.duty)?;
             let slot = self.held(hold)?;
-            growth = new.bytes().cmp(&slot.record.content.bytes());
-            if write.edits.adds() {
-                growth = std::cmp::Ordering::Greater;
-            } else if new.head != slot.record.content.head {
+            growth = balance.added.cmp(&balance.freed);
+            if !write.edits.adds() && new.head != slot.record.content.head {
                 // Rows were deleted, or the expiry has changed.
                 growth = growth.then(std::cmp::Ordering::Less);
             }
@@ -167,7 +166,7 @@ impl Shard {
         if let Some(receipt) = write.receipt {
             changes.extend(self.add_receipt(receipt, capacity.replies, now)?);
         }
-        if let Some(Duty::Message(inbox, _)) = write.duty {
+        if let Some(Duty::Message(inbox, ..)) = write.duty {
             changes.extend(self.consume(inbox, now));
         }
         let Some((hold, content, is_own)) = write.content else {

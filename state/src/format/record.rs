@@ -93,6 +93,17 @@ impl RecordKey {
         Self([&[REPLY], &self.0[1..], &caller, &slot].concat().into())
     }
 
+    /// The entity whose receipt or reply this record holds.
+    pub(crate) fn receipt_owner(&self) -> Option<Self> {
+        let suffix = match &self.0[..] {
+            [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
+            [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
+            _ => return None,
+        };
+        let name = self.0.get(1..self.0.len().checked_sub(suffix)?)?;
+        Some(Self([&[ENTITY], name].concat().into()))
+    }
+
     /// Kind and key, if this is an entity.
     pub(crate) fn as_entity(&self) -> Option<(&str, Bytes)> {
         let [ENTITY, length, rest @ ..] = &self.0[..] else {

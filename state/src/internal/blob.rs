@@ -482,7 +482,8 @@ impl Admission {
         });
         let (mut entity, mut content, mut edits) = (None, None, Default::default());
         if let Some(mut blob) = changed {
-            if blob.content.head.is_some() || !blob.changes.is_empty() {
+            if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
+            {
                 edits = Box::pin(blob.changes.settle(
                     shell,
                     self.entity.owned,

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use crate::api::client::EntityClient;
 use crate::format::head::{Collection, Head};
 use crate::format::record::{BYTES_VERSION, Content, State, Timer};
-use crate::operator::parts::ExportedPart;
+use crate::operator::parts::{Address, ExportedPart};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, encode};
 
@@ -342,7 +342,7 @@ impl EntityClient {
                 || Request::shard(shard, encode(&(Call::Page(after.clone()), WITH_HEADS)));
             let (page, heads): (Page, _) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
             let messages = (has_parts && heads.is_some() && page.next.is_none())
-                .then(|| self.messages(shard).boxed());
+                .then(|| self.messages(Address::Shard(shard), None).boxed());
             let (mut heads, mut lines) = (heads.into_iter().flatten(), Vec::new());
             for (record, content) in page.entities {
                 let head = heads.next().flatten().map(Into::into);

@@ -4,3 +4,5 @@ pub mod backup;
 pub(crate) mod export;
 pub(crate) mod operations;
 pub(crate) mod parts;
+pub(crate) mod usage;
+pub(crate) mod waiting;

@@ -225,13 +225,14 @@ pub struct FailingMessage {
     pub last_error: String,
 }
 
-enum Address {
+#[derive(Clone)]
+pub(super) enum Address {
     Shard(ShardId),
     Key(Bytes),
 }
 
 /// A line for the entity that a key is, or is a part of.
-fn line(key: &RecordKey, part: Option<ExportedPart>) -> Exported {
+pub(super) fn line(key: &RecordKey, part: Option<ExportedPart>) -> Exported {
     let entity = key.as_part().map_or(key.clone(), |(entity, _)| entity);
     let (kind, key) = entity.as_entity().unwrap_or_default();
     Exported {
@@ -240,7 +241,7 @@ fn line(key: &RecordKey, part: Option<ExportedPart>) -> Exported {
     }
 }
 
-fn message_line(key: &RecordKey, rows: &[Row]) -> Exported {
+pub(super) fn message_line(key: &RecordKey, rows: &[Row]) -> Exported {
     let rows = rows.iter().map(ExportedRow::of_message).collect();
     line(
         key,
@@ -251,7 +252,7 @@ fn message_line(key: &RecordKey, rows: &[Row]) -> Exported {
     )
 }
 
-fn entries(record: &RecordKey, log: Collection) -> Range<Bytes> {
+pub(super) fn entries(record: &RecordKey, log: Collection) -> Range<Bytes> {
     Owner::of(record).entries(log.id, log.first..log.next)
 }
 
@@ -330,7 +331,8 @@ impl EntityClient {
     ///
     /// If the store is unavailable.
     pub async fn failing_messages(&self, shard: ShardId) -> Result<Vec<FailingMessage>, Error> {
-        let (mut inboxes, mut failing) = (self.inboxes(shard).boxed(), Vec::new());
+        let inboxes = self.inboxes(Address::Shard(shard), prefixed(vec![INBOX].into()));
+        let (mut inboxes, mut failing) = (inboxes.boxed(), Vec::new());
         while let Some((key, inbox)) = inboxes.try_next().await? {
             let timer = inbox.timers.get(ONLY).filter(|timer| timer.failures > 0);
             let Some((timer, position)) = timer.zip(inbox.first_message()) else {
@@ -389,7 +391,7 @@ impl EntityClient {
         .await
     }
 
-    async fn inspect<T: serde::de::DeserializeOwned>(
+    pub(super) async fn inspect<T: serde::de::DeserializeOwned>(
         &self,
         address: &Address,
         call: Inspect,
@@ -403,7 +405,7 @@ impl EntityClient {
     }
 
     /// No page is empty, and each fits one transaction.
-    fn pages(
+    pub(super) fn pages(
         &self,
         address: Address,
         range: Range<Bytes>,
@@ -464,9 +466,11 @@ impl EntityClient {
         })
     }
 
-    fn inboxes(
+    /// The inboxes in a range of keys.
+    pub(super) fn inboxes(
         &self,
-        shard: ShardId,
+        address: Address,
+        range: Range<Bytes>,
     ) -> impl Stream<Item = Result<(RecordKey, Content), Error>> + Send + '_ {
         let read = |(key, value): Row| match (RecordKey(key), Record::decode(&value)) {
             (key, Ok(record)) => Ok((key, record.content)),
@@ -475,31 +479,8 @@ impl EntityClient {
                 format!("{key} cannot be read: {reason}"),
             )),
         };
-        self.pages(Address::Shard(shard), prefixed(vec![INBOX].into()))
+        self.pages(address, range)
             .map_ok(move |rows| stream::iter(rows).map(read))
             .try_flatten()
-    }
-
-    /// The messages that wait in a shard, in the order in which each entity would get them.
-    pub(crate) fn messages(
-        &self,
-        shard: ShardId,
-    ) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
-        let taken_in = self.inboxes(shard).map_ok(move |(key, inbox)| {
-            self.pages(Address::Shard(shard), entries(&key, inbox.messages()))
-                .map_ok(move |rows| message_line(&key, &rows))
-        });
-        let arrived = self
-            .pages(Address::Shard(shard), prefixed(vec![ARRIVAL].into()))
-            .map_ok(|rows| {
-                let receiver = |row: &Row| RecordKey(row.0.clone()).unit();
-                let groups = rows.chunk_by(|a, b| receiver(a) == receiver(b));
-                stream::iter(
-                    groups
-                        .map(|rows| Ok(message_line(&receiver(&rows[0]), rows)))
-                        .collect::<Vec<_>>(),
-                )
-            });
-        taken_in.try_flatten().chain(arrived.try_flatten())
     }
 }

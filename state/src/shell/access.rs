@@ -61,7 +61,11 @@ impl Changes {
         if maps != content.head().maps {
             content.edit_head(|head| head.maps = maps);
         }
-        Ok(self.edits)
+        let mut edits = self.edits;
+        if shell.store.is_full() {
+            edits.freed = Box::pin(shell.measure_freed(owned, lock, content, &edits, duty)).await?;
+        }
+        Ok(edits)
     }
 }
 

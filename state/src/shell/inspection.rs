@@ -11,7 +11,7 @@ use super::locking::Outcome;
 use super::reads::Layers;
 use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head};
-use crate::format::keys::{INBOX, REST};
+use crate::format::keys::{ARRIVAL, INBOX, REST, prefixed};
 use crate::format::record::{Content, Fingerprint, Record, RecordKey, Subject};
 use crate::shell::access::Writer;
 use crate::shell::changes::Changes;
@@ -23,6 +23,8 @@ use crate::wire::{Import, Inspect, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
+/// So many of the longest keys fit one commit.
+const DISCARDS_PER_COMMIT: usize = 512;
 /// Leaves room for appends.
 const MAX_IMPORTED_INDEX: u64 = i64::MAX as u64;
 
@@ -57,6 +59,10 @@ impl Shell {
             Inspect::Discard(kind, message) => {
                 self.unblock(owned, &entity(&kind, key)?, Some(message))
                     .await
+            }
+            Inspect::DiscardAll(kind) => {
+                let discarded = self.discard_all(owned, &entity(&kind, key)?).await?;
+                Ok(encode(&discarded))
             }
             Inspect::Import(kind, import) => {
                 let (key, kind) = (entity(&kind, key)?, self.kinds.by_name(&kind)?);
@@ -96,6 +102,40 @@ impl Shell {
             tracing::warn!(node = %self.node().name, %entity, %position, "an operator has discarded a message");
         }
         Ok(encode(&is_found.map_err(failed)?))
+    }
+
+    /// Empties an entity's inbox, and deletes its first arrivals. Returns how many messages that were, and whether more may be left.
+    async fn discard_all(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+    ) -> Result<(u64, bool), Error> {
+        if !self.store.has_rows() {
+            return Ok((0, false));
+        }
+        // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
+        let inbox = entity.part(INBOX, b"");
+        let inbox = self.hold(owned, &inbox, Access::Lock).await?;
+        let arrivals = prefixed(entity.part(ARRIVAL, b"").0);
+        let mut scan = Scan::new(owned.shard, arrivals, DISCARDS_PER_COMMIT).keys_only();
+        let mut write = Write::default();
+        for (key, _) in self
+            .read_step(owned, &mut scan, Layers::under(&inbox))
+            .await?
+        {
+            write.edits.set(key, None)?;
+        }
+        let view = inbox.read(self).map_err(|reset| self.after_reset(reset))?;
+        let taken_in = view.map_or(0, |view| view.content.messages().len());
+        let messages = taken_in + write.edits.rows.len() as u64;
+        write.content = Some((&inbox.hold, Content::default(), false));
+        let committed = self.commit(&inbox, write);
+        drop(inbox);
+        committed.await.map_err(|reset| self.after_reset(reset))??;
+        if messages > 0 {
+            tracing::warn!(node = %self.node().name, %entity, messages, "an operator has discarded messages");
+        }
+        Ok((messages, !scan.range.is_empty()))
     }
 
     async fn import(

@@ -136,10 +136,13 @@ impl Shell {
             // An entry that the store has lost fails like a corrupt one, so that the operator sees it.
             let row = rows.get(at).filter(|(key, _)| last_number(key) == index);
             let position = Position::new(log.id, index);
-            let duty = Duty::Message(inbox.hold.clone(), position);
-            let handled = self
-                .handle(owned, &entity, duty, row.map_or(&[], |(_, value)| value))
-                .await;
+            // An operator may have discarded the inbox, and a program behind the proxy would still see the message.
+            if inbox.step(|shard, hold| shard.is_first(hold, position)) != Ok(true) {
+                break;
+            }
+            let row: &[u8] = row.map_or(&[], |(_, value)| value);
+            let duty = Duty::Message(inbox.hold.clone(), position, row.len());
+            let handled = self.handle(owned, &entity, duty, row).await;
             // A move is no failure of the message.
             if guard.draining().now_or_never().is_some() {
                 return None;
@@ -201,7 +204,7 @@ impl Shell {
     ) -> Result<(), Error> {
         let (node, limit) = (self.node(), self.settings.inbox_limit);
         let sender = match duty {
-            Some(Duty::Message(inbox, _)) => inbox.key.as_part().map(|(entity, _)| entity),
+            Some(Duty::Message(inbox, ..)) => inbox.key.as_part().map(|(entity, _)| entity),
             _ => None,
         };
         let mut sample = BTreeSet::new();

@@ -173,7 +173,7 @@ impl Shell {
         };
         let percent = log.bytes() as u64 * 100 / log.limit_bytes().max(1) as u64;
         (percent >= NEARLY_FULL_PERCENT).then(|| {
-            format!("the store of the entities is {percent} % full; delete entities, raise its limit, or move to PostgreSQL")
+            format!("the store of the entities is {percent} % full, and `funk state usage` shows of what; delete that, raise its limit, or move to PostgreSQL")
         })
     }
 

@@ -16,10 +16,12 @@ use super::pipeline::{each, fill};
 use super::shards::QueuedScan;
 use crate::engine::durable::Snapshot;
 use crate::engine::health::OUTAGE_TIMEOUT;
-use crate::engine::rows::{Layer, Read, Row};
-use crate::engine::{Access, Hold};
+use crate::engine::inbox::Duty;
+use crate::engine::rows::{Edits, Layer, Read, Row};
+use crate::engine::{Access, Hold, Reset};
 use crate::format::keys::successor;
 use crate::format::record::{Content, RecordKey};
+use crate::store::batch::row_bytes;
 use crate::store::{Scan, Scanned};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_READ_BYTES;
@@ -190,6 +192,36 @@ impl Shell {
             }
         }
         Ok(rows)
+    }
+
+    /// Rule E21: the size of the rows that a transaction deletes or replaces. It reads only as many as it takes to outweigh what is added.
+    pub(super) async fn measure_freed(
+        &self,
+        owned: OwnedShard,
+        lock: &Hold,
+        content: &Content,
+        edits: &Edits,
+        duty: Option<&Duty>,
+    ) -> Result<usize, Error> {
+        let found = self.shards.get(owned.shard)?.step(|shard| {
+            let balance = shard.balance(lock, content, edits, duty)?;
+            Ok::<_, Reset>((balance, shard.released(lock, content, edits)?))
+        });
+        let (balance, ranges) = found.map_err(|_| self.unavailable())?;
+        let layers = Layers {
+            hold: Some(lock),
+            ..Layers::default()
+        };
+        let mut freed = 0;
+        for range in ranges {
+            let mut scan = Scan::new(owned.shard, range, usize::MAX);
+            while !scan.range.is_empty() && balance.freed + freed <= balance.added {
+                for (key, value) in self.read_step(owned, &mut scan, layers).await? {
+                    freed += row_bytes(&key, &value);
+                }
+            }
+        }
+        Ok(freed)
     }
 
     /// An entity's last durable content. It waits for neither its lock nor its timers.

@@ -15,7 +15,9 @@ use crate::format::head::Head;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
-use crate::wire::{Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, WITH_HEADS, encode};
+use crate::wire::{
+    Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, UNKNOWN_CALL, WITH_HEADS, encode,
+};
 
 /// So many of the largest records fit in memory easily.
 const KEYS_PER_PAGE: usize = 64;
@@ -117,9 +119,7 @@ impl Shell {
             shard: call.guard.shard(),
             epoch: call.guard.epoch(),
         };
-        let unreadable = |_| {
-            Error::invalid("the owner cannot read the call; do all nodes run the same release?")
-        };
+        let unreadable = |_| Error::invalid(UNKNOWN_CALL);
         let (message, rest) = postcard::take_from_bytes(&call.body).map_err(unreadable)?;
         let knows_heads = rest == [WITH_HEADS];
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.

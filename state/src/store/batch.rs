@@ -4,6 +4,14 @@ use bytes::Bytes;
 use funk::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
+/// What a row takes in the log store beside its key and value.
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// What a row counts against the limit of the log store.
+pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + ROW_OVERHEAD_BYTES
+}
+
 /// Who may write a shard, and how far it has come. Ordered by epoch, then by sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -16,8 +16,9 @@ use funk::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::batch::ROW_OVERHEAD_BYTES;
 use super::control::{Control, Inspection, Position, Snapshot, Swap};
-use super::table::{ROW_OVERHEAD_BYTES, Table};
+use super::table::Table;
 use super::{Batch, Change, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::lock;
 use crate::types::error::{Error, ErrorKind};

@@ -9,12 +9,10 @@ use funk::ShardId;
 use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
+use super::batch::row_bytes;
 use super::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD, Snapshot, Swap};
 use super::{Batch, Change, Fence, Pending, Scan, Scanned, StoreError};
 use crate::format::record::budgeted_bytes;
-
-/// What a row takes in memory beside its key and value.
-pub(super) const ROW_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct ShardRows {
@@ -35,10 +33,6 @@ pub(super) struct Table {
     /// The part of `bytes` that recorded replies take.
     pub(super) reply_bytes: usize,
     cluster: Option<(String, u32)>,
-}
-
-fn row_bytes(key: &[u8], value: &[u8]) -> usize {
-    key.len() + value.len() + ROW_OVERHEAD_BYTES
 }
 
 /// The error for a store that another cluster has opened.

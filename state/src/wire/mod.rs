@@ -26,6 +26,10 @@ pub(crate) const SERVICE: &str = "funk.entities";
 /// The name of the message in which a client sends a [`Follow`], since any other call needs an operator's certificate.
 pub(crate) const FOLLOW_MESSAGE: &str = "funk.follow";
 
+/// The text of the error for a call that the owner's release does not have.
+pub(crate) const UNKNOWN_CALL: &str =
+    "the owner cannot read the call; do all nodes run the same release?";
+
 /// By what a repeat of a request is recognised.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Identity {
@@ -177,6 +181,9 @@ pub(crate) enum Inspect {
     Retry(String),
     Discard(String, Position),
     Import(String, Import),
+    // Owners of 0.1.1 respond to the following with `UNKNOWN_CALL`.
+    /// Deletes the inbox and some arrivals. Responds with their number, and whether arrivals may be left.
+    DiscardAll(String),
 }
 
 /// A line of an export. Encoded by position: append only.

@@ -5,6 +5,7 @@ mod jobs;
 mod messages;
 mod operators;
 mod processes;
+mod space;
 mod subscriptions;
 
 use std::cell::RefCell;
