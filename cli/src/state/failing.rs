@@ -1,16 +1,15 @@
-//! `funk state timers` and `funk state messages`: the background work that keeps failing.
+//! `funk state timers`, `messages` and `jobs`: the background work that waits or keeps failing.
 
 use funk::ShardId;
-use funk_state::{Error, FailingMessage, FailingTimer, WaitingMessages};
+use funk_state::{Error, FailingMessage, FailingTimer, JobStatus, WaitingMessages};
 
 use super::kind_and_key;
 use crate::failure::Failure;
 
+const UNKNOWN_ERROR: &str = "unknown until its next attempt";
+
 pub(super) fn timer(timer: &FailingTimer) -> String {
-    let error = timer
-        .last_error
-        .as_deref()
-        .unwrap_or("unknown until its next attempt");
+    let error = timer.last_error.as_deref().unwrap_or(UNKNOWN_ERROR);
     format!(
         "{} {:?} has failed {} times: {}",
         kind_and_key(&timer.entity),
@@ -18,6 +17,17 @@ pub(super) fn timer(timer: &FailingTimer) -> String {
         timer.failures,
         error.escape_debug()
     )
+}
+
+pub(super) fn job(job: &JobStatus) -> String {
+    let state = if job.running { "runs" } else { "waits" };
+    let text = format!("{} {:?} {state}", kind_and_key(&job.entity), job.job);
+    if job.failures == 0 && job.last_error.is_none() {
+        return text;
+    }
+    let error = job.last_error.as_deref().unwrap_or(UNKNOWN_ERROR);
+    let (failures, error) = (job.failures, error.escape_debug());
+    format!("{text}, and has failed {failures} times: {error}")
 }
 
 pub(super) fn message(message: &FailingMessage) -> String {

@@ -23,6 +23,7 @@ Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
   funk state timers                        the timers that fail, and why
+  funk state jobs                          the jobs that run, wait or fail, and why
   funk state messages                      the messages that block an inbox; see retry and discard
   funk state messages --waiting            how many messages wait for each receiver, delayed ones included
   funk state discard cart ann --all        deletes all messages that wait for one receiver
@@ -98,6 +99,14 @@ enum Command {
     },
     /// Print the timers whose last attempt has failed, with its error
     Timers {
+        /// Print each as a line of JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Print the jobs that run, wait or fail, with their last error
+    Jobs {
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
@@ -201,6 +210,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     }
     let (Command::Get { connection, .. }
     | Command::Timers { connection, .. }
+    | Command::Jobs { connection, .. }
     | Command::Messages { connection, .. }
     | Command::Usage { connection, .. }
     | Command::Retry { connection, .. }
@@ -272,6 +282,10 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 *json,
             )
             .await
+        }
+        Command::Jobs { json, .. } => {
+            let find = async |shard| entities.jobs(shard).await;
+            failing::print(shards, find, failing::job, *json).await
         }
         Command::Messages {
             kind: Some(kind),

@@ -143,6 +143,10 @@ tests:
       - { series: 'funk_condition{job="shop",instance="a",condition="store-rolled-back"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="timers-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="timers-late"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="messages-failing"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="messages-late"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failing"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="jobs-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="clock"}', values: 0 1 0x7 1x10 0x9 }
     promql_expr_test:
       - expr: &conditions count by (alertname, condition) (ALERTS{alertstate="firing"})
@@ -159,6 +163,10 @@ tests:
           - { labels: '{alertname="FunkStoreRolledBack",condition="store-rolled-back"}', value: 1 }
           - { labels: '{alertname="FunkTimersFail",condition="timers-failing"}', value: 1 }
           - { labels: '{alertname="FunkTimersLate",condition="timers-late"}', value: 1 }
+          - { labels: '{alertname="FunkMessagesFail",condition="messages-failing"}', value: 1 }
+          - { labels: '{alertname="FunkMessagesLate",condition="messages-late"}', value: 1 }
+          - { labels: '{alertname="FunkJobsFail",condition="jobs-failing"}', value: 1 }
+          - { labels: '{alertname="FunkJobsLate",condition="jobs-late"}', value: 1 }
           - { labels: '{alertname="FunkClockWrong",condition="clock"}', value: 1 }
       - expr: *conditions
         eval_time: 25m

@@ -123,7 +123,7 @@ groups:
           severity: warning
         annotations:
           summary: "The store of the entities is nearly full, according to {{ $labels.node }}"
-          description: "At its limit, writes that grow it fail. Delete entities, raise the limit, or move to PostgreSQL."
+          description: "At its limit, writes that grow it fail. Delete what `funk state usage` shows, raise the limit, or move to PostgreSQL."
       - alert: FunkStoreRolledBack
         expr: funk_condition{condition="store-rolled-back"} == 1
         labels:
@@ -147,6 +147,38 @@ groups:
         annotations:
           summary: "Timers are late on {{ $labels.node }}"
           description: "Their handlers are slow, or `--timer-concurrency` is too low."
+      - alert: FunkMessagesFail
+        expr: funk_condition{condition="messages-failing"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A message blocks its inbox on {{ $labels.node }}"
+          description: "`funk state messages` lists such messages with their last error. Fix the handler, or discard them."
+      - alert: FunkMessagesLate
+        expr: funk_condition{condition="messages-late"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages are late on {{ $labels.node }}"
+          description: "`funk state messages --waiting` lists their receivers. Their handlers are slower than their senders."
+      - alert: FunkJobsFail
+        expr: funk_condition{condition="jobs-failing"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs keep failing on {{ $labels.node }}"
+          description: "`funk state jobs` lists them with their last error."
+      - alert: FunkJobsLate
+        expr: funk_condition{condition="jobs-late"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs wait to start on {{ $labels.node }}"
+          description: "`funk state jobs` shows which run and which wait. Add nodes, or let more jobs run at once."
       - alert: FunkClockWrong
         expr: funk_condition{condition="clock"} == 1
         for: 5m

@@ -41,6 +41,15 @@ pub(super) fn parse(text: &str) -> Result<KeyIn, String> {
 }
 
 impl KeyIn {
+    /// Access logs show URLs, but neither headers nor bodies.
+    pub(super) fn may_be_secret(&self) -> bool {
+        match self {
+            Self::Head(text, _) => !text.starts_with("path:") && !text.starts_with("query:"),
+            Self::Json(_) => true,
+            Self::None => false,
+        }
+    }
+
     /// The key, unless it is in the body.
     pub(super) fn in_head(&self, request: &Parts) -> Result<Option<Bytes>, Ambiguous> {
         match self {

@@ -72,6 +72,10 @@ impl Routing {
                 ids.push(id);
             }
         }
+        // A wrapped id is a session's.
+        if !ids.is_empty() || routes.keys().any(KeyIn::may_be_secret) {
+            funk_state::internal::blob::redact_keys();
+        }
         Ok(Self {
             routes: Arc::new(routes),
             ids,

@@ -196,7 +196,6 @@ impl State {
                 None,
             ));
         };
-        funk_state::internal::blob::redact_keys();
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)

@@ -17,9 +17,11 @@
 //! | [`window`] | a subscriber's cursor: E18 |
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
+//! | [`backlog`] | the list of background work, and how much of it waits or fails |
 //! | [`health`] | when the store counts as down |
 //! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/internals/entities.md` |
 
+pub(crate) mod backlog;
 mod batches;
 pub(crate) mod cache;
 pub(crate) mod clock;

@@ -25,9 +25,9 @@ pub(crate) const TINY_REPLY_BYTES: usize = 256;
 const RECEIPT_BYTES: usize = 64;
 /// The version of a state that is not JSON.
 pub(crate) const BYTES_VERSION: u32 = 0;
-/// The default kind of `funk proxy --state`. Its keys may be credentials, such as session cookies.
+/// The default kind of `funk proxy --state`.
 pub(crate) const PROXY_KIND: &str = "proxy";
-/// Whether this process is a proxy, so that the same holds for the keys of all kinds.
+/// Whether this process is a proxy whose keys may be credentials, such as session cookies.
 pub(crate) static ARE_KEYS_SECRET: AtomicBool = AtomicBool::new(false);
 const FORMAT: u8 = 1;
 /// After a record of format 1: its [`Head`] follows. Earlier releases reject a record that continues, so they cannot damage it.
@@ -117,10 +117,7 @@ impl RecordKey {
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.as_entity() {
-            Some((kind, key)) if kind == PROXY_KIND || ARE_KEYS_SECRET.load(Relaxed) => {
-                write!(f, "{kind} {}", redact(&key))
-            }
-            Some((kind, key)) => write!(f, "{kind} {:?}", String::from_utf8_lossy(&key)),
+            Some((kind, key)) => write!(f, "{kind} {}", shown_key(&key)),
             None => match (self.tag(), self.as_part()) {
                 (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),
                 (Some(JOB), Some((entity, _))) => write!(f, "a job of {entity}"),
@@ -134,6 +131,18 @@ impl fmt::Display for RecordKey {
 /// Stands for a secret key in logs and errors. The hash is truncated, because xxh3 of a short input can be inverted.
 pub(crate) fn redact(key: &[u8]) -> String {
     format!("#{:08x}", xxh3_64(key) >> 32)
+}
+
+pub(crate) fn quote(key: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(key))
+}
+
+/// How logs and errors name a key.
+pub(crate) fn shown_key(key: &[u8]) -> String {
+    match ARE_KEYS_SECRET.load(Relaxed) {
+        true => redact(key),
+        false => quote(key),
+    }
 }
 
 /// An entity's state: JSON with the version of its kind, or any bytes with [`BYTES_VERSION`].

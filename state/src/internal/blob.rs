@@ -21,7 +21,8 @@ use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
 use crate::format::record::{
-    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer, redact,
+    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, State, Subject, Timer,
+    shown_key,
 };
 pub use crate::http::fingerprint::await_fingerprint;
 use crate::http::fingerprint::idempotency_key;
@@ -91,7 +92,7 @@ pub fn redact_keys() {
 
 /// The kind of the entity whose message or job a request handles.
 fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
-    let Some(Duty::Message(hold, _) | Duty::Job(hold)) = request.duty.as_deref() else {
+    let Some(Duty::Message(hold, ..) | Duty::Job(hold)) = request.duty.as_deref() else {
         unreachable!("messages and jobs have a duty");
     };
     let kind = || hold.key.as_part()?.0.as_entity()?.0.parse().ok();
@@ -302,9 +303,9 @@ impl BlobRef {
         &self.key
     }
 
-    /// A hash of the key, for logs.
+    /// The key for logs: a hash of it after [`redact_keys`].
     pub fn redacted_key(&self) -> String {
-        redact(&self.key)
+        shown_key(&self.key)
     }
 
     /// The key's shard.

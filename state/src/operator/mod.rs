@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub(crate) mod export;
+pub(crate) mod jobs;
 pub(crate) mod operations;
 pub(crate) mod parts;
 pub(crate) mod usage;

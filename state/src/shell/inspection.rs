@@ -1,25 +1,28 @@
 //! The owner's side of what operators do with collections and messages.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use futures_util::future::try_join_all;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Shell;
 use super::locking::Outcome;
 use super::reads::Layers;
+use crate::engine::rows::{ONLY, Row};
 use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head};
-use crate::format::keys::{ARRIVAL, INBOX, REST, prefixed};
-use crate::format::record::{Content, Fingerprint, Record, RecordKey, Subject};
+use crate::format::keys::{ARRIVAL, INBOX, JOB, REST, last_number, prefixed};
+use crate::format::record::{Content, Fingerprint, Record, RecordKey, Subject, Timer};
 use crate::shell::access::Writer;
 use crate::shell::changes::Changes;
 use crate::store::Scan;
-use crate::types::error::Error;
+use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::types::position::Position;
-use crate::wire::{Import, Inspect, encode};
+use crate::wire::{Import, Inspect, JobReport, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
@@ -45,15 +48,12 @@ impl Shell {
         call: Inspect,
     ) -> Result<Bytes, Error> {
         match call {
-            Inspect::Scan(range) if range.is_empty() || !self.store.has_rows() => {
-                Ok(encode(&(Vec::<()>::new(), range)))
-            }
-            Inspect::Scan(range) => {
-                // Waits for the claim.
-                self.hold(owned, &entity("", b"")?, Access::Read).await?;
-                let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
-                let rows = self.read_step(owned, &mut scan, Layers::default()).await?;
-                Ok(encode(&(rows, scan.range)))
+            Inspect::Scan(range) => Ok(encode(&self.first_rows(owned, range).await?)),
+            Inspect::Jobs(range) => {
+                let (rows, rest) = self.first_rows(owned, range).await?;
+                let jobs = rows.into_iter().map(|row| self.report_job(owned, row));
+                let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
+                Ok(encode(&(jobs, rest)))
             }
             Inspect::Retry(kind) => self.unblock(owned, &entity(&kind, key)?, None).await,
             Inspect::Discard(kind, message) => {
@@ -74,6 +74,49 @@ impl Shell {
                     .map(|()| Bytes::new())
             }
         }
+    }
+
+    /// The first stored rows of a range, and the rest of the range.
+    async fn first_rows(
+        &self,
+        owned: OwnedShard,
+        range: Range<Bytes>,
+    ) -> Result<(Vec<Row>, Range<Bytes>), Error> {
+        if range.is_empty() || !self.store.has_rows() {
+            return Ok(Default::default());
+        }
+        // Waits for the claim.
+        self.hold(owned, &entity("", b"")?, Access::Read).await?;
+        let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
+        let rows = self.read_step(owned, &mut scan, Layers::default()).await?;
+        Ok((rows, scan.range))
+    }
+
+    /// `None` if the job was cancelled. Its record stays until it is next due.
+    async fn report_job(
+        &self,
+        owned: OwnedShard,
+        (key, value): Row,
+    ) -> Result<Option<JobReport>, Error> {
+        let job = RecordKey(key);
+        let Some((entity, _)) = job.as_part().filter(|_| job.tag() == Some(JOB)) else {
+            return Ok(None);
+        };
+        let (name, unreadable) = match self.snapshot(owned, &entity).await {
+            Ok(content) => (content.head().job_name(last_number(&job.0)).cloned(), None),
+            Err(error) if error.kind() == ErrorKind::Unreadable => {
+                (Some(String::new()), Some(error.to_string()))
+            }
+            Err(error) => return Err(error),
+        };
+        let timers = Record::decode(&value).unwrap_or_default().content.timers;
+        Ok(name.map(|name| JobReport {
+            entity,
+            name,
+            timer: timers.get(ONLY).copied().unwrap_or(Timer::at(0)),
+            is_running: self.node().survey.running_since(&job).is_some(),
+            last_error: unreadable.or_else(|| self.timer_errors.last(&job, ONLY)),
+        }))
     }
 
     async fn unblock(

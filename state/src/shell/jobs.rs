@@ -14,6 +14,7 @@ use super::transaction::Request;
 use super::work::Count;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
+use crate::engine::rows::ONLY;
 use crate::engine::{Access, Due, Write};
 use crate::format::keys::last_number;
 use crate::format::record::RecordKey;
@@ -49,6 +50,7 @@ impl Shell {
             return defer();
         };
         node.work.count(Count::JobStarted);
+        let _running = node.survey.run(&job.hold.key, self.now().lease);
         let result = tokio::select! {
             biased;
             () = guard.draining() => return None,
@@ -61,6 +63,7 @@ impl Shell {
                 .await
                 .and_then(|()| reschedule(None));
         };
+        self.timer_errors.record(&job.hold.key, ONLY, &reason);
         let (random, now) = (node.environment.next_seed(), self.now());
         let failures = job
             .step(|shard, hold| shard.postpone(hold, &due, Duration::ZERO, random, now))

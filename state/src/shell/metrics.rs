@@ -11,12 +11,13 @@ use funk::time::Time;
 
 use super::Shell;
 use crate::engine::MIN_BACKOFF;
+use crate::engine::backlog::{Background, MIN_FAILURES};
+use crate::format::record::RecordKey;
 use crate::lock;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const NEARLY_FULL_PERCENT: u64 = 80;
-/// Fewer failures of one timer, or fewer reports in a row with late timers, are normal after a restart.
-const MIN_TIMER_FAILURES: u32 = 3;
+/// Fewer reports in a row with late timers are normal after a restart.
 const MIN_LATE_REPORTS: u64 = 10;
 /// How long a failure of a timer is reported: at least one timeout of its handler, and at most twice its longest backoff.
 const MIN_FAILURE_RETENTION: Duration = Duration::from_secs(40);
@@ -136,19 +137,24 @@ impl Metrics {
         }
     }
 
-    pub(super) fn timer_failed(&self, name: &str, failures: u32, reason: &str, now: Time) {
+    pub(super) fn timer_failed(
+        &self,
+        entity: &RecordKey,
+        name: &str,
+        failures: u32,
+        reason: &str,
+        now: Time,
+    ) {
         #[cfg(feature = "metrics")]
         if let Some(recorder) = &self.recorder {
             recorder.timer_failures.increment(1);
         }
-        if failures >= MIN_TIMER_FAILURES {
+        if failures >= MIN_FAILURES {
             // Until after its next attempt.
             let retention =
                 MIN_FAILURE_RETENTION + MIN_BACKOFF * 2 * 2_u32.saturating_pow(failures);
             let (text, until) = &mut *lock(&self.failing_timer);
-            *text = format!(
-                "timers fail, and `funk state timers` lists them; {name:?} has failed {failures} times: {reason}"
-            );
+            *text = format!("{name:?} of {entity} has failed {failures} times: {reason}");
             *until = (now + retention.min(MAX_FAILURE_RETENTION)).max(*until);
         }
     }
@@ -203,22 +209,35 @@ impl Shell {
             }
             let overdue = counts.overdue_timers;
             late_reports = if overdue > 0 { late_reports + 1 } else { 0 };
-            let late = (late_reports >= MIN_LATE_REPORTS).then(|| {
-                format!("timers are late, at least {overdue} now; their handlers are slow, or too few may run at once")
-            });
-            for (name, reason) in [("store-space", self.lack_of_space()), ("timers-late", late)] {
+            let late_timers =
+                (late_reports >= MIN_LATE_REPORTS).then(|| format!("at least {overdue} now"));
+            let warn = |name, reason: Option<String>| {
                 if cluster.set_condition(name, Effect::Warning, reason.clone())
                     && let Some(reason) = reason
                 {
                     tracing::warn!(node = %self.node().name, "{reason}");
                 }
+            };
+            warn("store-space", self.lack_of_space());
+            for background in Background::ALL {
+                let (failure, late) = match background {
+                    // A survey would have to read every entity to find the timers in backoff.
+                    Background::Timers => {
+                        (metrics.failing_timer(self.now().lease), late_timers.clone())
+                    }
+                    Background::Messages | Background::Jobs => self.surveyed(background),
+                };
+                let (names, work) = (background.names(), background.names().work);
+                let late = late.map(|late| {
+                    format!("{work} are late, {late}; their handlers are slow, or too few may run at once")
+                });
+                warn(names.late, late);
+                let failure = failure.map(|failure| {
+                    format!("{work} fail, and `funk state {work}` lists them; {failure}")
+                });
+                // Logged where they fail.
+                cluster.set_condition(names.failing, Effect::Warning, failure);
             }
-            // Logged where they fail.
-            cluster.set_condition(
-                "timers-failing",
-                Effect::Warning,
-                metrics.failing_timer(self.now().lease),
-            );
             cluster.report_entities(counts);
             self.node().environment.sleep(REPORT_INTERVAL).await;
         }

@@ -7,6 +7,7 @@
 //! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
 //! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
+//! | [`survey`] | measures the timers, messages and jobs that wait or fail |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
 //! | [`changes`], [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
 //! | [`clock`] | compares the wall clock with those of other nodes |
@@ -32,6 +33,7 @@ pub(crate) mod reads;
 pub(crate) mod registry;
 pub(crate) mod service;
 mod shards;
+mod survey;
 mod timer_errors;
 mod timers;
 pub(crate) mod transaction;
@@ -77,6 +79,7 @@ pub(crate) struct Node {
     pub(crate) call_ids: Arc<CallIds>,
     clock: Arc<Clock>,
     metrics: Metrics,
+    survey: survey::Survey,
     tasks: Arc<Tasks>,
     work: work::Work,
 }
@@ -169,6 +172,7 @@ impl Shell {
             call_ids: CallIds::new(cluster.environment()),
             clock: Clock::new(cluster),
             metrics: Metrics::new(name),
+            survey: survey::Survey::new(name),
             work: work::Work::new(name),
             tasks: Arc::new(Tasks {
                 node: name.clone(),
@@ -199,6 +203,7 @@ impl Shell {
             Box::pin(self.clone().fire_timers(timers.1)),
             Box::pin(self.clone().compare_clocks()),
             Box::pin(self.clone().evict()),
+            Box::pin(self.clone().survey_backlogs()),
             Box::pin(self.clone().report()),
         ];
         for task in tasks {

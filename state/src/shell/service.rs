@@ -12,7 +12,7 @@ use super::locking::Outcome;
 use super::transaction::Request;
 use crate::engine::{Access, Write};
 use crate::format::head::Head;
-use crate::format::record::{Content, Record, RecordKey};
+use crate::format::record::{Content, Record, RecordKey, quote, redact};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::wire::{
@@ -29,6 +29,7 @@ pub(crate) struct EntityService(pub(crate) Arc<Shell>);
 impl Service for EntityService {
     async fn call(&self, mut request: ServiceRequest) -> Result<Bytes, ServiceError> {
         let response = self.0.serve(&mut request).await;
+        let response = response.map_err(|error| with_key(error, &request));
         // Clients of every release repeat a call after this kind, and only after this one.
         Ok(encode(&response.map_err(|error| match error.context {
             Context::Moving => Error::new(ErrorKind::Ambiguous, error.to_string()),
@@ -130,7 +131,7 @@ impl Shell {
                     | Call::Operate(_)
                     | Call::FailingTimers(_)
                     | Call::Wake(_)
-                    | Call::Inspect(Inspect::Scan(_))
+                    | Call::Inspect(Inspect::Scan(_) | Inspect::Jobs(_))
             )
             && call.cluster.shard_of(b"") != Some(owned.shard)
         {
@@ -295,6 +296,16 @@ impl Shell {
         }
         page.next.take_if(|_| is_last);
         Ok(page)
+    }
+}
+
+/// An operator who has named a key gets it back in the error, also if the node's log must not show it.
+fn with_key(error: Error, request: &ServiceRequest) -> Error {
+    match postcard::from_bytes(&request.body) {
+        Ok(Call::Get(_) | Call::Put(..) | Call::Inspect(_)) => {
+            error.map_message(|text| text.replace(&redact(&request.key), &quote(&request.key)))
+        }
+        _ => error,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The last errors of timers, for `funk state timers`. They are not stored, because older nodes could not read such a record.
+//! The last errors of timers and jobs, for `funk state`. They are not stored, because older nodes could not read such a record.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -30,19 +30,19 @@ impl TimerErrors {
         ));
     }
 
+    pub(super) fn last(&self, key: &RecordKey, timer: &str) -> Option<String> {
+        let (errors, wanted) = (lock(&self.0), hash(key, timer));
+        let found = errors.iter().find(|(hash, _)| *hash == wanted);
+        found.map(|(_, error)| error.clone())
+    }
+
     pub(super) fn failing(&self, page: Page) -> FailingTimers {
-        let (errors, mut failing) = (lock(&self.0), Vec::new());
+        let mut failing = Vec::new();
         for (key, content) in page.entities {
             let timers = content.into_iter().flat_map(|content| content.timers);
             for (name, timer) in timers.filter(|(_, timer)| timer.failures > 0) {
-                let wanted = hash(&key, &name);
-                let error = errors.iter().find(|(hash, _)| *hash == wanted);
-                failing.push((
-                    key.clone(),
-                    name,
-                    timer,
-                    error.map(|(_, error)| error.clone()),
-                ));
+                let error = self.last(&key, &name);
+                failing.push((key.clone(), name, timer, error));
             }
             // Keeps the response below its limit.
             if failing.len() >= MAX_ERRORS / 2 {

@@ -216,7 +216,7 @@ impl Shell {
         drop(lock);
         if let Ok(Some(failures)) = failures {
             node.metrics
-                .timer_failed(&due.name, failures, &reason, now.lease);
+                .timer_failed(key, &due.name, failures, &reason, now.lease);
         }
         if let Some(failures) = failures.ok()?.filter(|failures| failures.is_power_of_two()) {
             tracing::warn!(

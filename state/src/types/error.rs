@@ -115,6 +115,14 @@ impl Error {
         }
     }
 
+    /// Rewrites the message.
+    pub(crate) fn map_message(self, rewrite: impl FnOnce(String) -> String) -> Self {
+        Self {
+            message: rewrite(self.message),
+            ..self
+        }
+    }
+
     /// What went wrong.
     pub fn kind(&self) -> ErrorKind {
         self.kind

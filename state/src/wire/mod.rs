@@ -184,6 +184,18 @@ pub(crate) enum Inspect {
     // Owners of 0.1.1 respond to the following with `UNKNOWN_CALL`.
     /// Deletes the inbox and some arrivals. Responds with their number, and whether arrivals may be left.
     DiscardAll(String),
+    /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s.
+    Jobs(std::ops::Range<Bytes>),
+}
+
+/// A job as its owner knows it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JobReport {
+    pub(crate) entity: RecordKey,
+    pub(crate) name: String,
+    pub(crate) timer: Timer,
+    pub(crate) is_running: bool,
+    pub(crate) last_error: Option<String>,
 }
 
 /// A line of an export. Encoded by position: append only.

@@ -7,14 +7,14 @@ use crate::world::{World, counters, simulate, until};
 
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 
-fn reason(world: &World, n: u16, name: &str) -> Option<String> {
+pub(crate) fn reason(world: &World, n: u16, name: &str) -> Option<String> {
     let mut conditions = world.nodes[&n].cluster.status().conditions.into_iter();
     conditions
         .find(|found| found.name == name)
         .map(|found| found.reason)
 }
 
-async fn await_reason(world: &World, n: u16, name: &str) -> String {
+pub(crate) async fn await_reason(world: &World, n: u16, name: &str) -> String {
     until(async || reason(world, n, name).is_some()).await;
     reason(world, n, name).unwrap()
 }

@@ -1,5 +1,6 @@
 //! Rules E14 to E19, with an entity whose handlers are closures of the test.
 
+mod backlogs;
 mod collections;
 mod jobs;
 mod messages;

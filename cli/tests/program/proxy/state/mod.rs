@@ -133,9 +133,15 @@ fn the_first_use_locks_the_key() {
 #[test]
 fn a_cycle_and_a_hanging_timer_end_at_the_lock_timeout() {
     let scratch = Scratch::new("state-cycle");
-    let mut proxy = Puppet::alone(
+    let mut proxy = Puppet::start_by(
         &scratch,
-        "--state log --timer /fired --lock-timeout 3 --deadline 3600",
+        &[
+            "sh",
+            "-c",
+            "exec \"$@\" --route '/account key=cookie:session'",
+            "sh",
+        ],
+        &format!("{ALONE} --state log --timer /fired --lock-timeout 3 --deadline 3600"),
     );
     let (mut client, mut outer) = proxy.call("POST /c/s3cret", "");
     outer.put("outer");
