@@ -85,6 +85,7 @@ pub use api::subscription::Subscription;
 pub use api::subscription::events::Follow;
 pub use operator::backup;
 pub use operator::export::{Exported, FailingTimer};
+pub use operator::import;
 pub use operator::jobs::JobStatus;
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
 pub use operator::usage::{KeyUsage, Space, Usage};

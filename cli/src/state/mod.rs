@@ -10,7 +10,7 @@ use std::pin::pin;
 
 use clap::{Args, Subcommand};
 use funk::ShardId;
-use funk_state::{EntityClient, Exported};
+use funk_state::{EntityClient, ErrorKind, Exported};
 use futures_util::{Stream, StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -32,7 +32,7 @@ Examples:
   funk state backup shop.backup --verify   checks that file, without a cluster
   funk state restore shop.backup           loads it into an empty cluster
   funk state export > entities.jsonl       all entities, one line each
-  funk state import entities.jsonl         replaces the entities in the file; others stay
+  funk state import entities.jsonl         replaces the keys in the file, with their messages; others stay
 
 The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy` unless a route has kind=KIND. An
 export is for inspection and repair, and is no backup. An import or a restore that has failed can be repeated.
@@ -64,7 +64,7 @@ enum Command {
         kind: String,
         /// Its key
         key: String,
-        /// Also print the rows of its maps and logs, as further lines
+        /// Also print the rows of its maps and logs and its waiting messages, as further lines
         #[arg(long)]
         rows: bool,
         #[command(flatten)]
@@ -87,13 +87,19 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Replace entities by the lines of an export
+    /// Check an export, then replace its keys: their entities and their waiting messages
     Import {
         /// The export, or - for standard input
         file: PathBuf,
         /// Let a line with neither state nor timers, as `list --json` prints it, delete its entity
         #[arg(long)]
         allow_delete: bool,
+        /// Accept times that look like seconds, microseconds or nanoseconds, and take them as milliseconds
+        #[arg(long)]
+        allow_any_time: bool,
+        /// Print the summary as JSON
+        #[arg(long)]
+        json: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -246,11 +252,20 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             .await
             .map_err(Failure::error)?
         {
-            Some(entity) => {
-                let parts = entities
-                    .export_rows(kind, key.clone().into())
-                    .take(if *rows { usize::MAX } else { 0 });
-                print_lines(stream::iter([Ok(entity)]).chain(parts)).await
+            Some(entity) if *rows => {
+                let rows = entities.export_rows(kind, key.clone().into());
+                let messages = entities.export_messages(kind, key.clone().into());
+                print_lines(stream::iter([Ok(entity)]).chain(rows).chain(messages)).await
+            }
+            Some(mut entity) => {
+                // So that importing the line keeps them.
+                entity.messages = match entities.waiting_messages_of(kind, key.clone()).await {
+                    Ok(found) => found.map(|found| found.waiting),
+                    // An owner before 0.1.1 has none.
+                    Err(error) if error.kind() == ErrorKind::Invalid => None,
+                    Err(error) => return Err(Failure::error(error)),
+                };
+                print_lines(stream::iter([Ok(entity)])).await
             }
             None => Err(Failure::error(format!(
                 "there is no {kind} {key:?}; `funk state list {kind}` shows the keys"
@@ -272,8 +287,16 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             print_all(entities, shards, kind.as_deref(), false, &name).await
         }
         Command::Import {
-            file, allow_delete, ..
-        } => import::run(entities, file, *allow_delete).await,
+            file,
+            allow_delete,
+            allow_any_time,
+            json,
+            ..
+        } => {
+            let mut options = funk_state::import::Options::default();
+            (options.allow_delete, options.allow_any_time) = (*allow_delete, *allow_any_time);
+            import::run(entities, file, options, *json).await
+        }
         Command::Timers { json, .. } => {
             failing::print(
                 shards,

@@ -13,8 +13,8 @@ use crate::format::head::Head;
 use crate::format::keys::{GARBAGE, INBOX, JOB};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
-    MAX_KEY_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES, MAX_TIMER_NAME_BYTES,
-    MAX_TIMERS,
+    MAX_KEY_BYTES, MAX_KIND_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES,
+    MAX_TIMER_NAME_BYTES, MAX_TIMERS,
 };
 
 /// Recorded replies of at most this size are not worth a write of their own to remove them.
@@ -76,6 +76,13 @@ impl RecordKey {
                 .concat()
                 .into(),
         ))
+    }
+
+    /// The same for a kind that an operator has named.
+    pub(crate) fn checked(kind: &str, key: &[u8]) -> Result<Self, Error> {
+        let what = "the length of the kind's name in bytes";
+        Error::check_size(what, kind.len(), MAX_KIND_BYTES)?;
+        Self::entity(kind, key)
     }
 
     /// The record that holds the receipt for an idempotency key of this entity.
@@ -444,9 +451,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::limits::{
-        MAX_COMMIT_BYTES, MAX_IDEMPOTENCY_KEY_BYTES, MAX_KIND_BYTES, MAX_REPLY_BYTES,
-    };
+    use crate::types::limits::{MAX_COMMIT_BYTES, MAX_IDEMPOTENCY_KEY_BYTES, MAX_REPLY_BYTES};
 
     fn call(slot: u32, number: u64) -> Subject {
         let caller = u64::MAX;

@@ -1,11 +1,12 @@
 //! Entities as lines of JSON, for inspection and repair.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use funk::runtime::Environment;
 use funk::{Request, ShardId};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
@@ -14,7 +15,8 @@ use serde_json::value::RawValue;
 
 use crate::api::client::EntityClient;
 use crate::format::head::{Collection, Head};
-use crate::format::record::{BYTES_VERSION, Content, State, Timer};
+use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
+use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, encode};
@@ -61,6 +63,9 @@ pub struct Exported {
     /// The names of its jobs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<String>,
+    /// How many messages wait for it. An import of a file keeps them if the line has this field and the file has no others for the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub messages: Option<u64>,
     /// In a further line for the entity, and in place of all its content: some of its rows or messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<ExportedPart>,
@@ -134,6 +139,25 @@ impl Exported {
                 (0..hex.len()).step_by(2).map(byte).collect()
             }
             _ => None,
+        }
+    }
+
+    pub(crate) fn record_key(&self) -> Result<RecordKey, Error> {
+        let missing = || Error::invalid("an entity needs either `key` or a valid `key_hex`");
+        RecordKey::checked(&self.kind, &self.key_bytes().ok_or_else(missing)?)
+    }
+
+    pub(crate) fn to_import(&self) -> Result<Import, Error> {
+        let content = self.content()?;
+        match &self.part {
+            None => {
+                let head = content.head().clone();
+                Ok(Import::Entity(content, head))
+            }
+            Some(part) if content.is_empty() => part.import(),
+            Some(_) => Err(Error::invalid(
+                "a line with a `part` has only a kind and a key beside it",
+            )),
         }
     }
 
@@ -257,29 +281,34 @@ impl EntityClient {
     }
 
     /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
-    /// deletes it, even if the program no longer has its kind.
+    /// deletes it, even if the program no longer has its kind. Its jobs start again.
+    ///
+    /// Waiting messages stay, and those of a line are added once within ten minutes. [`import_file`](Self::import_file) replaces them.
     ///
     /// # Errors
     ///
     /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable.
     pub async fn import(&self, entity: &Exported) -> Result<(), Error> {
-        let key = entity
-            .key_bytes()
-            .ok_or_else(|| Error::invalid("an entity needs either `key` or a valid `key_hex`"))?;
-        let (kind, content) = (entity.kind.clone(), entity.content()?);
-        let call = match (&entity.part, content.head.as_deref().cloned()) {
-            (None, None) => Call::Put(kind, content),
-            (None, Some(head)) => {
-                Call::Inspect(Inspect::Import(kind, Import::Entity(content, head)))
+        check_expiry(
+            entity.expires,
+            Environment::current().wall_nanos() / 1_000_000,
+        )?;
+        self.send_import(&entity.record_key()?, entity.to_import()?)
+            .await
+    }
+
+    pub(crate) async fn send_import(
+        &self,
+        entity: &RecordKey,
+        import: Import,
+    ) -> Result<(), Error> {
+        let (kind, key) = entity.as_entity().unwrap_or_default();
+        let call = match import {
+            // Every release has this call.
+            Import::Entity(content, head) if head == Head::default() => {
+                Call::Put(kind.to_owned(), content)
             }
-            (Some(part), _) if content.is_empty() => {
-                Call::Inspect(Inspect::Import(kind, part.import()?))
-            }
-            (Some(_), _) => {
-                return Err(Error::invalid(
-                    "a line with a `part` has only a kind and a key beside it",
-                ));
-            }
+            import => Call::Inspect(Inspect::Import(kind.to_owned(), import)),
         };
         self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
             .await
@@ -365,7 +394,15 @@ impl EntityClient {
             lines.extend(messages);
             Ok(Some((stream::iter(lines).flatten(), page.next)))
         });
-        pages.try_flatten()
+        let mut seen = BTreeSet::new();
+        pages.try_flatten().map_ok(move |mut line: Exported| {
+            let is_new = has_parts && line.record_key().is_ok_and(|key| seen.insert(key));
+            if let Some(part) = &mut line.part {
+                // Only messages can lack a line before them.
+                part.first |= is_new;
+            }
+            line
+        })
     }
 }
 

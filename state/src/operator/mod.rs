@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub(crate) mod export;
+pub mod import;
 pub(crate) mod jobs;
 pub(crate) mod operations;
 pub(crate) mod parts;

@@ -30,7 +30,7 @@ pub struct ExportedPart {
     /// The name of the log that has them. Without either name they are messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<String>,
-    /// Whether this is the collection's first part. Importing it clears the collection.
+    /// Whether this is the collection's first part. Importing it clears the collection. For messages: whether their receiver had no entity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub first: bool,
     /// The rows, in order.
@@ -252,6 +252,18 @@ pub(super) fn message_line(key: &RecordKey, rows: &[Row]) -> Exported {
     )
 }
 
+/// A gap in a log means that it was trimmed during the export, and no import accepts one. Returns whether the log starts anew with `rows`.
+fn drop_trimmed(rows: &mut Vec<ExportedRow>, next_index: &mut Option<u64>) -> bool {
+    let mut gap = None;
+    for (at, index) in rows.iter().filter_map(|row| row.index).enumerate() {
+        if next_index.replace(index.saturating_add(1)) != Some(index) {
+            gap = Some(at);
+        }
+    }
+    rows.drain(..gap.unwrap_or(0));
+    gap.is_some()
+}
+
 pub(super) fn entries(record: &RecordKey, log: Collection) -> Range<Bytes> {
     Owner::of(record).entries(log.id, log.first..log.next)
 }
@@ -446,19 +458,21 @@ impl EntityClient {
                     ExportedRow::of_entry
                 },
             );
+            let mut next_index = None;
             self.pages(
                 Address::Key(entity.routing_key().unwrap_or_default()),
                 range,
             )
             .enumerate()
             .map(move |(number, rows)| {
-                let rows = rows?.iter().map(convert).collect();
+                let mut rows: Vec<_> = rows?.iter().map(convert).collect();
+                let is_trimmed = log.is_some() && drop_trimmed(&mut rows, &mut next_index);
                 Ok(line(
                     &entity,
                     Some(ExportedPart {
                         map: map.clone(),
                         log: log.clone(),
-                        first: number == 0,
+                        first: number == 0 || is_trimmed,
                         rows,
                     }),
                 ))

@@ -15,7 +15,6 @@ use crate::engine::rows::Row;
 use crate::format::keys::{ARRIVAL, INBOX, prefixed};
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
-use crate::types::limits::MAX_KIND_BYTES;
 use crate::wire::Inspect;
 
 /// The messages that wait for one receiver. As JSON it is a line of `funk state messages --waiting --json`.
@@ -36,12 +35,6 @@ pub struct WaitingMessages {
 /// The keys of this type, of one receiver or of all.
 fn keys(tag: u8, receiver: Option<&RecordKey>) -> Range<Bytes> {
     prefixed(receiver.map_or(vec![tag].into(), |receiver| receiver.part(tag, b"").0))
-}
-
-fn receiver(kind: &str, key: &[u8]) -> Result<RecordKey, Error> {
-    let what = "the length of the kind's name in bytes";
-    Error::check_size(what, kind.len(), MAX_KIND_BYTES)?;
-    RecordKey::entity(kind, key)
 }
 
 /// These need an operator's certificate too.
@@ -66,7 +59,7 @@ impl EntityClient {
         key: impl Into<Bytes>,
     ) -> Result<Option<WaitingMessages>, Error> {
         let key = key.into();
-        let receiver = receiver(kind, &key)?;
+        let receiver = RecordKey::checked(kind, &key)?;
         let counted = self.count_messages(Address::Key(key), Some(&receiver));
         Ok(counted.await?.pop())
     }
@@ -77,7 +70,7 @@ impl EntityClient {
         kind: &str,
         key: Bytes,
     ) -> impl Stream<Item = Result<Exported, Error>> + Send + use<'a> {
-        let lines = receiver(kind, &key)
+        let lines = RecordKey::checked(kind, &key)
             .map(|receiver| self.messages(Address::Key(key.clone()), Some(&receiver)));
         stream::iter([lines]).try_flatten()
     }

@@ -1,44 +1,26 @@
 //! The owner's side of what operators do with collections and messages.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
 use futures_util::future::try_join_all;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::Shell;
-use super::locking::Outcome;
 use super::reads::Layers;
 use crate::engine::rows::{ONLY, Row};
 use crate::engine::{Access, Write};
-use crate::format::head::{Collection, Head};
 use crate::format::keys::{ARRIVAL, INBOX, JOB, REST, last_number, prefixed};
-use crate::format::record::{Content, Fingerprint, Record, RecordKey, Subject, Timer};
-use crate::shell::access::Writer;
-use crate::shell::changes::Changes;
+use crate::format::record::{Content, Record, RecordKey, Timer};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
-use crate::types::limits::MAX_KIND_BYTES;
 use crate::types::position::Position;
-use crate::wire::{Import, Inspect, JobReport, encode};
+use crate::wire::{Inspect, JobReport, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
 /// So many of the longest keys fit one commit.
 const DISCARDS_PER_COMMIT: usize = 512;
-/// Leaves room for appends.
-const MAX_IMPORTED_INDEX: u64 = i64::MAX as u64;
-
-fn entity(kind: &str, key: &[u8]) -> Result<RecordKey, Error> {
-    Error::check_size(
-        "the length of the kind's name in bytes",
-        kind.len(),
-        MAX_KIND_BYTES,
-    )?;
-    RecordKey::entity(kind, key)
-}
 
 impl Shell {
     pub(super) async fn inspect(
@@ -55,23 +37,24 @@ impl Shell {
                 let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
                 Ok(encode(&(jobs, rest)))
             }
-            Inspect::Retry(kind) => self.unblock(owned, &entity(&kind, key)?, None).await,
+            Inspect::Retry(kind) => {
+                self.unblock(owned, &RecordKey::checked(&kind, key)?, None)
+                    .await
+            }
             Inspect::Discard(kind, message) => {
-                self.unblock(owned, &entity(&kind, key)?, Some(message))
+                self.unblock(owned, &RecordKey::checked(&kind, key)?, Some(message))
                     .await
             }
             Inspect::DiscardAll(kind) => {
-                let discarded = self.discard_all(owned, &entity(&kind, key)?).await?;
+                let discarded = self
+                    .discard_all(owned, &RecordKey::checked(&kind, key)?)
+                    .await?;
                 Ok(encode(&discarded))
             }
+            Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::Import(kind, import) => {
-                let (key, kind) = (entity(&kind, key)?, self.kinds.by_name(&kind)?);
-                if let Import::Entity(content, _) = &import {
-                    (kind.check)(&key, content)?;
-                }
-                self.import(owned, &key, import)
-                    .await
-                    .map(|()| Bytes::new())
+                self.import(owned, &kind, key, import).await?;
+                Ok(Bytes::new())
             }
         }
     }
@@ -86,7 +69,8 @@ impl Shell {
             return Ok(Default::default());
         }
         // Waits for the claim.
-        self.hold(owned, &entity("", b"")?, Access::Read).await?;
+        self.hold(owned, &RecordKey::checked("", b"")?, Access::Read)
+            .await?;
         let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
         let rows = self.read_step(owned, &mut scan, Layers::default()).await?;
         Ok((rows, scan.range))
@@ -181,60 +165,6 @@ impl Shell {
         Ok((messages, !scan.range.is_empty()))
     }
 
-    async fn import(
-        &self,
-        owned: OwnedShard,
-        key: &RecordKey,
-        import: Import,
-    ) -> Result<(), Error> {
-        let (subject, mut receipt) = (
-            Subject::Request(Fingerprint {
-                head: 0,
-                body: None,
-            }),
-            None,
-        );
-        // Unlike rows, messages must not be written twice.
-        if let Import::Messages(messages) = &import {
-            let record = key.with_idempotency_key(&xxh3_128(&encode(messages)).to_be_bytes());
-            match self
-                .hold_once(owned, &record, Access::Lock, Some(subject))
-                .await?
-            {
-                Outcome::New(held) => receipt = Some(held),
-                Outcome::Replayed(_) => return Ok(()),
-            }
-        }
-        let held = self.hold(owned, key, Access::Lock).await?;
-        let mut content = match held.read(self).map_err(|reset| self.after_reset(reset))? {
-            Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
-            view => view?.content,
-        };
-        let mut changes = Changes::default();
-        apply(
-            import,
-            Writer {
-                shell: self,
-                key,
-                content: &mut content,
-                changes: &mut changes,
-            },
-        )?;
-        let write = Write {
-            edits: changes
-                .settle(self, owned, &held.hold, &mut content, None)
-                .await?,
-            content: Some((&held.hold, content, false)),
-            receipt: receipt
-                .as_ref()
-                .map(|held| self.receipt(held, subject, Duration::ZERO, true, Some(Bytes::new()))),
-            duty: None,
-        };
-        let committed = self.commit(&held, write);
-        drop((held, receipt));
-        committed.await.map_err(|reset| self.after_reset(reset))?
-    }
-
     /// The content of a stored record, or why it cannot be read.
     pub(super) async fn stored_content(
         &self,
@@ -260,98 +190,4 @@ impl Shell {
         };
         Ok(record.map(|record| record.content))
     }
-}
-
-fn empty_log(shell: &Shell, next: u64) -> Result<Collection, Error> {
-    let too_high = || Error::invalid(format!("an index is at most {MAX_IMPORTED_INDEX}"));
-    (next <= MAX_IMPORTED_INDEX)
-        .then(|| Collection {
-            id: shell.new_id(),
-            first: next,
-            next,
-        })
-        .ok_or_else(too_high)
-}
-
-/// Applying the same line again changes nothing more, except for messages.
-fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
-    let shell = writer.shell;
-    match import {
-        // What the line names is kept, so that editing a state does not lose its rows.
-        Import::Entity(mut content, named) => {
-            let old = writer.content.head();
-            let mut new = Head {
-                maps: old.maps.clone(),
-                expires_ms: named.expires_ms,
-                ..Head::default()
-            };
-            new.maps.retain(|name, _| named.maps.contains_key(name));
-            for (name, log) in named.logs {
-                let kept = old
-                    .logs
-                    .get(&name)
-                    .filter(|old| log.len() > 0 || old.len() == 0);
-                new.logs.insert(
-                    name,
-                    kept.copied()
-                        .map_or_else(|| empty_log(shell, log.next), Ok)?,
-                );
-            }
-            for name in named.jobs.into_keys() {
-                let id = old
-                    .jobs
-                    .get(&name)
-                    .copied()
-                    .unwrap_or_else(|| shell.new_id());
-                new.jobs.insert(name, id);
-            }
-            content.edit_head(|head| *head = new);
-            *writer.content = content;
-        }
-        Import::Map {
-            name,
-            is_first,
-            rows,
-        } => {
-            if is_first {
-                writer.clear(|head| head.maps.remove(&name));
-            }
-            rows.into_iter()
-                .for_each(|(item, value)| writer.put(&name, &item, Some(Ok(value))));
-        }
-        Import::Log {
-            name,
-            is_first,
-            entries,
-        } => {
-            if is_first {
-                let log = empty_log(shell, entries.first().map_or(0, |(index, _)| *index))?;
-                writer.clear(|head| head.logs.insert(name.clone(), log));
-            }
-            for (index, value) in entries {
-                let next = writer
-                    .content
-                    .head()
-                    .logs
-                    .get(&name)
-                    .map_or(0, |log| log.next);
-                if index > next {
-                    return Err(Error::invalid(format!(
-                        "the log {name:?} continues at index {next}, not {index}; import its lines in order"
-                    )));
-                } else if index == next {
-                    writer.append(&name, Ok(value));
-                }
-            }
-        }
-        Import::Messages(messages) => {
-            let (kind, key) = writer.key.as_entity().unwrap_or_default();
-            for (_, due_ms, message) in messages {
-                let delay =
-                    Duration::from_millis(due_ms.unwrap_or(0).saturating_sub(shell.now_ms()));
-                writer.send(Some(kind), &key, &message.name, delay, |_| Ok(message.body));
-            }
-        }
-    }
-    Ok(())
 }

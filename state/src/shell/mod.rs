@@ -13,7 +13,7 @@
 //! | [`clock`] | compares the wall clock with those of other nodes |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
-//! | [`inspection`] | exports and imports of rows, and the repair of an inbox |
+//! | [`inspection`], [`import`] | exports and imports of rows, and the repair of an inbox |
 //! | [`registry`] | the program's handlers, without their types |
 
 pub(crate) mod access;
@@ -21,6 +21,7 @@ pub(crate) mod changes;
 mod clock;
 pub(crate) mod custody;
 pub(crate) mod cycles;
+mod import;
 mod inspection;
 mod jobs;
 pub(crate) mod locking;

@@ -8,13 +8,13 @@ use funk::moves::{ExportRequest, Exported, GainedShard, Transferred};
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
 
 use super::Shell;
+use super::import::with_key;
 use super::locking::Outcome;
 use super::transaction::Request;
 use crate::engine::{Access, Write};
 use crate::format::head::Head;
-use crate::format::record::{Content, Record, RecordKey, quote, redact};
+use crate::format::record::{Content, Record, RecordKey};
 use crate::types::error::{Context, Error, ErrorKind};
-use crate::types::limits::MAX_KIND_BYTES;
 use crate::wire::{
     Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, UNKNOWN_CALL, WITH_HEADS, encode,
 };
@@ -29,7 +29,7 @@ pub(crate) struct EntityService(pub(crate) Arc<Shell>);
 impl Service for EntityService {
     async fn call(&self, mut request: ServiceRequest) -> Result<Bytes, ServiceError> {
         let response = self.0.serve(&mut request).await;
-        let response = response.map_err(|error| with_key(error, &request));
+        let response = response.map_err(|error| for_caller(error, &request));
         // Clients of every release repeat a call after this kind, and only after this one.
         Ok(encode(&response.map_err(|error| match error.context {
             Context::Moving => Error::new(ErrorKind::Ambiguous, error.to_string()),
@@ -217,12 +217,7 @@ impl Shell {
         key: &[u8],
         new: Option<Content>,
     ) -> Result<Content, Error> {
-        Error::check_size(
-            "the length of the kind's name in bytes",
-            kind.len(),
-            MAX_KIND_BYTES,
-        )?;
-        let (key, kind) = (RecordKey::entity(kind, key)?, self.kinds.by_name(kind));
+        let (key, kind) = (RecordKey::checked(kind, key)?, self.kinds.by_name(kind));
         if let Some(content) = new.as_ref().filter(|content| !content.is_empty()) {
             content.check_limits()?;
             (kind.clone()?.check)(&key, content)?;
@@ -300,11 +295,9 @@ impl Shell {
 }
 
 /// An operator who has named a key gets it back in the error, also if the node's log must not show it.
-fn with_key(error: Error, request: &ServiceRequest) -> Error {
+fn for_caller(error: Error, request: &ServiceRequest) -> Error {
     match postcard::from_bytes(&request.body) {
-        Ok(Call::Get(_) | Call::Put(..) | Call::Inspect(_)) => {
-            error.map_message(|text| text.replace(&redact(&request.key), &quote(&request.key)))
-        }
+        Ok(Call::Get(_) | Call::Put(..) | Call::Inspect(_)) => with_key(error, &request.key),
         _ => error,
     }
 }

@@ -11,6 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::Shell;
+use super::custody::Standing;
 use super::locking::{Held, Outcome};
 use super::shards::TimerEvent;
 use super::transaction::Request;
@@ -81,8 +82,11 @@ impl Shell {
             .iter()
             .map(|shard| shard.id)
             .collect();
-        if shards.is_empty() || self.custody.standing.borrow().pause().is_some() {
+        if shards.is_empty() || self.custody.standing.borrow().halts_all() {
             return Some(Vec::new());
+        }
+        if self.custody.standing.borrow().pause().is_some() {
+            return self.find_garbage(&shards, limit).await;
         }
         let found = self
             .request(self.store.due(&shards, until_ms, limit))
@@ -122,14 +126,24 @@ impl Shell {
             Work::Scheduled(key, _) if key.tag() == Some(JOB) => JOB_TIMEOUT,
             _ => 2 * HANDLER_TIMEOUT,
         };
+        let tag = match work {
+            Work::Scheduled(key, _) => key.tag(),
+            Work::Awaited(_) => None,
+        };
+        // Rule O7: during an import no job starts, but running ones continue, and so do sweeps.
+        let (running, is_halted): (_, fn(&Standing) -> bool) = match tag {
+            Some(JOB) if self.custody.standing.borrow().pause().is_some() => return None,
+            Some(JOB | GARBAGE) => (&self.custody.working, Standing::halts_all),
+            _ => (&self.custody.firing, |standing| standing.pause().is_some()),
+        };
         let begin = |guard: ShardGuard| async move {
-            let _firing = self.custody.firing.read().await;
+            let _running = running.read().await;
             let grace = guard
                 .draining()
                 .then(|()| self.node().environment.sleep(DRAIN_GRACE));
             tokio::select! {
                 biased;
-                () = self.custody.until(|standing| standing.pause().is_some()) => None,
+                () = self.custody.until(is_halted) => None,
                 ended = self.work(&guard, work) => ended,
                 () = grace => None,
             }

@@ -345,7 +345,15 @@ impl Transaction {
                     Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
                 }
             }
-            let entity = match self.shell.hold_once(*owned, key, access, subject).await? {
+            let locked = self.shell.hold_once(*owned, key, access, subject).await;
+            // A due timer cannot fire during an import, and the error would end the job's attempt (rule O7).
+            if locked.is_err()
+                && matches!(self.request.duty.as_deref(), Some(Duty::Job(_)))
+                && Box::pin(self.shell.custody.outlast_import()).await
+            {
+                continue;
+            }
+            let entity = match locked? {
                 Outcome::New(held) => held,
                 Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
             };

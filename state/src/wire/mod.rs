@@ -186,6 +186,8 @@ pub(crate) enum Inspect {
     DiscardAll(String),
     /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s.
     Jobs(std::ops::Range<Bytes>),
+    /// Responds with the index and the error of the first entity whose kind or state the program does not know, if there is one.
+    Check(Vec<(RecordKey, Content)>),
 }
 
 /// A job as its owner knows it.
@@ -198,8 +200,11 @@ pub(crate) struct JobReport {
     pub(crate) last_error: Option<String>,
 }
 
+/// Leaves room for appends.
+pub(crate) const MAX_IMPORTED_INDEX: u64 = i64::MAX as u64;
+
 /// A line of an export. Encoded by position: append only.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Import {
     /// The ids in the head mean nothing.
     Entity(Content, Head),

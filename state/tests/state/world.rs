@@ -60,6 +60,7 @@ pub(crate) struct Tap {
     /// The size of all values that were sent to the store.
     pub(crate) written: Arc<AtomicUsize>,
     pub(crate) rows_read: Arc<AtomicUsize>,
+    pub(crate) commits: Arc<AtomicUsize>,
     /// Scans of ranges find nothing, so messages are not taken in.
     pub(crate) hides_rows: Arc<AtomicBool>,
     pub(crate) lacks_rows: bool,
@@ -99,6 +100,7 @@ impl Store for Tap {
             .flat_map(|change| &change.value);
         self.written
             .fetch_add(values.map(Bytes::len).sum(), Relaxed);
+        self.commits.fetch_add(1, Relaxed);
         let mishap = self.planned.lock().unwrap().pop_front();
         Box::pin(async move {
             match mishap {

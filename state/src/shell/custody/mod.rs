@@ -88,6 +88,12 @@ impl Standing {
         }
     }
 
+    /// Whether running jobs and sweeps are cancelled too. An import leaves them alone (rule O7).
+    pub(super) fn halts_all(&self) -> bool {
+        self.record()
+            .is_some_and(|record| record.mode != Mode::Active)
+    }
+
     /// What is cached stays valid for as long as this does not change.
     fn cache_key(&self) -> Option<(StoreId, u64)> {
         match self {
@@ -107,6 +113,8 @@ pub(super) struct Custody {
     /// Held during a commit, and shared by running timers, so that an operation can wait for them (rule O4).
     pub(super) committing: sync::Mutex<()>,
     pub(super) firing: sync::RwLock<()>,
+    /// The same for jobs and sweeps.
+    pub(super) working: sync::RwLock<()>,
     /// The fences after the commits since the last renewal of the lease (rule O3).
     pub(super) committed: Mutex<BTreeMap<ShardId, Fence>>,
     /// When the last commit has failed and why, unless one has succeeded since.
@@ -131,6 +139,14 @@ impl Custody {
 
     pub(super) async fn until(&self, condition: fn(&Standing) -> bool) {
         drop(self.standing.subscribe().wait_for(condition).await);
+    }
+
+    /// Waits for the end of an import's pause. Returns whether there was one.
+    pub(super) async fn outlast_import(&self) -> bool {
+        let is_paused = self.standing.borrow().pause() == Some(PAUSED);
+        self.until(|standing| standing.pause() != Some(PAUSED))
+            .await;
+        is_paused
     }
 
     /// The error for a request that an operator or a wrong store holds up.

@@ -170,6 +170,9 @@ impl Shell {
             return Ok(());
         }
         drop(self.custody.firing.write().await);
+        if self.custody.standing.borrow().halts_all() {
+            drop(self.custody.working.write().await);
+        }
         drop(self.custody.committing.lock().await);
         // Settles the commits of former owners, and this node's own whose outcome is unknown. So has any claim that rejects this one.
         if let Some(claim) = self.shards.get(shard)?.step(|shard| shard.pending_claim()) {

@@ -36,6 +36,10 @@ pub(super) async fn run(job: Job<Room>) -> Result<(), BoxError> {
     Ok(())
 }
 
+pub(super) fn attempts_of(key: &str) -> usize {
+    ATTEMPTS.with_borrow(|attempts| attempts.iter().filter(|job| job.key() == key).count())
+}
+
 async fn attempt(number: usize) -> Arc<Job<Room>> {
     until(async || ATTEMPTS.with_borrow(Vec::len) > number).await;
     ATTEMPTS.with_borrow(|attempts| attempts[number].clone())

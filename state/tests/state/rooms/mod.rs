@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod collections;
+mod imports;
 mod jobs;
 mod messages;
 mod operators;

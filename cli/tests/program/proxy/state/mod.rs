@@ -11,6 +11,7 @@ mod operations;
 mod puppet;
 mod receipts;
 mod released;
+mod repairs;
 mod streams;
 mod timers;
 mod upgrade;

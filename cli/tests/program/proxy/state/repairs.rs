@@ -1,0 +1,179 @@
+//! The commands of `docs/operating/repairs.md`.
+
+use serde_json::json;
+
+use super::puppet::{Puppet, send};
+use crate::common::{Ran, Scratch, until};
+
+struct Site {
+    proxy: Puppet,
+    web: String,
+    scratch: Scratch,
+}
+
+impl Site {
+    fn new(name: &str, arguments: &str) -> Self {
+        let scratch = Scratch::new(name);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let web = listener.local_addr().unwrap().to_string();
+        drop(listener);
+        let arguments = format!(
+            "--state log --inbox /inbox --job /job --node-http {web} --node-http-host test {arguments}"
+        );
+        let proxy = Puppet::alone(&scratch, &arguments);
+        proxy.store("ann", "100");
+        Self {
+            proxy,
+            web,
+            scratch,
+        }
+    }
+
+    fn state(&self, arguments: &str) -> Ran {
+        let arguments = format!("state {arguments} --connect {}", self.proxy.node.addr);
+        self.scratch.funk(&Vec::from_iter(arguments.split(' ')))
+    }
+
+    fn import(&self, lines: &str) -> Ran {
+        let file = self.scratch.join("lines");
+        std::fs::write(&file, lines).unwrap();
+        self.state(&format!("import {file} --json"))
+    }
+
+    /// Returns the status of a request that makes these changes.
+    fn change(&self, key: &str, changes: &[(&str, &str, &str)]) -> u16 {
+        let (mut client, mut handler) = self.proxy.call(&format!("POST /c/{key}"), "");
+        for (method, path, body) in changes {
+            handler.begin(method, path, body.as_bytes()).read();
+        }
+        handler.respond(200, "");
+        client.read().status()
+    }
+
+    fn get(&self, path: &str) -> String {
+        let request = format!("GET {path}");
+        send(&self.web, &request, "", b"").read().text()
+    }
+}
+
+#[test]
+fn each_kind_of_background_work_has_a_command_alerts_and_a_panel() {
+    let site = Site::new("state-background", "");
+    let manual = |file: &str| {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating");
+        std::fs::read_to_string(format!("{folder}/{file}")).unwrap()
+    };
+    let metrics = site.get("/metrics");
+    let gauges = metrics.lines();
+    let gauges = gauges.filter(|line| line.starts_with("funk_entities_backlog{"));
+    let kinds = gauges.filter_map(|line| line.split("work=\"").nth(1)?.split('"').next());
+    let kinds = Vec::from_iter(kinds);
+    assert!(kinds.contains(&"jobs"), "{metrics}");
+    for work in kinds {
+        assert_eq!(site.state(work).succeeds(), "");
+        for file in [
+            "monitoring/alerts.yaml",
+            "monitoring/alerts.test.yaml",
+            "health.md",
+            "repairs.md",
+        ] {
+            for condition in [format!("{work}-failing"), format!("{work}-late")] {
+                assert!(manual(file).contains(&condition), "{file}: {condition}");
+            }
+        }
+    }
+    for gauge in ["backlog", "backlog_age_seconds"] {
+        let query = format!("by (work) (funk_entities_{gauge}{{");
+        assert!(manual("monitoring/grafana.json").contains(&query));
+    }
+}
+
+#[test]
+fn failing_messages_and_jobs_are_shown_with_their_keys() {
+    let site = Site::new("state-failing", "");
+    let message = ("POST", "/send?key=ledger", "order");
+    let changes = [message, message, ("PUT", "/jobs/encode", "")];
+    assert_eq!(site.change("video", &changes), 200);
+    let fail_and_read = || {
+        for mut handler in site.proxy.requests.try_iter() {
+            handler.respond(500, "");
+        }
+        site.get("/status") + &site.get("/metrics")
+    };
+    let expected = [
+        r#"the inbox of proxy \"ledger\" has failed"#,
+        r#"a job of proxy \"video\" has failed"#,
+        r#"funk_entities_backlog{node="n1",work="messages"} 2"#,
+        r#"condition="jobs-failing"} 1"#,
+    ];
+    until(fail_and_read, |text| {
+        expected.iter().all(|part| text.contains(part))
+    });
+    let jobs = site.state("jobs").succeeds().to_owned();
+    assert!(
+        jobs.starts_with("proxy video \"encode\"") && jobs.contains("500"),
+        "{jobs}"
+    );
+}
+
+#[test]
+fn a_store_that_delayed_messages_have_filled_is_emptied() {
+    let site = Site::new("state-full", "--state-limit 1");
+    let text = "x".repeat(300_000);
+    let send = [("POST", "/send?key=bob&after=2592000", &text[..])];
+    assert_eq!([(); 4].map(|()| site.change("ann", &send)), [200; 4]);
+    assert_ne!(site.change("cid", &[("PUT", "", "1")]), 200);
+    let usage = site.state("usage --top 1 --json").json().remove(0);
+    assert_eq!(usage["largest"].as_array().unwrap().len(), 1);
+    assert_eq!(usage["largest"][0]["key"], "bob");
+    assert!(usage["kinds"]["proxy"]["message_bytes"].as_u64() > Some(1_200_000));
+    assert!(site.state("usage").succeeds().contains("proxy bob\n"));
+    assert_eq!(
+        site.state("messages --waiting").succeeds(),
+        "proxy bob has 4 waiting messages, 4 of them delayed\n"
+    );
+    assert_eq!(site.state("messages proxy bob").json().len(), 4);
+    site.state("discard proxy bob").fails(2, &["POSITION"]);
+    assert_eq!(
+        site.state("discard proxy bob --all").succeeds(),
+        "4 messages were discarded\n"
+    );
+    site.state("discard proxy bob --all")
+        .fails(1, &["no message"]);
+    site.proxy.store("cid", "1");
+}
+
+#[test]
+fn a_repair_of_one_line_keeps_its_messages_and_the_jobs_of_other_keys() {
+    let site = Site::new("state-repair", "");
+    let changes = [
+        ("POST", "/send?key=ann&after=2592000", "later"),
+        ("PUT", "/jobs/encode", ""),
+    ];
+    assert_eq!(site.change("video", &changes), 200);
+    let mut job = site.proxy.next("POST /job");
+    let mut line = site.state("get proxy ann").json().remove(0);
+    assert_eq!(line["messages"], 1);
+    line["expires"] = 2_000_000_000.into();
+    site.import(&line.to_string())
+        .fails(1, &["line 1", "seconds", "Nothing was imported"]);
+    (line["expires"], line["text"]) = (json!(null), "200".into());
+    assert_eq!(
+        site.import(&line.to_string()).json()[0]["discarded_messages"],
+        0
+    );
+    site.proxy.value("ann").is(200, "200");
+    let lines = site.state("get proxy ann --rows").succeeds().to_owned();
+    let summary = site.import(&lines).json().remove(0);
+    assert_eq!(
+        [&summary["messages"], &summary["discarded_messages"]],
+        [1, 1]
+    );
+    job.put("encoded").is(204, "");
+    job.respond(200, "");
+    until(
+        || site.state("jobs").succeeds().to_owned(),
+        String::is_empty,
+    );
+    site.proxy.value("video").is(200, "encoded");
+}

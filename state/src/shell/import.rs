@@ -1,0 +1,258 @@
+//! The owner's side of an import (rule O8).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::{OwnedShard, ShardId};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Shell;
+use super::access::Writer;
+use super::changes::Changes;
+use super::locking::Outcome;
+use crate::engine::rows::Outgoing;
+use crate::engine::schedule::Id;
+use crate::engine::{Access, Write};
+use crate::format::head::{Collection, Head, StoredMessage};
+use crate::format::keys::{GARBAGE, prefixed};
+use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
+use crate::later;
+use crate::store::{Scan, Store};
+use crate::types::error::Error;
+use crate::wire::{Import, MAX_IMPORTED_INDEX, encode};
+
+/// Longer than an import repeats a request.
+const RECEIPT_RETENTION: Duration = Duration::from_secs(60);
+
+/// Names a key that the node's log must not show, for the operator who has sent it.
+pub(super) fn with_key(error: Error, key: &[u8]) -> Error {
+    error.map_message(|text| text.replace(&redact(key), &quote(key)))
+}
+
+impl Shell {
+    /// The first entity that this program would reject.
+    pub(super) fn check_imports(
+        &self,
+        contents: &[(RecordKey, Content)],
+    ) -> Option<(usize, Error)> {
+        contents
+            .iter()
+            .enumerate()
+            .find_map(|(at, (entity, content))| {
+                let (kind, key) = entity.as_entity().unwrap_or_default();
+                let kind = self.kinds.by_name(kind);
+                let error = kind.and_then(|kind| (kind.check)(entity, content)).err()?;
+                Some((at, with_key(error, &key)))
+            })
+    }
+
+    pub(super) async fn import(
+        &self,
+        owned: OwnedShard,
+        kind: &str,
+        key: &[u8],
+        import: Import,
+    ) -> Result<(), Error> {
+        let (key, kind) = (&RecordKey::checked(kind, key)?, self.kinds.by_name(kind)?);
+        match import {
+            Import::Messages(messages) => return self.enqueue(owned, key, messages).await,
+            Import::Entity(ref content, _) => (kind.check)(key, content)?,
+            _ => {}
+        }
+        let failed = |reset| self.after_reset(reset);
+        let held = self.hold(owned, key, Access::Lock).await?;
+        let mut content = match held.read(self).map_err(failed)? {
+            Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
+            view => view?.content,
+        };
+        // An entity's first collection splits its record, which writes a large state again. That may not fit beside the rows.
+        if let Import::Map { name, .. } = &import
+            && content.head.is_none()
+        {
+            let (mut split, id) = (content.clone(), self.new_id());
+            let empty = Collection {
+                id,
+                ..Collection::default()
+            };
+            split.edit_head(|head| head.maps.insert(name.clone(), empty));
+            if split.split_state().is_some() {
+                content = split.clone();
+                let write = Write {
+                    content: Some((&held.hold, split, false)),
+                    ..Write::default()
+                };
+                self.commit(&held, write).await.map_err(failed)??;
+            }
+        }
+        let mut changes = Changes::default();
+        apply(
+            import,
+            Writer {
+                shell: self,
+                key,
+                content: &mut content,
+                changes: &mut changes,
+            },
+        )?;
+        let write = Write {
+            edits: changes
+                .settle(self, owned, &held.hold, &mut content, None)
+                .await?,
+            content: Some((&held.hold, content, false)),
+            ..Write::default()
+        };
+        let committed = self.commit(&held, write);
+        drop(held);
+        committed.await.map_err(failed)?
+    }
+
+    /// The scan during an import. The rows that it replaces must be swept meanwhile, or the log store would have to hold both versions.
+    pub(super) async fn find_garbage(
+        &self,
+        shards: &[ShardId],
+        limit: usize,
+    ) -> Option<Vec<(u64, Id)>> {
+        let Some(log) = &self.log else {
+            return Some(Vec::new());
+        };
+        let garbage = prefixed(vec![GARBAGE].into());
+        let scans: Vec<_> = shards
+            .iter()
+            .map(|shard| Scan::new(*shard, garbage.clone(), limit).keys_only())
+            .collect();
+        let found = shards.iter().zip(log.scan(&scans).await.ok()?);
+        let ids = found.flat_map(|(shard, scanned)| {
+            let keys = scanned.rows.into_iter();
+            keys.map(|(key, _)| (0, (*shard, RecordKey(key))))
+        });
+        Some(ids.take(limit).collect())
+    }
+
+    /// Adds messages, once. They have waited before, so neither the limit of the inbox nor a missing handler keeps them out.
+    async fn enqueue(
+        &self,
+        owned: OwnedShard,
+        receiver: &RecordKey,
+        messages: Vec<(Bytes, Option<u64>, StoredMessage)>,
+    ) -> Result<(), Error> {
+        self.check_rows()?;
+        let subject = Subject::Request(Fingerprint {
+            head: 0,
+            body: None,
+        });
+        let record = receiver.with_idempotency_key(&xxh3_128(&encode(&messages)).to_be_bytes());
+        let held = self.hold_once(owned, &record, Access::Lock, Some(subject));
+        let Outcome::New(held) = held.await? else {
+            return Ok(());
+        };
+        // The record of the receipt is the sender, so the receiver's own need not be readable or fit the commit.
+        let mut write = Write {
+            content: Some((&held.hold, Content::default(), false)),
+            receipt: Some(self.receipt(
+                &held,
+                subject,
+                RECEIPT_RETENTION,
+                true,
+                Some(Bytes::new()),
+            )),
+            ..Write::default()
+        };
+        let now_ms = self.now_ms();
+        for (_, due_ms, message) in messages {
+            let due_ms = due_ms.map(|due_ms| later(due_ms, Duration::ZERO));
+            write.edits.send(Outgoing {
+                shard: owned.shard,
+                receiver: receiver.clone(),
+                delayed_until_ms: due_ms.filter(|due_ms| *due_ms > now_ms),
+                message: encode(&message),
+                epoch_offset: self.custody.epoch_offset(),
+            })?;
+        }
+        let committed = self.commit(&held, write);
+        drop(held);
+        committed.await.map_err(|reset| self.after_reset(reset))?
+    }
+}
+
+fn empty_log(shell: &Shell, next: u64) -> Result<Collection, Error> {
+    let too_high = || Error::invalid(format!("an index is at most {MAX_IMPORTED_INDEX}"));
+    (next <= MAX_IMPORTED_INDEX)
+        .then(|| Collection {
+            id: shell.new_id(),
+            first: next,
+            next,
+        })
+        .ok_or_else(too_high)
+}
+
+/// Applying the same line again changes nothing more, except that jobs start again.
+fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
+    let shell = writer.shell;
+    match import {
+        // What the line names is kept, so that editing a state does not lose its rows.
+        Import::Entity(mut content, named) => {
+            let old = writer.content.head();
+            let mut new = Head {
+                maps: old.maps.clone(),
+                expires_ms: named.expires_ms,
+                ..Head::default()
+            };
+            new.maps.retain(|name, _| named.maps.contains_key(name));
+            for (name, log) in named.logs {
+                let kept = old
+                    .logs
+                    .get(&name)
+                    .filter(|old| log.len() > 0 || old.len() == 0);
+                new.logs.insert(
+                    name,
+                    kept.copied()
+                        .map_or_else(|| empty_log(shell, log.next), Ok)?,
+                );
+            }
+            // New ids, because a running attempt would continue from the replaced state (rule E19).
+            for name in named.jobs.into_keys() {
+                new.jobs.insert(name, shell.new_id());
+            }
+            content.edit_head(|head| *head = new);
+            *writer.content = content;
+        }
+        Import::Map {
+            name,
+            is_first,
+            rows,
+        } => {
+            if is_first {
+                writer.clear(|head| head.maps.remove(&name));
+            }
+            rows.into_iter()
+                .for_each(|(item, value)| writer.put(&name, &item, Some(Ok(value))));
+        }
+        Import::Log {
+            name,
+            is_first,
+            entries,
+        } => {
+            if is_first {
+                let log = empty_log(shell, entries.first().map_or(0, |(index, _)| *index))?;
+                writer.clear(|head| head.logs.insert(name.clone(), log));
+            }
+            for (index, value) in entries {
+                let next = writer
+                    .content
+                    .head()
+                    .logs
+                    .get(&name)
+                    .map_or(0, |log| log.next);
+                if index > next {
+                    return Err(Error::invalid(format!(
+                        "the log {name:?} continues at index {next}, not {index}; import its lines in order"
+                    )));
+                } else if index == next {
+                    writer.append(&name, Ok(value));
+                }
+            }
+        }
+        Import::Messages(_) => unreachable!("messages change no entity"),
+    }
+    Ok(())
+}
