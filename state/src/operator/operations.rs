@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::api::client::EntityClient;
 use crate::operator::export::decode;
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Call, Mark, Operation};
+use crate::wire::{Call, Mark, Operation, is_unknown_call};
 
 /// The link must carry the largest record in this time.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,9 +53,39 @@ impl EntityClient {
     ///
     /// If the timers cannot be paused, in which case `work` is not started, or if the pause has expired, which cancels it.
     pub async fn with_timers_paused<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.paused(false, work).await
+    }
+
+    /// Waits for other pauses to end, for longer than that of a dead import lasts. `None` if the node's release cannot do that.
+    async fn pause_alone(&self, id: u64) -> Result<Option<Mark>, Error> {
+        let mut result = self.step(Operation::PauseAlone { id }).await;
+        if result
+            .as_ref()
+            .is_err_and(|error| error.kind() == ErrorKind::Overloaded)
+        {
+            result = self.step(Operation::PauseAlone { id }).await;
+        }
+        match result {
+            Err(error) if is_unknown_call(&error) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    pub(crate) async fn paused<T>(
+        &self,
+        is_alone: bool,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
         let environment = Environment::current();
         let (id, mut renewals) = (environment.next_seed(), 0);
-        let mark = self.step(Operation::PauseTimers { id, renewals }).await?;
+        let mark = match is_alone {
+            true => self.pause_alone(id).await?,
+            false => None,
+        };
+        let mark = match mark {
+            Some(mark) => mark,
+            None => self.step(Operation::PauseTimers { id, renewals }).await?,
+        };
         let output = {
             let renew = pin!(async {
                 loop {

@@ -30,6 +30,10 @@ pub(crate) const FOLLOW_MESSAGE: &str = "funk.follow";
 pub(crate) const UNKNOWN_CALL: &str =
     "the owner cannot read the call; do all nodes run the same release?";
 
+pub(crate) fn is_unknown_call(error: &Error) -> bool {
+    error.to_string() == UNKNOWN_CALL
+}
+
 /// By what a repeat of a request is recognised.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Identity {
@@ -149,6 +153,10 @@ pub(crate) enum Operation {
     },
     /// Like `Clear`, for a log whose whole content was restored into another store.
     FreeLog(Origin),
+    /// Begins a pause like `PauseTimers`, unless there is another. Since 0.1.2.
+    PauseAlone {
+        id: u64,
+    },
 }
 
 /// A change of a store's control record.

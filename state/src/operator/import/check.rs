@@ -121,6 +121,10 @@ impl Plan {
         }
     }
 
+    pub(super) fn has_messages(&self) -> bool {
+        self.keys.values().any(|key| key.messages_line.is_some())
+    }
+
     /// Takes the next line of a key. Returns what the program must be able to read, unless the line only deletes.
     pub(super) fn add(&mut self, line: &Line) -> Result<Option<Content>, Error> {
         let import = line.entity.to_import()?;

@@ -24,7 +24,7 @@ use crate::api::client::EntityClient;
 use crate::format::head::Head;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey};
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Import, Inspect, UNKNOWN_CALL, encode};
+use crate::wire::{Import, Inspect, encode, is_unknown_call};
 pub(crate) use check::check_expiry;
 use check::{KeyPlan, Plan};
 use lines::{Batch, Batches, Line, MAX_BATCH_KEYS};
@@ -100,9 +100,9 @@ pub enum ImportError {
     /// The file cannot be read. Nothing has changed.
     #[error("the file cannot be read: {0}. Nothing was imported")]
     Io(#[from] io::Error),
-    /// The cluster could not check the file. Nothing has changed.
+    /// The cluster could not check the file, or pause. Nothing has changed.
     #[error("{0}. Nothing was imported")]
-    Unchecked(Error),
+    NotBegun(Error),
     /// Some keys may have been replaced. Importing the file again replaces all.
     #[error("the import is incomplete: {0}. Import the file again")]
     Incomplete(Error),
@@ -121,10 +121,6 @@ fn reread(error: ImportError) -> Error {
         ImportError::Io(error) => format!("the file cannot be read: {error}"),
         _ => "the file has changed since it was checked".to_owned(),
     })
-}
-
-fn is_unknown_call(error: &Error) -> bool {
-    error.to_string() == UNKNOWN_CALL
 }
 
 /// Every request of an import can be repeated.
@@ -231,13 +227,16 @@ impl EntityClient {
             has_begun: false,
         };
         run.check(options).await?;
-        let result = match self.with_timers_paused(run.apply()).await {
+        // Two imports at once could both discard the old messages before either adds its own.
+        let is_alone = run.plan.has_messages();
+        let result = match self.paused(is_alone, run.apply()).await {
             // A custom store, or nodes of an older release.
             Err(error) if error.kind() == ErrorKind::Invalid && !run.has_begun => {
                 let warning = format!("timers cannot be paused during this import: {error}");
                 run.summary.warnings.push(warning);
                 run.apply_unpaused().await
             }
+            Err(error) if !run.has_begun => return Err(ImportError::NotBegun(error)),
             result => result.and_then(|applied| applied),
         };
         result.map_err(ImportError::Incomplete)?;
@@ -287,7 +286,7 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
                         "nodes of an older release cannot check kinds and states in advance";
                     self.summary.warnings = vec![warning.to_owned()];
                 }
-                Err(error) => return Err(ImportError::Unchecked(error)),
+                Err(error) => return Err(ImportError::NotBegun(error)),
             }
             batches.adapt(&batch, environment.now().since(begun));
             let lines = batches.lines_read;
@@ -318,8 +317,7 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
         self.send(Phase::Entities, |line| !line.has_messages())
             .await?;
         self.finish_keys(true).await?;
-        let mut plans = self.plan.keys.values();
-        if plans.any(|plan| plan.messages_line.is_some()) {
+        if self.plan.has_messages() {
             self.send(Phase::Messages, Line::has_messages).await?;
         }
         Ok(())
@@ -408,7 +406,7 @@ impl Requests<'_> {
                 line,
                 "the file has messages for this key but no line for its entity, which exists. Add that line from `funk state get`, or delete the entity with --allow-delete",
             )),
-            Err(error) => Err(ImportError::Unchecked(error)),
+            Err(error) => Err(ImportError::NotBegun(error)),
         }
     }
 

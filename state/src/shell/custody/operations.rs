@@ -96,6 +96,17 @@ impl Shell {
                 })
                 .await
             }
+            Operation::PauseAlone { id } => {
+                self.amend(|record| {
+                    if record.pauses.keys().any(|other| *other != id) {
+                        let message = "another import is running; wait until it has ended";
+                        return Err(Error::new(ErrorKind::Overloaded, message));
+                    }
+                    record.pauses.insert(id, 0);
+                    Ok(())
+                })
+                .await
+            }
             Operation::ResumeTimers { id } => {
                 self.amend(|record| {
                     record.pauses.remove(&id);

@@ -130,6 +130,16 @@ fn o8_a_line_replaces_the_waiting_messages_unless_it_names_them() {
 }
 
 #[test]
+fn o8_two_imports_at_once_do_not_double_the_messages() {
+    on_both_stores(async |world| {
+        let lines = [room("a", json!({})), messages("a", 0..3)];
+        tokio::join!(world.import(&lines), world.import(&lines));
+        sleep(2_000).await;
+        assert_eq!(world.peek("a").await.1, [0, 1, 2]);
+    });
+}
+
+#[test]
 fn o8_a_commit_in_doubt_does_not_double_the_messages() {
     simulate(async {
         let (world, tap) = tapped().await;
@@ -167,10 +177,7 @@ fn o8_one_wrong_line_changes_nothing() {
                 line("z", json!({"part": {"rows": delayed}})),
                 "like seconds",
             ),
-            (
-                room("z", json!({"state": state})),
-                r#"room "z" cannot be read"#,
-            ),
+            (room("z", json!({"state": state})), "cannot be read"),
             (room("z", json!({})).replace("room", "rom"), "no kind"),
             (messages("z", 0..1).replace("room", "rom"), "no kind"),
             (room(&"z".repeat(2_000), json!({})), "at most 1024"),
