@@ -9,7 +9,7 @@
 //! | [`slot`] | one record and its queue: E1, E10 |
 //! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
 //! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
-//! | [`space`] | what a full store still accepts: E21 |
+//! | [`space`] | what a full store still accepts: E26 |
 //! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
 //! | [`rows`] | the rows of collections, and their deletion: E14 |
 //! | [`durable`] | expiry, snapshots, and news for subscribers: E15, E16, E18 |

@@ -44,7 +44,7 @@ pub(crate) struct Edits {
     pub(crate) sends: Vec<Outgoing>,
     /// An upper bound of their size in a commit.
     pub(super) bytes: usize,
-    /// A lower bound of the space that deleted and replaced rows take. Measured only while the store is full (rule E21).
+    /// A lower bound of the space that deleted and replaced rows take. Measured only while the store is full (rule E26).
     pub(crate) freed: usize,
 }
 

@@ -1,4 +1,4 @@
-//! What a transaction adds to the store and what it frees, which decides whether a full store accepts it (rule E21).
+//! What a transaction adds to the store and what it frees, which decides whether a full store accepts it (rule E26).
 
 use std::ops::Range;
 

@@ -194,7 +194,7 @@ impl Shell {
         Ok(rows)
     }
 
-    /// Rule E21: the size of the rows that a transaction deletes or replaces. It reads only as many as it takes to outweigh what is added.
+    /// Rule E26: the size of the rows that a transaction deletes or replaces. It reads only as many as it takes to outweigh what is added.
     pub(super) async fn measure_freed(
         &self,
         owned: OwnedShard,

@@ -1,4 +1,4 @@
-//! Rule E21, and what operators do about a full store.
+//! Rule E26, and what operators do about a full store.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ impl World {
 }
 
 #[test]
-fn e21_a_full_store_drains_its_inbox() {
+fn e26_a_full_store_drains_its_inbox() {
     simulate(async {
         let world = small_world().await;
         world
@@ -81,7 +81,7 @@ fn e21_a_full_store_drains_its_inbox() {
 }
 
 #[test]
-fn e21_a_full_store_accepts_exactly_what_frees_as_much_as_it_adds() {
+fn e26_a_full_store_accepts_exactly_what_frees_as_much_as_it_adds() {
     type Change = fn(&mut Entity<Room>);
     let changes: [(&str, bool, Change); _] = [
         ("append", false, |room| _ = BLOBS.append(room, &zeros(100))),
