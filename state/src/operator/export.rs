@@ -397,9 +397,9 @@ impl EntityClient {
         let mut seen = BTreeSet::new();
         pages.try_flatten().map_ok(move |mut line: Exported| {
             let is_new = has_parts && line.record_key().is_ok_and(|key| seen.insert(key));
-            if let Some(part) = &mut line.part {
-                // Only messages can lack a line before them.
-                part.first |= is_new;
+            // Only messages can lack a line before them.
+            if let Some(part) = line.part.as_mut().filter(|_| is_new) {
+                part.mark_without_entity();
             }
             line
         })

@@ -19,6 +19,9 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
 use crate::wire::{Call, Import, Inspect};
 
+/// Begins the id of a receiver's first message if it has no entity. Earlier releases would reject a new field or an empty line.
+const NO_ENTITY_PREFIX: &str = "new-";
+
 /// Some rows of a map or a log, or some messages that wait for an entity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,7 +33,7 @@ pub struct ExportedPart {
     /// The name of the log that has them. Without either name they are messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<String>,
-    /// Whether this is the collection's first part. Importing it clears the collection. For messages: whether their receiver had no entity.
+    /// Whether this is the collection's first part. Importing it clears the collection.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub first: bool,
     /// The rows, in order.
@@ -162,6 +165,18 @@ fn required<T>(field: Option<T>, what: &str) -> Result<T, Error> {
 }
 
 impl ExportedPart {
+    pub(super) fn mark_without_entity(&mut self) {
+        if let Some(id) = self.rows.first_mut().and_then(|row| row.key.as_mut()) {
+            id.insert_str(0, NO_ENTITY_PREFIX);
+        }
+    }
+
+    /// Whether the receiver of these messages had no entity when they were exported.
+    pub(super) fn is_without_entity(&self) -> bool {
+        let id = self.rows.first().and_then(|row| row.key.as_ref());
+        id.is_some_and(|id| id.starts_with(NO_ENTITY_PREFIX))
+    }
+
     fn each<T>(
         &self,
         convert: impl Fn(&ExportedRow, Option<Bytes>, State) -> Result<T, Error>,

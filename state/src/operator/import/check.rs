@@ -182,7 +182,11 @@ impl Plan {
             }
             Import::Messages(messages) => {
                 plan.messages_line.get_or_insert(line.number);
-                plan.had_no_entity |= line.entity.part.as_ref().is_some_and(|part| part.first);
+                plan.had_no_entity |= line
+                    .entity
+                    .part
+                    .as_ref()
+                    .is_some_and(|part| part.is_without_entity());
                 for (_, _, message) in messages {
                     check_row(message.name.as_bytes(), &message.body)?;
                 }
