@@ -112,6 +112,8 @@ def test_a_timer_is_fired_early(beside: Cluster, key: str) -> None:
 
 def test_callbacks_follow_only_a_durable_commit(beside: Cluster, key: str) -> None:
     assert beside.post(f"/carts/{key}/announce-too-much", headers=CLIENT).status_code == 413
+    # uvicorn closes a connection after an exception. The proxy repeats a GET that meets it.
+    beside.get("/url/any/calls").raise_for_status()
     assert beside.post(f"/carts/{key}/announce", headers=CLIENT).json() == ["announce"]
     assert noted(notes, key, 1) == ["announce"]
     seen = []
