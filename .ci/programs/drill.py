@@ -3,7 +3,6 @@
 Usage: python3 .ci/programs/drill.py PATH/TO/funk
 """
 
-import glob
 import json
 import os
 import random
@@ -11,7 +10,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import uuid
 from collections.abc import Iterator
@@ -19,33 +17,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster import PORTS, TIMEOUT, Cluster, expect, kill, request, running, until
+from cluster import TIMEOUT, Cluster, expect, kill, request, running, until
+from with_postgresql import postgresql
 
 HERE = Path(__file__).resolve().parent
 # Only payers have timers, and only payees are called by them, so no timer waits for another.
 PAYERS, PAYEES = ([f"{role}{number}" for number in range(20)] for role in ["payer", "payee"])
 CLIENTS = 4
 FLAGS = ["--key", "path:1", "--timer", "/timer"]
-
-
-@contextmanager
-def postgresql() -> Iterator[str]:
-    programs = Path(shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"))).parent
-    # It does not run as root.
-    user, port = "nobody" if os.getuid() == 0 else None, next(PORTS)
-    with tempfile.TemporaryDirectory() as folder:
-
-        def run(program: str, *arguments: str) -> None:
-            subprocess.run([programs / program, "-D", folder, *arguments], user=user, cwd=folder, stdout=subprocess.DEVNULL, check=True)
-
-        if user:
-            shutil.chown(folder, user)
-        run("initdb", "--no-sync", "--username=bank", "--auth=trust")
-        run("pg_ctl", "start", "-o", f"-h 127.0.0.1 -p {port} -k {folder}")
-        try:
-            yield f"postgres://bank@127.0.0.1:{port}/postgres"
-        finally:
-            run("pg_ctl", "stop", "--mode=immediate")
 
 
 class Drill:
