@@ -7,7 +7,7 @@ const PAGES = ['**/*.js'];
 
 export default [
   js.configs.recommended,
-  ...typescript.configs.strict.map((config) => ({ ...config, files: ['**/*.ts'] })),
+  ...typescript.configs.strict.map((config) => ({ ...config, files: ['**/*.ts', '**/*.cts'] })),
   { files: PAGES, languageOptions: { globals: globals.browser } },
   { ignores: PAGES, languageOptions: { globals: globals.node } },
 ];

@@ -37,7 +37,9 @@ function pack(manifest, addFiles) {
 
 mkdirSync(folder, { recursive: true });
 if (!existsSync('node_modules/typescript')) npm('ci', '--include', 'dev', '--ignore-scripts', '--no-audit', '--no-fund');
-pack({ ...sdk, scripts: undefined, devDependencies: undefined }, (stage) => npm('run', '--silent', 'build', '--', '--outDir', join(stage, 'dist')));
+rmSync('dist', { recursive: true, force: true });
+npm('run', '--silent', 'build');
+pack({ ...sdk, scripts: undefined, devDependencies: undefined }, (stage) => cpSync('dist', join(stage, 'dist'), { recursive: true }));
 
 /** The C library, by the loader that is named at the start of the program. A static program needs none. */
 function libc() {

@@ -29,6 +29,8 @@ export interface FollowOptions<T> {
   signal?: AbortSignal;
   /** Called if entries were deleted before they were read; the oldest entry follows. Without it, that is an error with status 410. */
   onTrimmed?: () => void;
+  /** Gets the last failure each time that reconnecting has failed for the client's `timeout`. Throw to stop. `console.error` by default. */
+  onError?: (error: unknown) => unknown;
 }
 
 /** A signal that aborts with its parent, or after a timeout that can be set anew. */
@@ -68,7 +70,7 @@ async function sleep(ms: number, signal?: AbortSignal | null): Promise<void> {
 function parseEvent(block: string) {
   const lines = block.split('\n');
   const field = (name: string) => lines.filter((line) => line.startsWith(name)).map((line) => line.slice(name.length).replace(/^ /, ''));
-  return { type: field('event:')[0], id: field('id:')[0], data: field('data:') };
+  return { type: field('event:')[0], id: field('id:')[0], data: field('data:'), isComment: block.startsWith(':') };
 }
 
 /** An HTTP client whose requests take effect once, whichever nodes fail meanwhile. */
@@ -131,10 +133,14 @@ export class Client {
   }
 
   /** The entries of the log that `path` follows, each once and in order. It reconnects until the loop is left or `signal` aborts. */
-  async *follow<T>(path: string, { after, codec = json, signal, onTrimmed }: FollowOptions<T> = {}): AsyncGenerator<{ id: string; value: T }> {
+  async *follow<T>(path: string, { after, codec = json, signal, onTrimmed, onError = console.error }: FollowOptions<T> = {}): AsyncGenerator<{ id: string; value: T }> {
+    let failingSince: number | undefined;
     for (let failures = 0; ; failures++) {
       const request = this.#request(path, { headers: { accept: 'text/event-stream', ...(after && { 'last-event-id': after }) } });
-      for await (const { type, id, data } of this.#events(request, signal)) {
+      let failure: unknown = new FunkError(503, `the event stream of ${path} keeps ending at once; check that the cluster serves its key`);
+      for await (const { type, id, data, isComment } of this.#events(request, signal, (error) => (failure = error))) {
+        // A proxy that cannot reach the owner sends only `retry`.
+        if (id !== undefined || isComment) failingSince = undefined;
         after = id ?? after;
         if (type === 'trimmed') {
           if (!onTrimmed) throw new FunkError(410, 'the log was trimmed past this position; follow it anew, or pass onTrimmed');
@@ -145,12 +151,18 @@ export class Client {
           yield { id, value: codec.decode(type === 'base64' ? Uint8Array.from(atob(stored), (byte) => byte.charCodeAt(0)) : stored) };
         }
       }
+      signal?.throwIfAborted();
+      failingSince ??= performance.now();
+      if (performance.now() - failingSince >= this.#options.timeout * 1000) {
+        failingSince = performance.now();
+        await onError(failure);
+      }
       await sleep(backoffMs(failures), signal);
     }
   }
 
   /** The events of one connection. Throws only if a retry would not help. */
-  async *#events(request: Request, signal?: AbortSignal) {
+  async *#events(request: Request, signal: AbortSignal | undefined, failed: (error: unknown) => void) {
     const attempt = watchdog(signal);
     try {
       attempt.set(this.#options.attemptTimeout * 1000);
@@ -171,6 +183,7 @@ export class Client {
       throw new FunkError(413, 'an event is larger than any entry of a log; check the path');
     } catch (error) {
       if (error instanceof FunkError && !RETRIED_STATUSES.includes(error.status)) throw error;
+      failed(error);
     } finally {
       attempt.stop();
       // Closes the connection.

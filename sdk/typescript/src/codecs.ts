@@ -1,3 +1,5 @@
+import { encodeOrBlame } from './paths.js';
+
 /** How values are stored. A string stands for its UTF-8 bytes. */
 export interface Codec<T> {
   encode(value: T): string | Uint8Array;
@@ -7,7 +9,10 @@ export interface Codec<T> {
 const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 export const text: Codec<string> = {
-  encode: (value) => value,
+  encode(value) {
+    if (/\p{Surrogate}/u.test(value)) throw new TypeError('value cannot be stored as text: it has half of a surrogate pair; use the codec json');
+    return value;
+  },
   decode: (stored) => (typeof stored === 'string' ? stored : utf8.decode(stored)),
 };
 
@@ -16,17 +21,26 @@ export const bytes: Codec<Uint8Array> = {
   decode: (stored) => (typeof stored === 'string' ? new TextEncoder().encode(stored) : stored),
 };
 
-/** `JSON.stringify` would turn these into `null` or `{}`. */
-function rejectLossy(_name: string, value: unknown): unknown {
-  if (typeof value === 'number' ? !Number.isFinite(value) : value instanceof Map || value instanceof Set || value instanceof Promise) {
-    throw new TypeError(`${String(value)} cannot be stored as JSON; use plain objects, arrays and finite numbers, and await promises`);
-  }
-  return value;
+/** `JSON.stringify` would turn these into `{}`, or into an object with a property for each byte. */
+const LOSSY_TYPE = /^(Map|Set|Weak\w+|Promise|RegExp|Error|\w*ArrayBuffer|DataView|\w+Array|\w*Generator|\w+ Iterator|Blob|File|Headers|URLSearchParams)$/;
+
+/** What is lost of a value in JSON, if anything. `original` is the value before its `toJSON`. */
+function loss(value: unknown, original: unknown, isInArray: boolean): string | undefined {
+  if (typeof value === 'number') return Number.isFinite(value) ? undefined : String(value);
+  if (value === null) return original instanceof Date ? 'invalid Date' : undefined;
+  if (typeof value === 'object') return LOSSY_TYPE.exec(Object.prototype.toString.call(value).slice('[object '.length, -1))?.[0];
+  return isInArray && ['undefined', 'function', 'symbol'].includes(typeof value) ? `${typeof value} in an array` : undefined;
+}
+
+function rejectLossy(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  const lost = loss(value, value === null ? this[name] : value, Array.isArray(this));
+  if (lost === undefined) return value;
+  throw new TypeError(`JSON has no ${lost}; use plain objects, arrays and finite numbers, or the codec structured, and await promises`);
 }
 
 export const json = {
   encode(value: unknown): string {
-    const encoded: string | undefined = JSON.stringify(value, rejectLossy);
+    const encoded: string | undefined = encodeOrBlame(value, (part) => JSON.stringify(part, rejectLossy));
     if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value, or call delete()`);
     return encoded;
   },

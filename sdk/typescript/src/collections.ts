@@ -1,3 +1,4 @@
+import { tail, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import { bodyOf, escape, query, type Body } from './protocol.js';
 import type { Session } from './session.js';
@@ -80,6 +81,25 @@ export class DurableMap<T> extends MapReader<T> {
 }
 
 export class LogReader<T> extends Collection<T, Entries> {
+  constructor(
+    session: Session,
+    path: string,
+    codec: Codec<T>,
+    private readonly waitOnce: (options: WaitOptions) => Promise<Entry<T>[]>,
+  ) {
+    super(session, path, codec);
+  }
+
+  /** The durable entries after an id, as soon as there is one. Empty after the timeout. The key must not be locked. */
+  wait(options: WaitOptions = {}): Promise<Entry<T>[]> {
+    return this.waitOnce(options);
+  }
+
+  /** The same without end. It stops when `signal`, or else that of the entity, aborts. */
+  tail({ after, signal = this.session.controller.signal }: Omit<WaitOptions, 'timeout'> = {}): AsyncGenerator<Entry<T>> {
+    return tail(this.waitOnce, { after, signal });
+  }
+
   /** The index of the oldest entry, and the one that the next entry gets. */
   async indexes(): Promise<{ first: number; next: number }> {
     const { first, next } = await this.page({ limit: 0 });

@@ -1,20 +1,31 @@
-// The three ways to an entity: a handler for node:http or Express, a handler in the style of fetch, and no request at all.
-import { readFile } from 'node:fs/promises';
+// The ways from a request to its entity: handlers for node:http and Express, for Fastify, and in the style of fetch.
 import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from 'node:http';
 import { callerOf, WrongCaller } from './caller.js';
+import { running } from './calls.js';
+import { cancelWith } from './cancellation.js';
+import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { FunkError } from './error.js';
-import { escape, post, query } from './protocol.js';
+import { Head, serverHead } from './head.js';
+import { isV2 } from './protocol.js';
 import { Session } from './session.js';
 
-type AnyHeaders = Headers | IncomingHttpHeaders;
-type Next = (error?: unknown) => void;
+export type AnyHeaders = Headers | IncomingHttpHeaders;
+export type Next = (error?: unknown) => void;
+/** What the SDK uses of Fastify's request and reply. */
+export type FastifyLike<Raw> = { raw: Raw };
+
+/** The entity that a handler of a `Kind` is written for. */
+export interface Expected<T> {
+  definition: Definition<T>;
+  key: unknown;
+}
 
 /** Middleware and the handler of one request share its session, or the later one would see a stale value. */
 const SESSION = Symbol('funk session');
 type Incoming = { headers: AnyHeaders; [SESSION]?: Session };
 
-function header(headers: AnyHeaders, name: string): string | undefined {
+export function header(headers: AnyHeaders, name: string): string | undefined {
   return (typeof headers.get === 'function' ? headers.get(name) : (headers as IncomingHttpHeaders)[name])?.toString();
 }
 
@@ -29,67 +40,50 @@ export function ownership(headers: AnyHeaders): { key: string; epoch: string } {
   return { key: decodeURIComponent(required(headers, 'funk-key')), epoch: required(headers, 'funk-epoch') };
 }
 
-function open<T>(request: Incoming): { session: Session; entity: Entity<T>; isFirst: boolean } {
-  const { headers } = request;
-  const { key, epoch } = ownership(headers);
-  const isFirst = !request[SESSION];
-  const session = (request[SESSION] ??= new Session(required(headers, 'funk-state'), 'request', header(headers, 'funk-value')));
-  const caller = callerOf((name) => header(headers, name));
-  return { session, isFirst, entity: new Entity(session, key, epoch, header(headers, 'funk-timer'), header(headers, 'funk-job'), caller) };
+/** A proxy without kinds passes on a client's `funk-kind`. */
+export function kindOf(headers: AnyHeaders): string {
+  return (isV2(header(headers, 'funk-state') ?? '') && header(headers, 'funk-kind')) || DEFAULT_KIND;
 }
 
-/** Closes the session when the response begins. If the changes need a call, the output waits for it. */
-function closeBeforeHead(session: Session, response: ServerResponse): void {
-  let hasBegun = false;
-  let held: (() => unknown)[] | undefined;
+/** Fails unless the proxy has locked the entity that the program has authorised. The error has no key, which may be a secret. */
+export function verify<T>(headers: AnyHeaders, { definition: { name }, key }: Expected<T>): void {
+  const hint = `give the proxy a route for this path, such as --route '/PATH/{key} kind=${name}'`;
+  if (typeof key !== 'string' && typeof key !== 'number') throw new FunkError(500, `the handler of the kind ${name} has no key; check the name of its parameter`);
+  if (header(headers, 'funk-state') === undefined) throw new FunkError(500, `the request has no entity; send it through "funk dev" or "funk proxy --state", and ${hint}`);
+  if (kindOf(headers) !== name) throw new FunkError(500, `the handler is for the kind ${name}, but the proxy has used ${kindOf(headers)}; ${hint}`);
+  if (ownership(headers).key !== String(key)) throw new FunkError(500, `the proxy has used another key than the handler of the kind ${name}; ${hint}`);
+}
 
-  function addHeaders() {
-    for (const [name, value] of Object.entries(session.headers)) response.setHeader(name, value);
+/** `response` is the one that the framework has, if any. */
+export function open<T>(request: Incoming, response: ServerResponse | undefined, expected?: Expected<T>) {
+  const get = (name: string) => header(request.headers, name);
+  if (expected) verify(request.headers, expected);
+  const [identity, url] = [ownership(request.headers), required(request.headers, 'funk-state')];
+  const own = serverHead(url);
+  const existing = request[SESSION] ?? own?.session;
+  const session = (request[SESSION] = existing ?? new Session(url, 'request', get('funk-value'), own !== undefined));
+  const caller = callerOf(get);
+  const head = existing ? undefined : (own ?? (response && new Head(response)));
+  if (head) {
+    if (head.response.headersSent) void session.close(500);
+    else head.session = session;
+    // A stream must not end as a success.
+    session.onLateWrite = () => head.isStreaming && head.response.destroy();
+    cancelWith(head.response, session.controller, caller === 'job');
   }
+  const origin = { ...identity, kind: kindOf(request.headers), caller, timerName: get('funk-timer'), jobName: get('funk-job'), traceparent: get('traceparent') };
+  return { session, entity: new Entity<T>(session, origin, expected?.definition), isFirst: !existing };
+}
 
-  function release() {
-    const calls = held ?? [];
-    held = undefined;
-    Reflect.deleteProperty(response, 'headersSent');
-    return calls;
+/** Runs a handler. If it throws, its changes are discarded, even if an error handler then responds with success. */
+export async function runHandler<R>(session: Session, hasKind: boolean, handler: () => R): Promise<Awaited<R>> {
+  try {
+    // Tracking the context slows all promises of the process down, and only a `Kind` needs it.
+    return await (hasKind ? running.run(session, handler) : handler());
+  } catch (error) {
+    await session.abort();
+    throw error;
   }
-
-  async function hold(sending: Promise<unknown>) {
-    held = [];
-    // Error handlers must not begin a second response meanwhile.
-    Object.defineProperty(response, 'headersSent', { value: true, configurable: true });
-    try {
-      await sending;
-      const calls = release();
-      addHeaders();
-      for (const call of calls) call();
-      if (!response.writableEnded && !response.writableNeedDrain) response.emit('drain');
-    } catch (error) {
-      release();
-      // The handler may still be writing.
-      response.on('error', () => {});
-      fail(response, error);
-    }
-  }
-
-  function intercept<F extends (...parameters: never[]) => unknown>(original: F, whileHeld: unknown, hasStatus = false): F {
-    return ((...parameters: never[]) => {
-      if (!hasBegun) {
-        hasBegun = true;
-        const sending = session.close(hasStatus ? Number(parameters[0]) : response.statusCode);
-        if (sending) void hold(sending);
-        else addHeaders();
-      }
-      if (!held) return original.apply(response, parameters);
-      held.push(() => original.apply(response, parameters));
-      return whileHeld;
-    }) as F;
-  }
-
-  response.writeHead = intercept(response.writeHead, response, true);
-  response.flushHeaders = intercept(response.flushHeaders, undefined);
-  response.write = intercept(response.write, false);
-  response.end = intercept(response.end, response);
 }
 
 function fail(response: ServerResponse, error: unknown): void {
@@ -101,6 +95,34 @@ function fail(response: ServerResponse, error: unknown): void {
   response.writeHead(500, { 'content-length': 0 }).end();
 }
 
+/** Opens the entity and runs its handler. Responds to a wrong caller, and throws all other errors. */
+export async function serveNode<T, R>(request: IncomingMessage, response: ServerResponse, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R) {
+  const { session, entity } = open<T>(request, response, expected);
+  try {
+    return await runHandler(session, expected !== undefined, () => handler(entity));
+  } catch (error) {
+    if (!(error instanceof WrongCaller) || response.headersSent) throw error || new Error('the handler has thrown no error object');
+    return void response.writeHead(error.status, { 'content-type': 'text/plain' }).end(error.message);
+  }
+}
+
+export function makeNodeHandler<T, Request extends IncomingMessage, Response extends ServerResponse>(
+  handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,
+  expect?: (request: Request) => Expected<T>,
+): (request: Request, response: Response, next?: Next) => Promise<void> {
+  return async (request, response, next = (error) => fail(response, error)) => {
+    const serve = (rawRequest: IncomingMessage, rawResponse: ServerResponse) =>
+      serveNode(rawRequest, rawResponse, expect?.(request), (entity) => handler(entity, request, response, next));
+    // Fastify has wrappers, sends what a handler returns, and catches what it throws.
+    if ('raw' in response && 'raw' in request) return serve(request.raw as IncomingMessage, response.raw as ServerResponse) as Promise<void>;
+    try {
+      await serve(request, response);
+    } catch (error) {
+      next(error);
+    }
+  };
+}
+
 /**
  * Makes a handler for Express or `node:http` from one that also takes the request's entity.
  *
@@ -110,62 +132,39 @@ function fail(response: ServerResponse, error: unknown): void {
 export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage, Response extends ServerResponse = ServerResponse>(
   handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,
 ): (request: Request, response: Response, next?: Next) => Promise<void> {
-  return async (request, response, next = (error) => fail(response, error)) => {
-    try {
-      const { session, entity, isFirst } = open<T>(request);
-      if (response.headersSent) session.close(500);
-      else if (isFirst) closeBeforeHead(session, response);
-      await handler(entity, request, response, next);
-    } catch (error) {
-      await (request as Incoming)[SESSION]?.abort();
-      if (error instanceof WrongCaller && !response.headersSent) response.writeHead(error.status, { 'content-type': 'text/plain' }).end(error.message);
-      else next(error || new Error('the handler has thrown no error object'));
-    }
-  };
+  return makeNodeHandler(handler);
 }
 
-/**
- * Runs `handler` with the entity of a fetch-style request, such as Hono's `c.req.raw`. Respond with the result.
- *
- * The changes commit with that response, unless its status is 400 or higher, or the handler throws.
- */
-export async function withEntity<T, R extends Response = Response>(request: Request, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
-  const { session, entity, isFirst } = open<T>(request);
+export async function serveFetch<T, R extends Response>(request: Request, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
+  const { session, entity, isFirst } = open<T>(request, undefined, expected);
+  const { controller, writesHead } = session;
+  if (isFirst && !writesHead) request.signal.addEventListener('abort', () => controller.abort(request.signal.reason));
   try {
-    const response = await handler(entity);
-    if (!response?.headers) throw new TypeError('the handler of withEntity() must return a Response, which carries the changes');
-    if (!isFirst) return response;
-    await session.close(response.status);
-    const added = Object.entries(session.headers);
-    if (added.length === 0) return response;
-    // A copy, because the original may be immutable, or shared between requests.
-    const headers = new Headers(response.headers);
-    for (const [name, value] of added) headers.set(name, value);
-    return new Response(response.body, { status: response.status, statusText: response.statusText, headers }) as R;
+    return await runHandler(session, expected !== undefined, async () => {
+      const response = await session.untilResponse(() => handler(entity));
+      if (!response?.headers) throw new TypeError('the handler of withEntity() must return a Response, whose status decides about the changes');
+      if (!isFirst) return response;
+      if (response.status >= 400) await session.abort();
+      if (writesHead) return response;
+      await session.close(response.status);
+      const added = Object.entries(session.headers);
+      if (added.length === 0) return response;
+      // A copy, because the original may be immutable, or shared between requests.
+      const headers = new Headers(response.headers);
+      for (const [name, value] of added) headers.set(name, value);
+      return new Response(response.body, { status: response.status, statusText: response.statusText, headers }) as R;
+    });
   } catch (error) {
-    await session.abort();
     if (error instanceof WrongCaller) return new Response(error.message, { status: error.status }) as R;
     throw error;
   }
 }
 
 /**
- * Runs one transaction outside a request, and returns once it is durable. If `work` throws, nothing changes.
+ * Runs `handler` with the entity of a fetch-style request, such as Hono's `c.req.raw`. Respond with the result.
  *
- * Fails with status 421 if another node owns the key, 412 if the key has changed its owner since `epoch`, and 503 while it moves.
+ * The changes commit with the response, unless its status is 400 or higher, or the handler throws.
  */
-export async function transaction<T, R>(key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch }: { epoch?: string } = {}): Promise<R> {
-  const file = process.env['FUNK_STATE_URL_FILE'];
-  if (!file) throw new FunkError(500, 'FUNK_STATE_URL_FILE is not set; use "funk dev", or give the proxy and the program the same path in it');
-  // Each start of the proxy writes a new URL.
-  const begun = await post(`${await readFile(file, 'utf8')}?key=${escape(key)}&${query({ epoch })}`);
-  const session = new Session(begun.location, 'outside');
-  try {
-    const result = await work(new Entity(session, key, begun.epoch));
-    if (!session.isClosed) await session.end('commit');
-    return result;
-  } catch (error) {
-    await session.abort();
-    throw error;
-  }
+export function withEntity<T, R extends Response = Response>(request: Request, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
+  return serveFetch(request, undefined, handler);
 }

@@ -1,5 +1,13 @@
 export type { Posted } from './caller.js';
+export type { CallOptions, WaitOptions } from './calls.js';
 export * from './client.js';
 export type { DurableLog, DurableMap, Entry, LogReader, MapReader, Range } from './collections.js';
+export type { KindOptions } from './definition.js';
 export type { Entity, Snapshot, When } from './entity.js';
-export { nodeHandler, ownership, transaction, withEntity } from './handlers.js';
+export { nodeHandler, ownership, withEntity } from './handlers.js';
+export { Kind, type KeyIn } from './kind.js';
+export { message, type Message, type MessageType } from './messages.js';
+export { transaction, type TransactionOptions } from './outside.js';
+export { attach } from './posted.js';
+export { structured } from './structured.js';
+export type { Versioning } from './versions.js';

@@ -4,18 +4,18 @@ import { spawn } from 'node:child_process';
 import { existsSync, realpathSync } from 'node:fs';
 import { constants } from 'node:os';
 import { delimiter, join } from 'node:path';
-import { findProgram, INSTALL_HINT } from './program.js';
+import native from './program.cjs';
 
 const PARENT_POLL_INTERVAL_MS = 200;
 
 function fail(reason: string): never {
-  console.error(`funk: ${reason}; ${INSTALL_HINT}`);
+  console.error(`funk: ${reason}; ${native.INSTALL_HINT}`);
   process.exit(127);
 }
 
 // npm puts this script on the PATH, and it must not start itself.
 const isNative = (path: string) => existsSync(path) && !realpathSync(path).endsWith('.js') && !path.includes(join('node_modules', '.bin'));
-const named = findProgram();
+const named = native.findProgram();
 const candidates = named ? [named] : (process.env['PATH'] ?? '').split(delimiter).map((folder) => join(folder, 'funk'));
 const program = candidates.find(isNative) ?? fail(named ? `${named} is not the program` : 'the program is missing');
 

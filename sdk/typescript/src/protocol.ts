@@ -1,5 +1,6 @@
 // The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
-import { Agent, request } from 'node:http';
+import { readFile } from 'node:fs/promises';
+import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
 import { FunkError } from './error.js';
 
 const MAX_BATCH_BYTES = 2 << 20;
@@ -16,22 +17,43 @@ type Reply = Body & { status: number };
 // not block the lock's holder.
 const agent = new Agent({ keepAlive: true });
 
-export function post(url: string, body = ''): Promise<{ text: string; location: string; epoch: string }> {
+export function request(
+  method: Method,
+  url: string,
+  { body = '', ...options }: { body?: string; headers?: Record<string, string>; signal?: AbortSignal | undefined } = {},
+): Promise<{ text: string; headers: IncomingHttpHeaders }> {
   return new Promise((resolve, reject) => {
     const [, port, path] = /^http:\/\/127\.0\.0\.1:(\d+)(\/[0-9a-f]{32}[/?].*)$/.exec(url) ?? [];
     if (!path) throw new FunkError(500, 'the state URL is not from a funk proxy; let only the proxy reach this program');
-    const call = request({ host: '127.0.0.1', port, path, method: 'POST', agent }, (response) => {
+    const call = httpRequest({ ...options, host: '127.0.0.1', port, path, method, agent }, (response) => {
       const { statusCode = 500, headers } = response;
       let text = '';
       response.setEncoding('utf8').on('error', reject);
       response.on('data', (chunk: string) => (text += chunk));
-      response.on('end', () => {
-        if (statusCode >= 300) reject(new FunkError(statusCode, text));
-        else resolve({ text, location: headers.location ?? '', epoch: String(headers['funk-epoch']) });
-      });
+      response.on('end', () => (statusCode >= 300 ? reject(new FunkError(statusCode, text)) : resolve({ text, headers })));
     });
     call.on('error', reject).end(body);
   });
+}
+
+/** Whether the proxy has kinds and calls. A client can forge a header that an older proxy does not know, but never this URL. */
+export const isV2 = (url: string): boolean => /\/f0000002[0-9a-f]{24}$/.test(url);
+
+export function requireV2(url: string, features: string): string {
+  if (isV2(url)) return url;
+  throw new FunkError(500, `${features} need a newer proxy; upgrade it`);
+}
+
+/** The URL for what belongs to no request. Each start of the proxy writes a new one. */
+export async function secretUrl(): Promise<string> {
+  const file = process.env['FUNK_STATE_URL_FILE'];
+  if (!file) throw new FunkError(500, 'FUNK_STATE_URL_FILE is not set; use "funk dev", or give the proxy and the program the same path in it');
+  return readFile(file, 'utf8');
+}
+
+/** The parameters that name an entity. A proxy without kinds rejects `kind`. */
+export function address(kind: string, key: string): string {
+  return `key=${escape(key)}${kind === 'proxy' ? '' : `&kind=${escape(kind)}`}`;
 }
 
 /** One element of a batch, as JSON. */
@@ -52,7 +74,7 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
 export async function run(url: string, operations: string[]): Promise<Stored | null> {
   let batch: string[] = [];
   let size = 1;
-  const send = () => post(`${url}/batch`, `[${batch.join()}]`);
+  const send = () => request('POST', `${url}/batch`, { body: `[${batch.join()}]` });
   for (const next of operations) {
     const added = Buffer.byteLength(next) + 1;
     if (size + added > MAX_BATCH_BYTES || batch.length === MAX_BATCH_OPERATIONS) {

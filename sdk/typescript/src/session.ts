@@ -1,13 +1,33 @@
 import { FunkError } from './error.js';
-import { changesHeader, operation, run, type Method, type Stored } from './protocol.js';
+import { changesHeader, isV2, operation, request, requireV2, run, type Method, type Stored } from './protocol.js';
 
 /** Far more than a transaction may have. It only keeps a runaway loop from taking all memory. */
 const MAX_BUFFERED_CHARACTERS = 16 << 20;
+
+function isSame(value: Stored, other: Stored | null | undefined): boolean {
+  return other !== null && other !== undefined && (value === other || Buffer.from(value).equals(Buffer.from(other)));
+}
+
+/** Their errors cannot undo the commit. */
+function runCallbacks(callbacks: (() => unknown)[]): void {
+  for (const callback of callbacks) new Promise((resolve) => resolve(callback())).catch(console.error);
+}
 
 /** The use of one state URL: buffers the writes, and keeps the calls in order. */
 export class Session {
   /** What a successful response must carry. */
   headers: Record<string, string> = {};
+  readonly controller = new AbortController();
+  /** Whether the status of the response has discarded changes. */
+  hasDiscarded = false;
+  /** Whether the key may be locked. */
+  isLocked: boolean;
+  /** The last commit or rollback. */
+  ended: Promise<void> | undefined;
+  /** Called after each of them. */
+  onEnd = (): void => {};
+  /** Called for a write that comes after the response has begun. */
+  onLateWrite = (): void => {};
   #buffer: string[] = [];
   #bufferedCharacters = 0;
   /** The buffer's length after the last `setValue`, so that the next can replace that write if it is still the last. */
@@ -16,15 +36,25 @@ export class Session {
   #cache: { value?: Stored | null };
   /** The last call, while it is in flight or has failed. Later calls wait for it, and share its failure. */
   #lastCall: Promise<unknown> | undefined;
+  /** Updates that wait for the value. The transaction ends only after their writes. */
+  readonly #updates = new Set<Promise<unknown>>();
+  #afterCommit: (() => unknown)[] = [];
+  /** How many handlers have yet to return their `Response`. */
+  #responders = 0;
   #hasSentWrites = false;
+  /** Whether the proxy has been told that more changes are due. */
+  #isPending = false;
   #isClosed = false;
 
   constructor(
-    private readonly url: string,
+    readonly url: string,
     /** An `outside` URL has no response, and serves one transaction. */
     readonly kind: 'request' | 'outside',
     inline?: string,
+    /** Whether `headers` are sure to reach the proxy. If not, the changes travel in calls. */
+    readonly writesHead = false,
   ) {
+    this.isLocked = inline !== undefined;
     this.#cache = inline === undefined ? {} : { value: inline === 'none' ? null : Buffer.from(inline.slice(1, -1), 'base64') };
   }
 
@@ -37,8 +67,21 @@ export class Session {
     throw new FunkError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
   }
 
+  /** A request's late write often comes from a callback, where an exception would end the process. So it is logged instead. */
+  #acceptsWrite(): boolean {
+    try {
+      this.checkOpen();
+      return true;
+    } catch (error) {
+      if (this.kind === 'outside') throw error;
+      console.error('a write was not stored:', error);
+      this.onLateWrite();
+      return false;
+    }
+  }
+
   write(method: Method, path: string, body?: Stored): void {
-    this.checkOpen();
+    if (!this.#acceptsWrite()) return;
     const encoded = operation(method, path, body);
     if (this.#bufferedCharacters + encoded.length > MAX_BUFFERED_CHARACTERS) {
       throw new FunkError(413, 'the changes exceed what one transaction may have; commit them in parts');
@@ -50,7 +93,15 @@ export class Session {
   async read(path: string): Promise<Stored | null> {
     this.checkOpen();
     // A snapshot takes no writes along, because they would wait for the lock.
-    return this.#call([...(path.startsWith('/snapshot') ? [] : this.#take()), operation('GET', path)]);
+    if (path.startsWith('/snapshot')) return this.#call([operation('GET', path)]);
+    const writes = this.#take();
+    this.isLocked = true;
+    // A response that the SDK does not see must not commit these without the rest.
+    if (writes.length > 0 && this.kind === 'request' && !this.writesHead && !this.#isPending && isV2(this.url)) {
+      this.#isPending = true;
+      writes.unshift(operation('PUT', '/pending'));
+    }
+    return this.#call([...writes, operation('GET', path)]);
   }
 
   /** Nothing runs between the read of the cache and `use`, so concurrent updates see each other. */
@@ -65,9 +116,20 @@ export class Session {
     return use(cache.value);
   }
 
-  setValue(value: string): void {
-    this.checkOpen();
-    if (value === this.#cache.value?.toString()) return;
+  /** The same for a `change` that writes. It belongs to the transaction even if the caller does not await it. */
+  update<R>(change: (value: Stored | null) => R): Promise<R> {
+    const waits = this.#cache.value === undefined;
+    const updated = this.withValue(change);
+    if (waits) {
+      const remove = () => this.#updates.delete(updated);
+      this.#updates.add(updated);
+      updated.then(remove, remove);
+    }
+    return updated;
+  }
+
+  setValue(value: Stored): void {
+    if (!this.#acceptsWrite() || isSame(value, this.#cache.value)) return;
     const replaces = this.#lengthAfterValue === this.#buffer.length;
     this.write('PUT', '', value);
     if (replaces) this.#bufferedCharacters -= this.#buffer.splice(-2, 1).join().length;
@@ -80,15 +142,42 @@ export class Session {
     this.#cache.value = null;
   }
 
-  async end(how: 'commit' | 'rollback'): Promise<void> {
-    this.checkOpen();
-    const writes = this.#take();
-    this.#cache = {};
-    this.#isClosed = this.kind === 'outside';
-    await (how === 'commit' ? this.#call([...writes, operation('POST', '/commit')]) : this.#rollback());
+  afterCommit(callback: () => unknown): void {
+    if (this.kind === 'request') requireV2(this.url, 'callbacks after a commit');
+    if (this.#acceptsWrite()) this.#afterCommit.push(callback);
   }
 
-  /** After a handler has thrown. An error handler may still respond with success, so what was sent is rolled back. */
+  /** Runs a handler that returns its response. Any response that begins meanwhile is another's, and must not commit half of its changes. */
+  async untilResponse<R>(handler: () => R): Promise<Awaited<R>> {
+    this.#responders++;
+    try {
+      return await handler();
+    } finally {
+      this.#responders--;
+    }
+  }
+
+  end(how: 'commit' | 'rollback'): Promise<void> {
+    return (this.ended = this.#end(how));
+  }
+
+  async #end(how: 'commit' | 'rollback'): Promise<void> {
+    if (how === 'commit' && this.#updates.size > 0) await Promise.all(this.#updates);
+    this.checkOpen();
+    const [writes, callbacks] = [this.#take(), this.#afterCommit.splice(0)];
+    this.#cache = {};
+    this.#isClosed = this.kind === 'outside';
+    this.isLocked = this.#isPending = this.#hasSentWrites = false;
+    try {
+      if (how === 'rollback') return void (await this.#rollback());
+      await this.#call([...writes, operation('POST', '/commit')]);
+      runCallbacks(callbacks);
+    } finally {
+      this.onEnd();
+    }
+  }
+
+  /** After a handler has failed. An error handler may still respond with success, so what was sent is rolled back. */
   async abort(): Promise<void> {
     const needsRollback = this.kind === 'outside' || (this.#hasSentWrites && !this.#isClosed);
     if (!this.#isClosed) this.headers = {};
@@ -100,19 +189,40 @@ export class Session {
 
   /** Before the response: moves the writes into `headers`, or sends them. The response must wait if this returns a promise. */
   close(status: number): Promise<unknown> | undefined {
-    if (this.#isClosed) return undefined;
+    // A rollback may be in flight. If it has failed, so does the request, in the proxy.
+    if (this.#isClosed) return this.#lastCall?.catch(() => {});
+    if (status < 400 && this.#responders === 0 && this.#updates.size > 0) {
+      const closed = Promise.all(this.#updates).then(() => this.close(status));
+      return closed.finally(() => (this.#isClosed = true));
+    }
     this.#isClosed = true;
     const writes = this.#take();
     if (status >= 400) {
       this.headers = {};
+      this.hasDiscarded = this.#hasSentWrites;
       return undefined;
     }
+    if (this.#responders > 0 && this.#hasSentWrites) {
+      return Promise.reject(new Error('a response has begun before the handler of withEntity() has returned, so its changes are discarded'));
+    }
+    if (this.#isPending) writes.push(operation('DELETE', '/pending'));
+    if (this.#afterCommit.length > 0) return this.#call([...writes, operation('PUT', '/outcome')]).then(() => void this.#awaitOutcome());
     if (writes.length > 0) {
-      const header = changesHeader(writes);
+      const header = this.writesHead ? changesHeader(writes) : undefined;
       if (header === undefined) return this.#call(writes);
       this.headers['funk-changes'] = header;
     }
     return this.#lastCall;
+  }
+
+  async #awaitOutcome(): Promise<void> {
+    try {
+      await request('GET', `${this.url}/outcome`);
+      runCallbacks(this.#afterCommit.splice(0));
+    } catch (error) {
+      // 410: the commit has failed, or its outcome is unknown.
+      if (!(error instanceof FunkError && error.status === 410)) console.error('the callbacks of afterCommit() were not run:', error);
+    }
   }
 
   #take(): string[] {

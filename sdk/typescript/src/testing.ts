@@ -1,11 +1,12 @@
 // A real cluster for tests, with any test runner: a thin wrapper of `funk dev --json`.
 import { spawn } from 'node:child_process';
-import { mkdtemp, rm } from 'node:fs/promises';
+import { mkdtemp, readFile, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { Client, FunkError } from './client.js';
-import { findProgram, INSTALL_HINT } from './program.js';
+import native from './program.cjs';
+import { address, checkName, operation, request, run } from './protocol.js';
 
 const MAX_LOG_CHARACTERS = 64 << 10;
 
@@ -26,7 +27,7 @@ export interface Status {
   faults: number;
   /** How many rounds `--chaos` has completed. Each kills every node. */
   rounds: number;
-  nodes: { name: string; state: string; url: string }[];
+  nodes: { name: string; state: string; url: string; state_url_file?: string }[];
 }
 
 export class Cluster {
@@ -47,10 +48,10 @@ export class Cluster {
   static async start({ command, flags = [], nodes = 1, cwd, env }: ClusterOptions): Promise<Cluster> {
     const data = await mkdtemp(join(tmpdir(), 'funk-test-'));
     const parameters = ['dev', '--json', '--nodes', String(nodes), '--http', '127.0.0.1:0', '--data-dir', data, ...flags, '--', ...command];
-    const child = spawn(findProgram() ?? 'funk', parameters, { cwd, env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
+    const child = spawn(native.findProgram() ?? 'funk', parameters, { cwd, env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
     let logs = '';
     child.stderr.setEncoding('utf8').on('data', (chunk: string) => (logs = (logs + chunk).slice(-MAX_LOG_CHARACTERS)));
-    child.on('error', (error) => (logs += `${error.message}; ${INSTALL_HINT}`));
+    child.on('error', (error) => (logs += `${error.message}; ${native.INSTALL_HINT}`));
     const closed = new Promise<void>((resolve) => child.on('close', () => resolve()));
     const terminate = () => child.kill();
     process.on('exit', terminate);
@@ -97,6 +98,30 @@ export class Cluster {
 
   resume(node = 'all'): Promise<void> {
     return this.#act(node, 'resume');
+  }
+
+  /** Makes a timer due now, and returns once its handler has run. Fails with 404 if the timer is not set. */
+  async fireTimer(kind: string | { name: string }, key: string, name: string): Promise<void> {
+    const [entity, timer] = [address(typeof kind === 'string' ? kind : kind.name, key), `/timers/${checkName(name)}`];
+    const url = await this.#begin(entity);
+    const isSet = (await run(url, [operation('GET', timer)])) !== null;
+    await run(url, isSet ? [operation('PUT', `${timer}?at=0`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
+    if (!isSet) throw new FunkError(404, `the entity has no timer ${name}`);
+    // A transaction begins after the timers that are due.
+    await run(await this.#begin(entity), [operation('POST', '/rollback')]);
+  }
+
+  /** Begins a transaction on the entity's owner, and returns its URL. */
+  async #begin(entity: string): Promise<string> {
+    for (const { state, state_url_file: file } of (await this.status()).nodes) {
+      if (state !== 'running' || !file) continue;
+      try {
+        return (await request('POST', `${await readFile(file, 'utf8')}?${entity}`)).headers.location ?? '';
+      } catch (error) {
+        if (!(error instanceof FunkError && error.status === 421)) throw error;
+      }
+    }
+    throw new FunkError(503, 'no running node owns the key; restart or resume the nodes first');
   }
 
   status(): Promise<Status> {

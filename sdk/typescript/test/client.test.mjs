@@ -72,6 +72,19 @@ test('a follower drops half an event, resumes, and closes its connection', async
   await closed;
 });
 
+test('a follower reports a failure that persists', async (t) => {
+  const stop = (error) => Promise.reject(error);
+  const empty = (response) => response.writeHead(200, EVENTS).end('retry: 500\n\n');
+  for (const [step, message] of [[status(503, 'down'), /down/], [empty, /keeps ending/]]) {
+    const { client, requests } = await serve(t, [step], { timeout: 0.01 });
+    await assert.rejects(client.follow('/', { onError: stop }).next(), message);
+    assert.ok(requests.length > 1);
+  }
+  const alive = (response) => response.writeHead(200, EVENTS).end(':\n\n');
+  const { client } = await serve(t, [alive, alive, alive, status(403)], { timeout: 0.01 });
+  await assert.rejects(client.follow('/', { onError: stop }).next(), { status: 403 });
+});
+
 test('random entries are parsed however their stream is split', async (t) => {
   let seed = 1;
   const random = (bound) => (seed = (seed * 48271) % 2147483647) % bound;

@@ -1,20 +1,13 @@
 // The SDK behind the real proxy.
 import assert from 'node:assert/strict';
-import { after, afterEach, test } from 'node:test';
+import { test } from 'node:test';
 import { bytes } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
 import { callerOf } from '../dist/caller.js';
 import { checks } from './actions.mjs';
+import { startCluster } from './cluster.mjs';
 
-const cluster = await Cluster.start({
-  command: [process.execPath, 'server.mjs'],
-  cwd: new URL('.', import.meta.url),
-  flags: ['--key', 'path:1', '--route', '/inline state=inline', '--timer', '/timer', '--inbox', '/inbox', '--job', '/job'],
-  // On a busy machine the default lease can expire, and the retries would change the counts of calls.
-  env: { FUNK_TIMING: 'wan', FUNK_SHARDS: '16' },
-});
-after(() => cluster.stop());
-afterEach((t) => t.passed === false && t.diagnostic(cluster.logs()));
+const cluster = await startCluster('server.mjs', ['--key', 'path:1', '--route', '/inline state=inline', '--timer', '/timer', '--inbox', '/inbox', '--job', '/job']);
 const { client } = cluster;
 let keys = 0;
 

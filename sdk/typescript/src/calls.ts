@@ -1,0 +1,74 @@
+// What reaches other entities: calls, and waiting for a log. Both work on any node, with or without an entity.
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { json, type Codec } from './codecs.js';
+import type { Entry } from './collections.js';
+import { FunkError } from './error.js';
+import { encodeEnvelope, type Message } from './messages.js';
+import { address, bodyOf, checkName, query, request, requireV2, secretUrl, type Body } from './protocol.js';
+import type { Session } from './session.js';
+
+const RETRY_TIMEOUT_MS = 20_000;
+const FIRST_BACKOFF_MS = 50;
+const MAX_BACKOFF_MS = 1000;
+
+/** The session whose handler is running. The proxy finds cycles among the calls that use their sessions' URLs. */
+export const running = new AsyncLocalStorage<Session>();
+
+export interface CallOptions {
+  /** Calls of one entity with the same key take effect once. Pass the client's `Idempotency-Key`, so that its retries count once too. */
+  idempotencyKey?: string | undefined;
+}
+
+export interface WaitOptions {
+  /** The id of the last entry that the caller has. Without it, the log is read from its start. */
+  after?: string | undefined;
+  /** In seconds: 20 by default, and at most 60. */
+  timeout?: number;
+  signal?: AbortSignal;
+}
+
+const isTransient = (error: unknown) =>
+  error instanceof FunkError ? [502, 503, 504].includes(error.status) : ['ECONNREFUSED', 'ECONNRESET', 'EPIPE'].includes(String((error as NodeJS.ErrnoException).code));
+
+/** Retries with the session's URL while that is open, and otherwise with the secret one. */
+async function retry<R>(session: Session | undefined, attempt: (url: string) => Promise<R>, signal?: AbortSignal): Promise<R> {
+  for (let failures = 0, deadline; ; failures++) {
+    const live = session?.isClosed === false ? session : undefined;
+    try {
+      return await attempt(requireV2(live?.url ?? (await secretUrl()), 'calls and waiting for a log'));
+    } catch (error) {
+      const hasExpired = live?.isClosed && error instanceof FunkError && error.status === 410;
+      deadline ??= performance.now() + RETRY_TIMEOUT_MS;
+      if (!(hasExpired || isTransient(error)) || performance.now() >= deadline) throw error;
+    }
+    await sleep(Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), undefined, { signal });
+  }
+}
+
+export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey }: CallOptions = {}): Promise<Reply> {
+  const target = `/call?${address(kind, key)}`;
+  const options = { body: encodeEnvelope(message), headers: { 'idempotency-key': idempotencyKey || randomUUID() } };
+  const { text } = await retry(session, (url) => request('POST', url + target, options));
+  return (text ? json.decode<{ data: Reply }>(text).data : undefined) as Reply;
+}
+
+export async function wait<T>(session: Session | undefined, kind: string, key: string, log: string, codec: Codec<T>, { after, timeout, signal }: WaitOptions): Promise<Entry<T>[]> {
+  const target = `/wait?${address(kind, key)}&${query({ log: checkName(log), after, timeout })}`;
+  const { text } = await retry(session, (url) => request('GET', url + target, { signal }), signal);
+  const { entries } = json.decode<{ entries: (Body & { index: number; id: string })[] }>(text);
+  return entries.map((entry) => ({ index: entry.index, id: entry.id, value: codec.decode(bodyOf(entry)) }));
+}
+
+/** Repeats a wait. It ends without an error when the signal aborts. */
+export async function* tail<T>(waitOnce: (options: WaitOptions) => Promise<Entry<T>[]>, { after, signal }: Omit<WaitOptions, 'timeout'>): AsyncGenerator<Entry<T>> {
+  while (!signal?.aborted) {
+    const entries = await waitOnce({ after, signal }).catch((error: unknown) => {
+      if (signal?.aborted) return [];
+      throw error;
+    });
+    yield* entries;
+    after = entries.at(-1)?.id ?? after;
+  }
+}

@@ -1,0 +1,101 @@
+import type { IncomingMessage, ServerResponse } from 'node:http';
+import { call, running, tail, wait, type CallOptions, type WaitOptions } from './calls.js';
+import { json, type Codec } from './codecs.js';
+import type { Entry } from './collections.js';
+import { Definition, type KindOptions } from './definition.js';
+import type { Entity } from './entity.js';
+import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
+import type { Message, MessageType } from './messages.js';
+import { transactionOf, type TransactionOptions } from './outside.js';
+import { checkName } from './protocol.js';
+
+/** Where a handler finds its key: the name of a parameter of its route, or a function. */
+export type KeyIn<Request> = string | ((request: Request) => string | undefined);
+
+function keyOf<Request extends object>(request: Request, key: KeyIn<Request>): unknown {
+  return typeof key === 'function' ? key(request) : (request as { params?: Record<string, unknown> }).params?.[key];
+}
+
+/**
+ * A kind of entity: the type `T` of its value, the name under which that is stored, and its handlers for messages, timers and jobs.
+ *
+ * What a handler of a kind writes reads back the same, or the write throws. Each way to an entity takes the key that the program
+ * expects, and fails with 500 if the proxy's route has chosen another key or kind.
+ */
+export class Kind<T = unknown> {
+  /** @internal */
+  readonly definition: Definition<T>;
+
+  /** `name` is that of `kind=` in the routes. It is stored with each entity, so it must not change. */
+  constructor(
+    readonly name: string,
+    options: KindOptions<T> = {},
+  ) {
+    this.definition = new Definition(name, options);
+  }
+
+  /** Makes a handler for Express or `node:http`. See the function `nodeHandler`. */
+  nodeHandler<Request extends IncomingMessage = IncomingMessage, Response extends ServerResponse = ServerResponse>(
+    key: KeyIn<Request>,
+    handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,
+  ): (request: Request, response: Response, next?: Next) => Promise<void> {
+    return makeNodeHandler(handler, (request) => ({ definition: this.definition, key: keyOf(request, key) }));
+  }
+
+  /** Makes a handler for Fastify, which sends its result. */
+  fastifyHandler<Request extends FastifyLike<IncomingMessage>, Reply extends FastifyLike<ServerResponse>>(
+    key: KeyIn<Request>,
+    handler: (entity: Entity<T>, request: Request, reply: Reply) => unknown,
+  ): (request: Request, reply: Reply) => Promise<unknown> {
+    return async (request, reply) => serveNode(request.raw, reply.raw, { definition: this.definition, key: keyOf(request, key) }, (entity) => handler(entity, request, reply));
+  }
+
+  /** Runs `handler` with the entity of a fetch-style request. See the function `withEntity`. */
+  withEntity<R extends Response = Response>(request: Request, key: string | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
+    return serveFetch(request, { definition: this.definition, key }, handler);
+  }
+
+  /** The key and the epoch of a request, such as the upgrade to a WebSocket, for later calls of `transaction`. */
+  ownership(headers: AnyHeaders, key: string | undefined): { key: string; epoch: string } {
+    verify(headers, { definition: this.definition, key });
+    return ownership(headers);
+  }
+
+  /** Runs one transaction outside a request. See the function `transaction`. */
+  transaction<R>(key: string, work: (entity: Entity<T>) => R | Promise<R>, options?: TransactionOptions): Promise<R> {
+    return transactionOf(this.definition, key, work, options);
+  }
+
+  /** Handles a type of message, whether it is sent or called. To reject a call, throw a `FunkError` with a status of 4xx. */
+  on<M, Reply>(type: MessageType<M, Reply>, handler: (entity: Entity<T>, message: M) => Reply | Promise<Reply>): this {
+    this.definition.register('message', type.type, (entity, message) => handler(entity, type.read(message)));
+    return this;
+  }
+
+  /** Handles the timer `name`, and all that are called `name:ANYTHING`. */
+  timer(name: string, handler: (entity: Entity<T>, name: string) => unknown): this {
+    this.definition.register('timer', checkName(name), handler);
+    return this;
+  }
+
+  /** Runs the job `name`, and all that are called `name:ANYTHING`. Pass `entity.signal` to its slow work. */
+  job(name: string, handler: (entity: Entity<T>, name: string) => unknown): this {
+    this.definition.register('job', checkName(name), handler);
+    return this;
+  }
+
+  /**
+   * Runs the handler of a message on the owner of `key`, and returns its reply once its changes are durable. It works on any node.
+   *
+   * A call that would wait for its own caller fails with status 508.
+   */
+  async call<Reply>(key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+    this.definition.handler('message', message.type);
+    return call(running.getStore(), this.name, key, message, options);
+  }
+
+  /** The durable entries of an entity's log, each once and in order, until the signal aborts. It works on any node. */
+  tail<V>(key: string, log: string, { codec = json, ...options }: Omit<WaitOptions, 'timeout'> & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
+    return tail((options) => wait(undefined, this.name, key, log, codec, options), options);
+  }
+}

@@ -1,0 +1,74 @@
+// Takes what the proxy posts for kinds before any middleware can see it, and runs the registered handlers.
+import type { IncomingMessage, ServerResponse } from 'node:http';
+import type { Server } from 'node:net';
+import { buffer } from 'node:stream/consumers';
+import { callerOf } from './caller.js';
+import type { Definition } from './definition.js';
+import { FunkError } from './error.js';
+import { header, kindOf, open, ownership, runHandler } from './handlers.js';
+import type { Kind } from './kind.js';
+import { decodeMessage, encodeEnvelope } from './messages.js';
+
+const PATH = '/.funk';
+
+function respond(response: ServerResponse, status: number, body = ''): void {
+  response.statusCode = status;
+  if (body) response.setHeader('content-type', status < 400 ? 'application/json' : 'text/plain; charset=utf-8');
+  response.end(body);
+}
+
+async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
+  const { session, entity } = open(request, response, { definition, key: ownership(request.headers).key });
+  try {
+    const reply = await runHandler(session, true, async () => {
+      if (caller === 'timer' || caller === 'job') {
+        const name = entity.timerName ?? entity.jobName ?? '';
+        return void (await definition.handler(caller, name)(entity as never, name as never));
+      }
+      const message = decodeMessage(await buffer(request));
+      const data = await definition.handler('message', message.type)(entity as never, message as never);
+      return caller === 'call' && data !== undefined ? encodeEnvelope({ data }) : undefined;
+    });
+    // Tells the proxy that a handler has responded, and not a route that takes every path. The session replaces it if it has changes.
+    response.setHeader('funk-changes', '[]');
+    // A job that returns because of its signal has not ended.
+    if (!entity.signal.aborted) respond(response, reply === undefined ? 204 : 200, reply);
+  } catch (error) {
+    if (entity.signal.aborted) return;
+    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : 500;
+    if (status >= 500) console.error(error);
+    respond(response, status, error instanceof Error ? error.message : String(error));
+  }
+}
+
+/**
+ * Makes a server run the handlers of these kinds for their timers, messages, calls and jobs, which pass none of its middleware.
+ *
+ * `server` is the result of Express's `app.listen`, Hono's `serve` or `createServer`, or Fastify's `app.server`.
+ */
+// eslint-disable-next-line @typescript-eslint/no-explicit-any -- Kind is invariant in its type.
+export function attach<S extends Server>(server: S, kinds: readonly Kind<any>[]): S {
+  if (typeof server?.getConnections !== 'function') throw new TypeError("attach() needs a server: the result of app.listen(), or Fastify's app.server");
+  const definitions = new Map<string, Definition<unknown>>();
+  for (const { name, definition } of kinds) {
+    if (definitions.has(name)) throw new TypeError(`two kinds are called ${name}`);
+    definitions.set(name, definition);
+    definition.isAttached = true;
+  }
+
+  function take(request: IncomingMessage, response: ServerResponse): boolean {
+    const [caller, kind] = [callerOf((name) => header(request.headers, name)), kindOf(request.headers)];
+    const isPosted = !['client', 'hook'].includes(caller) && 'funk-state' in request.headers;
+    const definition = isPosted ? definitions.get(kind) : undefined;
+    if (definition) serve(definition, caller, request, response).catch((error: Error) => respond(response, 500, error.message));
+    else if (request.url !== PATH) return false;
+    else if (isPosted) respond(response, 500, `the program has no kind ${kind}; pass it to attach()`);
+    else respond(response, 403, 'this path is reserved for the proxy');
+    return true;
+  }
+
+  const emit = server.emit.bind(server) as (event: string, ...parameters: unknown[]) => boolean;
+  server.emit = (event: string, ...parameters: unknown[]) =>
+    (event === 'request' && take(...(parameters as [IncomingMessage, ServerResponse]))) || emit(event, ...parameters);
+  return server;
+}

@@ -1,0 +1,61 @@
+// Versions of values and messages, and their migration.
+import type { Codec } from './codecs.js';
+import { FunkError } from './error.js';
+
+export interface Versioning<T> {
+  /** 1 by default. Raise it when the meaning or the name of a field changes. */
+  version?: number;
+  /** Converts what an older version has written into the present type. Required from version 2. */
+  migrate?(version: number, old: never): T;
+}
+
+/** Values of version 1 have no such prefix. */
+const PREFIX = /^funk:v([1-9]\d{0,9})\n/;
+const MAX_PREFIX_BYTES = 17;
+const MAX_VERSION = 2 ** 32 - 1;
+
+export class Versions<T> {
+  readonly current: number;
+
+  constructor(
+    /** For errors. */
+    private readonly subject: string,
+    private readonly options: Versioning<T> = {},
+  ) {
+    this.current = options.version ?? 1;
+    if (!Number.isInteger(this.current) || this.current < 1 || this.current > MAX_VERSION) {
+      throw new TypeError(`the version of ${subject} must be an integer from 1, not ${this.current}`);
+    }
+    if (this.current > 1 && !options.migrate) throw new TypeError(`${subject} has version ${this.current}, so it needs migrate(version, old)`);
+  }
+
+  /** `decode` is not called for a newer version. */
+  read(version: number, decode: () => unknown): T {
+    if (version === this.current) return decode() as T;
+    if (version > this.current) {
+      throw new FunkError(500, `${this.subject} was written by a newer version (${version}; this program has ${this.current}); finish the rollout`);
+    }
+    const value = this.options.migrate?.(version, decode() as never);
+    if (value === undefined || value instanceof Promise) throw new TypeError(`migrate() of ${this.subject} must return the value for version ${version}`);
+    return value;
+  }
+
+  /** The codec, with the version before its bytes. */
+  around(codec: Codec<T>): Codec<T> {
+    const head = (stored: string | Uint8Array) => PREFIX.exec(typeof stored === 'string' ? stored : String.fromCharCode(...stored.subarray(0, MAX_PREFIX_BYTES)));
+    return {
+      encode: (value) => {
+        const stored = codec.encode(value);
+        if (this.current === 1 && head(stored)) throw new TypeError('value cannot be stored: its bytes begin with funk:v, which marks a version');
+        const prefix = this.current === 1 ? '' : `funk:v${this.current}\n`;
+        return typeof stored === 'string' ? prefix + stored : Buffer.concat([Buffer.from(prefix), stored]);
+      },
+      decode: (stored) => {
+        const [prefix = '', version = 1] = head(stored) ?? [];
+        // A copy, so that a change of the result does not change what the session has cached.
+        const content = typeof stored === 'string' ? stored.slice(prefix.length) : new Uint8Array(stored.subarray(prefix.length));
+        return this.read(Number(version), () => codec.decode(content));
+      },
+    };
+  }
+}

@@ -1,0 +1,104 @@
+// The program of kinds.test.mjs. /KIND/KEY/ACTION runs an action with the request's JSON, and responds with its result.
+import { once } from 'node:events';
+import { setTimeout } from 'node:timers/promises';
+import express from 'express';
+import { attach, FunkError, Kind, message, nodeHandler, structured } from 'funk-cluster';
+
+const [users, carts, stock, unattached] = ['user', 'cart', 'stock', 'unattached'].map((name) => new Kind(name));
+const notes = new Kind('note', { codec: structured });
+const [oldAccounts, accounts] = [new Kind('account'), new Kind('account', { version: 2, migrate: (version, { balance }) => ({ cents: balance }) })];
+const types = Object.fromEntries(['Reserve', 'Reserved', 'SoldOut', 'Add', 'Reject', 'Relay', 'Unknown'].map((name) => [name, message(name)]));
+const { Reserve, Reserved, SoldOut, Add, Reject, Relay } = types;
+
+/** What has happened outside the state. */
+const events = [];
+const record = (entity, event) => entity.log('events').append(event);
+
+stock.on(Reserve, async (item, cart) => item.send(carts, cart, (await item.update((taken = 0) => taken + 1)) === 1 ? Reserved() : SoldOut()));
+stock.on(Add, (item, amount) => item.update((count = 0) => count + amount));
+stock.on(Reject, (item) => {
+  item.set(-1);
+  throw new FunkError(409, 'rejected');
+});
+stock.on(Relay, (item, [key, ...rest]) => (key ? stock.call(key, Relay(rest)) : item.key));
+carts.on(Reserved, (cart) => record(cart, 'reserved')).on(SoldOut, (cart) => record(cart, 'sold out'));
+carts.timer('remind', (cart, name) => {
+  record(cart, [name, cart.traceparent?.split('-')[1] ?? null]);
+  cart.afterCommit(() => events.push(`${cart.key} reminded`));
+});
+carts.job('ship', async (cart) => {
+  const attempt = await cart.update((attempts = 0) => attempts + 1);
+  record(cart, `attempt ${attempt}`);
+  await cart.commit();
+  if (attempt > 1) return record(cart, 'shipped');
+  await once(cart.signal, 'abort');
+  events.push(`${cart.key}: ${cart.signal.reason.message}`);
+});
+unattached.timer('remind', () => {});
+
+async function collect(iterator, count) {
+  const found = [];
+  for await (const { value } of iterator) if (found.push(value) === count) return found;
+}
+
+const actions = {
+  get: (entity) => entity.get(),
+  set: (entity, value) => entity.set(value),
+  delete: (entity) => entity.delete(),
+  record,
+  follow: (entity) => entity.follow('events'),
+  send: (entity, [key, type]) => entity.send(stock, key, types[type](entity.key)),
+  call: (entity, [key, type, data]) => entity.call(stock, key, types[type](data)),
+  setTimer: (entity, [name, after]) => entity.setTimer(name, { after }),
+  startJob: (entity, name) => entity.startJob(name),
+  cancelJob: (entity, name) => entity.cancelJob(name),
+  visit: async (note) => [...(await note.update((visits = new Map()) => visits.set(visits.size, new Date(visits.size)))).values()].map(Number),
+  async announce(entity, how) {
+    entity.set(how);
+    entity.afterCommit(() => Promise.reject(new Error('a callback fails')));
+    entity.afterCommit(async () => events.push(`${entity.key} saw ${await carts.transaction(entity.key, (again) => again.snapshot.get())}`));
+    if (how === 'fail') throw new Error('deliberate');
+    if (how !== 'respond') await entity[how]();
+  },
+  async wait(entity, options) {
+    if (options.isLocked) await entity.get();
+    return entity.log('events').wait(options);
+  },
+};
+
+const app = express().use(express.json({ strict: false }));
+// Timers, messages and jobs must pass none of this.
+app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
+const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
+for (const kind of [users, carts, stock, notes, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
+app.post('/account/:key/old/:action', oldAccounts.nodeHandler('key', run));
+app.post('/account/:key/untyped/:action', nodeHandler(run));
+app.post('/cart/:key/as-user/:action', users.nodeHandler('key', run));
+app.post('/cart/:key/other/:other/:action', carts.nodeHandler('other', run));
+app.post('/cart/:key/misspelt/:action', carts.nodeHandler('id', run));
+app.post('/unrouted/:key/:action', carts.nodeHandler('key', run));
+
+const keyless = {
+  events: () => events,
+  add: ({ key, idempotencyKey }) => stock.call(key, Add(1), { idempotencyKey }),
+  tail: ({ key, count }) => collect(carts.tail(key, 'events'), count),
+  terminate: () => process.kill(process.pid, 'SIGTERM'),
+  nested: (key) => carts.transaction(key, async (outer) => [await carts.transaction(key, (inner) => inner.update(() => 1)), await outer.get()]),
+  ignored: (key) => void carts.transaction(key, (cart) => cart.set(1), { epoch: '0' }),
+  /** The earlier ones take longer to reach their first operation, and one fails. */
+  async burst({ key, count }) {
+    const append = (number) =>
+      carts.transaction(key, async (cart) => {
+        await setTimeout(count - number);
+        record(cart, number);
+        if (number === 1) throw new Error('deliberate');
+      });
+    await Promise.allSettled(Array.from({ length: count }, (_, number) => append(number)));
+  },
+};
+app.post('/keyless/:action', async (request, response) => response.json((await keyless[request.params.action](request.body)) ?? null));
+app.use((error, request, response, next) => (response.headersSent ? next(error) : response.status(error.status ?? 500).send(error.message)));
+
+// Stands for a graceful shutdown, but lets the tests continue.
+process.once('SIGTERM', () => events.push('terminated'));
+attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts]);

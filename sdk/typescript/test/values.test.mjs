@@ -1,0 +1,100 @@
+// What is stored reads back the same, or the write fails and names the path.
+import assert from 'node:assert/strict';
+import { createRequire } from 'node:module';
+import { test } from 'node:test';
+import { isDeepStrictEqual, types } from 'node:util';
+import fc from 'fast-check';
+import { bytes, json, Kind, message, structured, text } from 'funk-cluster';
+import { decodeMessage, encodeEnvelope } from '../dist/messages.js';
+
+const codecOf = (options) => new Kind('kind', options).definition.codec;
+const RUNS = { seed: 1, numRuns: 1000 };
+const anything = fc.anything({ withBigInt: true, withBoxedValues: true, withDate: true, withMap: true, withSet: true, withSparseArray: true, withTypedArray: true, stringUnit: 'binary' });
+
+/** Without the two differences that JSON may make. */
+function normal(value) {
+  if (Array.isArray(value)) return value.map(normal);
+  if (value === null || typeof value !== 'object' || ![null, Object.prototype].includes(Object.getPrototypeOf(value))) return value === 0 ? 0 : value;
+  return Object.fromEntries(Object.entries(value).flatMap(([name, part]) => (part === undefined ? [] : [[name, normal(part)]])));
+}
+
+test('JSON of a kind takes exactly the values that read back the same', () => {
+  const codec = codecOf();
+  const survives = (value) => {
+    try {
+      return isDeepStrictEqual(JSON.parse(JSON.stringify(value)), normal(value));
+    } catch {
+      return false;
+    }
+  };
+  const check = (value) => (survives(value) ? assert.deepEqual(codec.decode(codec.encode(value)), normal(value)) : assert.throws(() => codec.encode(value), TypeError));
+  fc.assert(fc.property(fc.oneof(anything, fc.jsonValue()), check), RUNS);
+});
+
+test('the codec structured keeps what structuredClone keeps', () => {
+  const codec = codecOf({ codec: structured, version: 2, migrate: assert.fail });
+  // By its text, because Node takes two invalid dates for different.
+  const check = (value) => assert.equal(fc.stringify(codec.decode(codec.encode(value))), fc.stringify(structuredClone(value)));
+  fc.assert(fc.property(anything, check), RUNS);
+  const cyclic = { pattern: /a/gi, error: new RangeError('wrong', { cause: 1n }), buffer: Uint8Array.of(1).buffer };
+  cyclic.all = new Map([[cyclic, new Set([cyclic])]]);
+  assert.deepEqual(codec.decode(codec.encode(cyclic)), cyclic);
+});
+
+test('an error names the path', () => {
+  class Money {
+    cents = 1;
+  }
+  const cyclic = { list: [] };
+  cyclic.list.push(cyclic);
+  const rounding = { encode: (value) => JSON.stringify({ price: Math.round(value.price) }), decode: JSON.parse };
+  for (const [codec, value, start] of [
+    [json, { a: [1, { 'b c': NaN }] }, 'value.a[1]["b c"] cannot be stored: JSON has no NaN'],
+    [json, { skipped: undefined, list: [undefined] }, 'value.list[0] cannot'],
+    [json, cyclic, 'value.list[0] cannot'],
+    ...[1n, /a/, new Error('lost'), new Date(NaN), Uint8Array.of(1), new Map()].map((part) => [json, { part }, 'value.part cannot']),
+    [codecOf(), { at: [new Date()] }, 'value.at[0] is of the type Date, but would read back as string'],
+    [codecOf(), { price: new Money() }, 'value.price is of the type Money'],
+    [codecOf(), { [Symbol('lost')]: 1 }, 'value would lose a property'],
+    [codecOf({ codec: rounding }), { price: 1.5 }, 'value.price would read back as another number'],
+    [codecOf({ codec: text }), 'funk:v2\n', 'value cannot be stored: its bytes begin'],
+    [structured, new Map([['k', { price: new Money() }]]), 'value.values()[0].price is of the type Money'],
+    [structured, { set: new Set([() => {}]) }, 'value.set.values()[0] cannot'],
+    [text, '\ud800', 'value cannot'],
+  ]) {
+    assert.throws(() => codec.encode(value), (error) => error instanceof TypeError && (error.message.startsWith(start) || assert.fail(error.message)));
+  }
+  assert.equal(json.encode({ at: new Date(0), price: new Money() }), '{"at":"1970-01-01T00:00:00.000Z","price":{"cents":1}}');
+});
+
+test('a value is migrated from older versions, and not read by them', () => {
+  const [first, second] = [codecOf(), codecOf({ version: 2, migrate: (version, { balance }) => ({ cents: balance * version }) })];
+  assert.equal(second.encode({ cents: 150 }), 'funk:v2\n{"cents":150}');
+  for (const stored of [first.encode({ balance: 150 }), second.encode({ cents: 150 })]) {
+    for (const form of [stored, Buffer.from(stored)]) assert.deepEqual(second.decode(form), { cents: 150 });
+  }
+  assert.throws(() => first.decode(second.encode({ cents: 1 })), { status: 500, message: /newer version \(2; this program has 1\)/ });
+  assert.throws(() => codecOf({ version: 2, migrate() {} }).decode('1'), /must return/);
+  for (const options of [{ version: 2 }, { version: 0 }, { version: '1' }]) assert.throws(() => codecOf(options), TypeError);
+  const stored = Buffer.of(1);
+  codecOf({ codec: bytes }).decode(stored).fill(2);
+  assert.equal(stored[0], 1);
+});
+
+test('so is a message', () => {
+  const [First, Second] = [message('Pay'), message('Pay', { version: 2, migrate: (version, euros) => ({ cents: euros * 100 }) })];
+  const sent = (message) => decodeMessage(Buffer.from(encodeEnvelope(message)));
+  assert.equal(encodeEnvelope(First(2)), '{"type":"Pay","version":1,"data":2}');
+  assert.deepEqual(Second.read(sent(First(2))), { cents: 200 });
+  assert.throws(() => First.read(sent(Second({ cents: 1 }))), /newer version/);
+  assert.throws(() => sent(First({ at: new Date() })), /value\.data\.at/);
+  assert.throws(() => sent({ data: 1 }), /no type/);
+});
+
+test('CommonJS gets the same exports, without loading an ES module', async () => {
+  for (const name of ['funk-cluster', 'funk-cluster/client', 'funk-cluster/testing']) {
+    const required = createRequire(import.meta.url)(name);
+    assert.ok(!types.isModuleNamespaceObject(required));
+    assert.deepEqual(Object.keys(required).sort(), Object.keys(await import(name)));
+  }
+});
