@@ -1,0 +1,68 @@
+// `npm run test:shop` runs this under `funk dev --chaos`.
+import assert from 'node:assert/strict';
+import { randomUUID } from 'node:crypto';
+import { test } from 'node:test';
+import { setTimeout } from 'node:timers/promises';
+import { isDeepStrictEqual } from 'node:util';
+import { FunkError } from 'funk-cluster';
+import { Cluster } from 'funk-cluster/testing';
+import type { Order } from './shop.js';
+
+const BUYERS = 4;
+/** Each delivery has fewer of the second item than its buyers want. */
+const DELIVERY = [BUYERS, BUYERS - 1];
+const SETTLE_TIMEOUT_MS = 120_000;
+
+const cluster = Cluster.attach();
+const { client } = cluster;
+
+/** Polls until the result is as expected, and returns it. */
+async function eventually<T>(look: () => Promise<T>, holds: (found: T) => boolean): Promise<T> {
+  for (const deadline = Date.now() + SETTLE_TIMEOUT_MS; ; await setTimeout(250)) {
+    const found = await look();
+    if (holds(found)) return found;
+    assert.ok(Date.now() < deadline, `it stays ${JSON.stringify(found)}`);
+  }
+}
+
+const unless = (status: number) => (error: unknown) => assert.ok(error instanceof FunkError && error.status === status, error as Error);
+const stateOf = (order: string) => client.get<Order>(`/orders/${order}`).then(({ state }) => state, unless(404));
+
+test('each item is shipped or in stock, and each order ends once', async (t) => {
+  const items = DELIVERY.map(() => randomUUID());
+  const buyers = Array.from({ length: BUYERS }, () => ({ id: randomUUID(), orders: [] as string[] }));
+  const paid = new Set<string>();
+  for (const { id } of buyers) assert.deepEqual(await client.post('/users', { id, name: `name of ${id}` }), { id });
+
+  async function buy({ id, orders }: (typeof buyers)[number], pays: boolean) {
+    for (const [at, item] of items.entries()) assert.deepEqual(await client.post(`/carts/${id}/items/${item}`), items.slice(0, at + 1));
+    const { order, name } = await client.post<{ order: string; name: string }>(`/carts/${id}/checkout`);
+    assert.equal(name, `name of ${id}`);
+    orders.push(order);
+    await eventually(() => stateOf(order), (state) => state !== undefined && state !== 'reserving');
+    if (pays) await client.post(`/orders/${order}/payment`).then(() => paid.add(order), unless(409));
+  }
+
+  let deliveries = 0;
+  while (deliveries < 3 || (await cluster.status()).rounds < 1) {
+    for (const [at, item] of items.entries()) await client.post(`/stock/${item}/deliveries`, { count: DELIVERY[at] });
+    deliveries++;
+    await Promise.all(buyers.map((buyer, at) => buy(buyer, at > 0 || deliveries % 2 === 0)));
+  }
+
+  const states = new Set<string>();
+  for (const { id, orders } of buyers) {
+    const user = () => client.get<{ orders: { order: string; state: string }[] }>(`/users/${id}`);
+    const ended = (await eventually(user, (found) => found.orders.length >= orders.length)).orders;
+    assert.deepEqual(ended.map(({ order }) => order).sort(), orders.toSorted());
+    for (const { order, state } of ended) {
+      assert.equal(state === 'shipped', paid.has(order), `${order} is ${state}`);
+      states.add(state);
+    }
+  }
+  const expected = DELIVERY.map((count) => count * deliveries - paid.size);
+  assert.ok(expected.every((left) => left >= 0), 'more was sold than delivered');
+  await eventually(() => Promise.all(items.map((item) => client.get(`/stock/${item}`))), (left) => isDeepStrictEqual(left, expected));
+  assert.ok(states.has('shipped') && states.has('sold out'));
+  t.diagnostic(`${deliveries * BUYERS} orders (${[...states].join(', ')}), ${paid.size} paid, ${(await cluster.status()).faults} faults`);
+});

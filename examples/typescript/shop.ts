@@ -1,0 +1,130 @@
+// A shop that never sells more than it has. docs/learning/typescript.md says how to run it.
+//
+// A checkout turns a cart into an order, which reserves its items. If one is sold out, or nobody pays in time, it releases them.
+import { randomUUID } from 'node:crypto';
+import { setTimeout } from 'node:timers/promises';
+import express, { type NextFunction, type Request, type Response } from 'express';
+import { attach, FunkError, Kind, message, type Entity } from 'funk-cluster';
+
+const PAY_SECONDS = Number(process.env.PAY_SECONDS ?? 900);
+
+export interface Order {
+  user: string;
+  items: string[];
+  reserved: string[];
+  state: 'reserving' | 'unpaid' | 'paid' | 'shipped' | 'sold out' | 'expired';
+}
+
+// A user's cart has the user's key.
+const users = new Kind<{ name: string }>('user');
+const carts = new Kind<string[]>('cart');
+const stock = new Kind<number>('stock');
+const orders = new Kind<Order>('order');
+
+const SignUp = message<{ name: string }, { id: string }>('SignUp');
+const Identify = message<undefined, { name: string }>('Identify');
+const Ended = message<{ order: string; state: Order['state'] }>('Ended');
+const Place = message<{ user: string; items: string[] }>('Place');
+const Reserve = message<{ order: string }>('Reserve');
+const Release = message('Release');
+const Reserved = message<{ item: string }>('Reserved');
+const SoldOut = message<{ item: string }>('SoldOut');
+
+async function existing<T>(entity: Entity<T>): Promise<T> {
+  const value = await entity.get();
+  if (value === undefined) throw new FunkError(404, `there is no such ${entity.kind}`);
+  return value;
+}
+
+users.on(SignUp, async (user, { name }) => {
+  if ((await user.update((old = { name }) => old)).name !== name) throw new FunkError(409, 'this id is taken');
+  return { id: user.key };
+});
+users.on(Identify, existing);
+users.on(Ended, (user, ended) => user.log('orders').append(ended));
+
+stock.on(Reserve, async (item, { order }) => {
+  const left = (await item.get()) ?? 0;
+  if (left > 0) item.set(left - 1);
+  item.send(orders, order, (left > 0 ? Reserved : SoldOut)({ item: item.key }));
+});
+stock.on(Release, async (item) => void (await item.update((left = 0) => left + 1)));
+
+async function end(order: Entity<Order>, state: Order['state']): Promise<void> {
+  const value = await existing(order);
+  if (state !== 'shipped') for (const item of value.reserved) order.send(stock, item, Release());
+  order.set({ ...value, state });
+  order.send(users, value.user, Ended({ order: order.key, state }));
+}
+
+orders.on(Place, (order, { user, items }) => {
+  order.set({ user, items, reserved: [], state: 'reserving' });
+  for (const item of items) order.send(stock, item, Reserve({ order: order.key }));
+});
+orders.on(Reserved, async (order, { item }) => {
+  const value = await existing(order);
+  if (value.state !== 'reserving') return order.send(stock, item, Release());
+  const isComplete = value.reserved.push(item) === value.items.length;
+  order.set({ ...value, state: isComplete ? 'unpaid' : 'reserving' });
+  if (isComplete) order.setTimer('unpaid', { after: PAY_SECONDS });
+});
+orders.on(SoldOut, async (order) => {
+  if ((await existing(order)).state === 'reserving') await end(order, 'sold out');
+});
+orders.timer('unpaid', (order) => end(order, 'expired'));
+orders.job('ship', async (order) => {
+  // Stands for a call of the carrier, with the order's key as its idempotency key.
+  await setTimeout(200, undefined, { signal: order.signal });
+  await end(order, 'shipped');
+});
+
+const app = express().use(express.json());
+
+// This route has no key. The client chooses the id, so that its retry creates no second user.
+app.post('/users', async (request, response) => {
+  const { id, name } = request.body ?? {};
+  if (typeof id !== 'string' || typeof name !== 'string') throw new FunkError(400, 'send an id and a name');
+  response.status(201).json(await users.call(id, SignUp({ name })));
+});
+
+app.get('/users/:id', users.nodeHandler('id', async (user, request: Request, response: Response) => {
+  const ended = await user.log('orders').last(1000);
+  response.json({ ...(await existing(user)), orders: ended.map(({ value }) => value) });
+}));
+
+app.post('/carts/:user/items/:item', carts.nodeHandler('user', async (cart, request: Request<{ item: string }>, response: Response) => {
+  response.json(await cart.update((items = []) => [...items, request.params.item]));
+}));
+
+app.post('/carts/:user/checkout', carts.nodeHandler('user', async (cart, request: Request, response: Response) => {
+  const [items, order] = [await existing(cart), randomUUID()];
+  const { name } = await cart.call(users, cart.key, Identify(undefined));
+  cart.send(orders, order, Place({ user: cart.key, items }));
+  cart.delete();
+  response.status(202).json({ order, name });
+}));
+
+app.post('/stock/:item/deliveries', stock.nodeHandler('item', async (item, request: Request, response: Response) => {
+  const count = request.body?.count;
+  if (!Number.isSafeInteger(count) || count < 1) throw new FunkError(400, 'send a count');
+  response.json(await item.update((left = 0) => left + count));
+}));
+
+app.get('/stock/:item', stock.nodeHandler('item', async (item, request: Request, response: Response) => response.json(await existing(item))));
+
+app.get('/orders/:id', orders.nodeHandler('id', async (order, request: Request, response: Response) => response.json(await existing(order))));
+
+app.post('/orders/:id/payment', orders.nodeHandler('id', async (order, request: Request, response: Response) => {
+  const value = await existing(order);
+  if (value.state !== 'unpaid') throw new FunkError(409, `the order is ${value.state}`);
+  order.set({ ...value, state: 'paid' });
+  order.cancelTimer('unpaid');
+  order.startJob('ship');
+  response.sendStatus(204);
+}));
+
+app.use((error: unknown, request: Request, response: Response, next: NextFunction) =>
+  error instanceof FunkError && !response.headersSent ? response.status(error.status).send(error.message) : next(error),
+);
+
+attach(app.listen(Number(process.env.PORT), '127.0.0.1'), [users, carts, stock, orders]);
