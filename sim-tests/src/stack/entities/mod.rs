@@ -6,6 +6,7 @@ mod drills;
 mod handlers;
 mod plan;
 mod probes;
+mod repairs;
 mod rooms;
 mod settled;
 
@@ -52,6 +53,8 @@ pub(super) struct EntityRecord {
     clock_corrections: BTreeMap<usize, Duration>,
     probe_timers: probes::Timers,
     rooms: rooms::Observations,
+    /// The export that was imported under load.
+    imported_file: String,
 }
 
 /// What the callers and handlers of all nodes share.
@@ -89,6 +92,7 @@ impl Workload {
         let entities = Entities::builder()
             .kind(handlers.kind())
             .kind(probes::kind(self.shared.clone()))
+            .kind(repairs::kind())
             .kind(rooms::Checks(self.shared.clone()).kind())
             .memory_budget(self.plan.memory_budget)
             .timer_concurrency(self.plan.timer_concurrency)
@@ -157,6 +161,7 @@ impl World {
                 format!("not within {bound:?}: the entities clear their backlog")
             })?;
             self.restore_under_load()?;
+            self.import_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
         }
         Ok(())
@@ -199,7 +204,10 @@ impl World {
             .add_many("entity changes checked", changes as u64);
         match plan.drill {
             Some(drill) => self.drill(drill),
-            None => self.check_settled_commits(self.plan.detection()),
+            None => {
+                self.repair(plan)?;
+                self.check_settled_commits(self.plan.detection())
+            }
         }
     }
 
