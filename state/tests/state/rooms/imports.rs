@@ -311,6 +311,7 @@ fn o7_an_import_restarts_only_the_jobs_of_its_keys() {
         let line = world.client.get("room", "a").await.unwrap().unwrap();
         world.await_posts("a", 2).await;
         world.import(&[serde_json::to_string(&line).unwrap()]).await;
+        assert_eq!(world.await_posts("a", 3).await, [0, 1, 1]);
         assert_eq!(world.await_posts("a", 5).await, [0, 1, 1, 2, 3]);
         assert_eq!(world.await_posts("b", 4).await, [0, 1, 2, 3]);
         assert_eq!(
