@@ -12,7 +12,6 @@ pub mod scenarios;
 pub mod stack;
 pub mod sweep;
 pub mod tally;
-mod watchdog;
 
 /// Simulations spend a tenth of their time in the system's allocator.
 #[global_allocator]

@@ -82,10 +82,8 @@ pub use with_mutants::{run, switch_on};
 
 #[cfg(funk_mutants)]
 mod with_mutants {
-    use std::sync::atomic::{AtomicU64, Ordering};
-    use std::sync::{Mutex, PoisonError};
-
     use funk::mutants::{Mutant, set_mutant};
+    use funk_sim::runner::Sweep;
 
     use super::{Caught, Row, Trials};
     use crate::invariants::Violation;
@@ -182,36 +180,14 @@ mod with_mutants {
     }
 
     /// The first seed at which the fault shows.
-    // Threads are no part of any run.
-    #[allow(clippy::disallowed_methods)]
     fn first(
         mutant: Mutant,
         most: u64,
         run: impl Fn(u64) -> Option<Violation> + Sync,
     ) -> Option<(u64, Violation)> {
-        let next = AtomicU64::new(0);
-        let first: Mutex<Option<(u64, Violation)>> = Mutex::new(None);
-        let lock = || first.lock().unwrap_or_else(PoisonError::into_inner);
-        let work = || {
+        Sweep::new(0..most).first_failure(|seed| {
             set_mutant(Some(mutant));
-            loop {
-                let seed = next.fetch_add(1, Ordering::Relaxed);
-                let beaten = lock().as_ref().is_some_and(|(found, _)| *found < seed);
-                if seed >= most || beaten {
-                    return;
-                }
-                if let Some(violation) = run(seed) {
-                    let mut first = lock();
-                    if first.as_ref().is_none_or(|(found, _)| seed < *found) {
-                        *first = Some((seed, violation));
-                    }
-                }
-            }
-        };
-        std::thread::scope(|scope| {
-            scope.spawn(work);
-            scope.spawn(work);
-        });
-        first.into_inner().unwrap_or_else(PoisonError::into_inner)
+            run(seed)
+        })
     }
 }

@@ -15,11 +15,12 @@ use funk::runtime::Environment;
 use funk::store::files::Files;
 use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::time::Time;
-use funk::{Builder, Client, Cluster, StartError, Storage};
+use funk::{Builder, Client, Cluster, Notice, StartError, Storage};
 use tokio::sync::mpsc;
 
 use crate::failure::{Failure, Result};
 use crate::network::scramble;
+use crate::runner::note;
 use crate::simulation::{Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig};
 
 /// Name of the cluster that all nodes belong to.
@@ -568,7 +569,7 @@ impl SimCluster {
     }
 }
 
-fn node_name(number: usize) -> NodeId {
+pub(crate) fn node_name(number: usize) -> NodeId {
     NodeId::new(&format!("n{number}")).expect("a letter and digits are a name")
 }
 
@@ -632,8 +633,10 @@ async fn live(
                 Some(job) => drop(node.environment.spawn(job)),
                 None => break,
             },
-            event = events.next() => if event.is_none() {
-                break;
+            notice = events.next() => match notice {
+                Some(Notice::Event(event)) => note(event),
+                Some(Notice::Missed(_)) => {}
+                None => break,
             },
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use funk::ids::NodeId;
 
 use crate::random::Random;
+use crate::runner::shrink;
 
 /// Mean time between two faults.
 const EVERY: Duration = Duration::from_millis(800);
@@ -181,23 +182,12 @@ impl Faults {
     }
 
     /// Removes faults until `still_fails` rejects the removal of each one that is left.
-    pub fn shrink(mut self, mut still_fails: impl FnMut(&Self) -> bool) -> Self {
-        let mut size = self.list.len();
-        while size > 0 {
-            let (before, mut from) = (self.list.len(), 0);
-            while from < self.list.len() {
-                let mut fewer = self.clone();
-                fewer.list.drain(from..self.list.len().min(from + size));
-                match still_fails(&fewer) {
-                    true => self = fewer,
-                    false => from += size,
-                }
-            }
-            if size > 1 || self.list.len() == before {
-                size /= 2;
-            }
-        }
-        self
+    pub fn shrink(self, mut still_fails: impl FnMut(&Self) -> bool) -> Self {
+        let list = shrink(self.list, |fewer| {
+            let list = fewer.to_vec();
+            still_fails(&Self { list })
+        });
+        Self { list }
     }
 }
 

@@ -6,6 +6,7 @@ use funk::ids::NodeId;
 
 use crate::cluster::{Disk, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};
+use crate::runner::note;
 
 impl SimCluster {
     /// From now on lets faults happen at random for this span of simulated time, about one every 0.8 s: nodes lose their power,
@@ -96,6 +97,7 @@ impl SimCluster {
 
     fn recover_after(&mut self, span: Duration) {
         self.at(self.elapsed() + span, |sim| {
+            note("FAULTS END");
             sim.simulation().heal_all();
             for name in sim.all() {
                 sim.simulation().resume(&name);
@@ -130,6 +132,11 @@ impl SimCluster {
 
     fn strike(&mut self, fault: Fault) {
         let end = self.elapsed() + fault.duration;
+        note(format_args!("FAULT {fault}"));
+        if !fault.duration.is_zero() {
+            let fault = fault.clone();
+            self.at(end, move |_| note(format_args!("END OF {fault}")));
+        }
         let begin: fn(&mut Self, &NodeId) = match fault.kind {
             Kind::PowerCut => Self::crash,
             Kind::Kill => Self::kill,

@@ -4,6 +4,7 @@
 //! ships. You can cut their power, restart and pause them, cut the network between them and make their disks fail, or have
 //! [all of that happen at random](SimCluster::random_faults). [`History`] judges what your service answered. One seed
 //! gives one run: the same seed always gives the same [`fingerprint`](SimCluster::fingerprint) over all messages.
+//! [`Runner`](runner::Runner) tries many seeds on all cores, and explains the first that fails.
 //!
 //! [`Simulation`] is the layer below: hosts and the network between them, for any software. The nodes talk over one of two
 //! transports, see [`Network`]: [`SimTransport`] uses the TCP and UDP of turmoil, and
@@ -150,10 +151,12 @@ mod hello;
 mod history;
 mod network;
 mod ports;
+mod profile;
 mod pump;
 mod quic;
 mod random;
 mod reach;
+pub mod runner;
 mod runtimes;
 mod simulation;
 mod transport;

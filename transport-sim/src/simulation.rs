@@ -17,6 +17,7 @@ use funk_quic::QuicConfig;
 use crate::failure::Failure;
 use crate::network::{Names, Network, SimNetwork, scramble};
 use crate::quic::Identities;
+use crate::runner::{Watchdog, note, timeline};
 use crate::runtimes::Runtimes;
 use crate::transport::SimTransport;
 
@@ -167,6 +168,8 @@ pub struct Simulation {
     cuts: BTreeSet<(NodeId, NodeId)>,
     runtimes: Runtimes,
     panics: Recorder,
+    /// Only under a `Runner`.
+    watchdog: Option<Watchdog>,
 }
 
 #[derive(Default)]
@@ -200,6 +203,7 @@ impl fmt::Debug for Simulation {
 impl Simulation {
     /// Creates a network without nodes.
     pub fn new(config: &SimulationConfig) -> Self {
+        crate::profile::warn_if_not_optimised();
         let seed = config.seed;
         let sim = turmoil::Builder::new()
             .rng_seed(scramble(seed))
@@ -212,6 +216,7 @@ impl Simulation {
             .udp_capacity(UDP_CAPACITY)
             .build();
         let runtimes = Runtimes::default();
+        timeline::follow(Duration::ZERO, &runtimes);
         Self {
             sim,
             seed,
@@ -223,6 +228,7 @@ impl Simulation {
             cuts: BTreeSet::new(),
             runtimes: runtimes.clone(),
             panics: Recorder::new(move || runtimes.running_node()),
+            watchdog: timeline::is_recording().then(|| Watchdog::new(format!("seed {seed}"))),
         }
     }
 
@@ -259,6 +265,7 @@ impl Simulation {
             let runtimes = runtimes.clone();
             async move {
                 runtimes.register(&name);
+                note("starts");
                 network.power_on(turmoil::lookup(name.as_str()));
                 let seed = scramble(seed ^ scramble(run));
                 let environment = Environment::simulated(seed, clock.rate, clock.offset);
@@ -294,7 +301,12 @@ impl Simulation {
     /// The error that a node's software returned, or a [`Failure`] if anything on a node panicked, even if the panic was caught.
     pub fn step(&mut self) -> turmoil::Result {
         // A panic in a task of `tokio::spawn` ends its host's runtime, which then panics too.
-        let stepped = catch_unwind(AssertUnwindSafe(|| self.sim.step()));
+        let mut step = || catch_unwind(AssertUnwindSafe(|| self.sim.step()));
+        let stepped = match &self.watchdog {
+            Some(watchdog) => watchdog.watch(step),
+            None => step(),
+        };
+        timeline::follow(self.elapsed(), &self.runtimes);
         for (name, node) in &self.nodes {
             let slot = node.environment.lock();
             let environment = slot.unwrap_or_else(PoisonError::into_inner);
@@ -376,6 +388,7 @@ impl Simulation {
             return;
         };
         node.is_up = false;
+        note(format_args!("{name} is down"));
         self.network.power_off(self.sim.lookup(name.as_str()));
         self.unheard(name, |sim| sim.crash(name.as_str()));
     }

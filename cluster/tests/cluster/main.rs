@@ -36,3 +36,15 @@ fn the_tutorial_shows_only_code_that_is_compiled() {
         "the blocks of docs/learning/tutorial.md, joined, are cluster/examples/tutorial.rs"
     );
 }
+
+#[test]
+fn the_tutorial_has_a_short_simulation_test_and_the_profile_of_the_warning() {
+    let tutorial = include_str!("../../../docs/learning/tutorial.md");
+    let block = |start: &str| {
+        let rest = &tutorial[tutorial.find(start).unwrap()..];
+        rest.split_once("```").unwrap().0
+    };
+    assert!(block("#[test]\nfn a_seat_is_reserved").lines().count() <= 20);
+    let warning = include_str!("../../../transport-sim/src/profile.rs");
+    assert!(warning.contains(&format!("{}\"#;", block("[profile."))));
+}

@@ -3,9 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use funk::engine::flaps::FLAP_MOST;
+use funk_sim::runner::Watchdog;
 
 use super::*;
-use crate::watchdog::Watchdog;
 
 /// A schedule that held.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::Args;
+use funk_sim::runner::{Divergence, Sweep};
 use funk_sim_tests::stack::Plan;
-use funk_sim_tests::stack::determinism::{Fingerprint, first_difference};
+use funk_sim_tests::stack::determinism::Fingerprint;
 use funk_sim_tests::stack::sweep::Mode;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -121,32 +121,19 @@ impl Check<'_> {
         self.bar.inc(1);
     }
 
-    // Threads are no part of any run.
     fn in_processes(&self) -> Result<(), String> {
-        let next = AtomicU64::new(self.from);
-        let work = || -> Result<(), String> {
-            loop {
-                let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed >= self.end {
-                    return Ok(());
-                }
-                for _ in 0..2 {
-                    self.note(seed, Way::Fresh, self.spawn(&self.this, seed)?);
-                }
-                if let Some(other) = &self.arguments.against {
-                    self.note(seed, Way::Against, self.spawn(other, seed)?);
-                }
+        let run = |seed| -> Result<(), String> {
+            for _ in 0..2 {
+                self.note(seed, Way::Fresh, self.spawn(&self.this, seed)?);
             }
+            if let Some(other) = &self.arguments.against {
+                self.note(seed, Way::Against, self.spawn(other, seed)?);
+            }
+            Ok(())
         };
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..self.arguments.jobs.get())
-                .map(|_| scope.spawn(work))
-                .collect();
-            let mut results = threads
-                .into_iter()
-                .map(|thread| thread.join().expect("nothing panics while it waits"));
-            results.find(Result::is_err).unwrap_or(Ok(()))
-        })
+        let sweep = Sweep::new(self.from..self.end).threads(self.arguments.jobs.get());
+        let failure = sweep.first_failure(|seed| run(seed).err());
+        failure.map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// One thread runs all seeds and then all of them backwards; beside it another runs them backwards.
@@ -238,12 +225,8 @@ impl Check<'_> {
         let flags = ["--log", "-", "--messages"];
         let one = self.replay(&self.this, seed, &flags)?;
         let other = self.replay(program, seed, &flags)?;
-        match first_difference(&one, &other) {
-            Some((line, one, other)) => {
-                println!("they diverge at line {line} of their logs (--log - --messages):");
-                println!("    {}", one.unwrap_or("(end of the log)"));
-                println!("    {}", other.unwrap_or("(end of the log)"));
-            }
+        match Divergence::between(&one, &other) {
+            Some(divergence) => println!("their logs (--log - --messages) {divergence}"),
             None => println!(
                 "the logs of two fresh processes are identical: \
                  the difference is in state left by earlier runs, or in a raft message"

@@ -1,8 +1,11 @@
 //! `sim engine`: the simulator of engines alone.
 
+use std::ops::Range;
+
 use clap::Subcommand;
+use funk_sim::runner::{Sweep, parse_seeds};
 use funk_sim_tests::engine_world;
-use funk_sim_tests::sweep::{Seeds, Sweep};
+use funk_sim_tests::sweep::sweep;
 
 const REPLAY_EXAMPLES: &str = "\
 Examples:
@@ -34,7 +37,8 @@ pub(crate) enum Command {
     #[command(after_help = RUN_EXAMPLES)]
     Run {
         /// Seeds to run, as `A..B`, with B excluded
-        seeds: Seeds,
+        #[arg(value_parser = parse_seeds)]
+        seeds: Range<u64>,
         /// Number of threads
         #[arg(long, default_value_t = 2)]
         threads: usize,
@@ -51,11 +55,7 @@ pub(crate) fn run(command: Command) -> bool {
             quiet,
         } => replay(seed, uneven, mutant.as_deref(), !quiet),
         Command::Run { seeds, threads } => {
-            let report = Sweep {
-                threads,
-                ..Sweep::new(seeds)
-            }
-            .run();
+            let report = sweep(&Sweep::new(seeds).threads(threads));
             println!("{report}");
             report.failures.is_empty()
         }

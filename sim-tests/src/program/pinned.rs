@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use funk_sim::runner::Sweep;
 use funk_sim_tests::pinned::{PINNED, Pin, PinError};
 use serde_json::json;
 
@@ -28,27 +28,21 @@ pub(super) fn run(jobs: NonZeroUsize, is_json: bool) -> Done {
 
 /// All of them, in their order.
 fn run_all(jobs: NonZeroUsize) -> Ran {
-    let next = AtomicUsize::new(0);
     let ran = Mutex::new(BTreeMap::new());
     let bar = progress(
         Some(PINNED.len() as u64),
         "{bar:30} {pos}/{len} pinned seeds, {eta} left",
     );
-    let work = || {
+    let sweep = Sweep::new(0..PINNED.len() as u64).threads(jobs.get());
+    sweep.each(|at| {
         run_nodes_on_this_thread();
-        loop {
-            let at = next.fetch_add(1, Ordering::Relaxed);
-            let Some(pin) = PINNED.get(at) else { return };
-            let result = pin.run();
-            let mut ran = ran.lock().unwrap_or_else(PoisonError::into_inner);
-            ran.insert(at, (*pin, result));
-            bar.inc(1);
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.get() {
-            scope.spawn(work);
-        }
+        let pin = PINNED[at as usize];
+        let result = pin.run();
+        let held = result.is_ok();
+        let mut ran = ran.lock().unwrap_or_else(PoisonError::into_inner);
+        ran.insert(at, (pin, result));
+        bar.inc(1);
+        held
     });
     bar.finish_and_clear();
     let ran = ran.into_inner().unwrap_or_else(PoisonError::into_inner);

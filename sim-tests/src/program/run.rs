@@ -1,14 +1,15 @@
 //! `sim run`: many seeds of the swarm.
 
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use funk_sim::runner::{Sweep, parse_seeds};
 use funk_sim_tests::scenarios::{self, Scenario};
 use funk_sim_tests::stack::sweep::{self, Kind, Mode, Ran, Report};
 use funk_sim_tests::stack::sweep_reached::{self, Expected};
-use funk_sim_tests::sweep::{Seeds, Sweep};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -24,8 +25,8 @@ const SEEDS: u64 = 300;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
     /// Seeds to run, as `A..B`, with B excluded (default: 300 seeds from a random one, which is printed)
-    #[arg(long)]
-    seeds: Option<Seeds>,
+    #[arg(long, value_parser = parse_seeds)]
+    seeds: Option<Range<u64>>,
     /// Run the pinned seeds of both simulators instead; each must pass all checks and reach its rare situation
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "transport", "brief", "entities", "scenario", "require_reached", "stop", "mutant"])]
     pinned: bool,
@@ -113,10 +114,10 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
     }
     let seeds = seeds(arguments)?;
     if !arguments.json {
-        println!("base seed {}", seeds.seeds.from);
+        println!("base seed {}", seeds.seeds().start);
     }
     keep_panics_of_nodes_quiet();
-    let bar = bar(&seeds);
+    let bar = bar(arguments, &seeds);
     let (failed, simulated_ms) = (AtomicU64::new(0), AtomicU64::new(0));
     let reported = AtomicU64::new(0);
     let prepare = || {
@@ -172,35 +173,21 @@ fn seeds(arguments: &Arguments) -> Result<Sweep, String> {
     if let Some(name) = &arguments.mutant {
         funk_sim_tests::mutation::switch_on(name)?;
     }
-    let seeds = arguments.seeds.unwrap_or_else(|| {
+    let seeds = arguments.seeds.clone().unwrap_or_else(|| {
         let from = some_seed();
-        Seeds {
-            from,
-            to: from + SEEDS,
-        }
+        from..from + SEEDS
     });
-    if seeds.from >= seeds.to {
-        let Seeds { from, to } = seeds;
-        return Err(format!(
-            "--seeds {from}..{to} is empty; for a single seed use {from}..{}",
-            from + 1
-        ));
-    }
     let budget = match arguments.minutes {
         Some(minutes) => Some(Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| {
             format!("--minutes {minutes} is not a valid duration; use for example 0.5")
         })?),
         None => None,
     };
-    Ok(Sweep {
-        threads: arguments.jobs.get(),
-        budget,
-        stop_at_failure: arguments.stop,
-        seeds: Seeds {
-            to: if budget.is_some() { u64::MAX } else { seeds.to },
-            ..seeds
-        },
-    })
+    let end = budget.map_or(seeds.end, |_| u64::MAX);
+    Ok(Sweep::new(seeds.start..end)
+        .threads(arguments.jobs.get())
+        .budget(budget)
+        .stop_at_failure(arguments.stop))
 }
 
 /// One that was hardly used before, short enough to be typed.
@@ -211,10 +198,10 @@ fn some_seed() -> u64 {
     now.unwrap_or_default().as_micros() as u64 % 1_000_000_000
 }
 
-fn bar(sweep: &Sweep) -> ProgressBar {
-    let (of, template) = match sweep.budget {
+fn bar(arguments: &Arguments, sweep: &Sweep) -> ProgressBar {
+    let (of, template) = match arguments.minutes {
         None => (
-            Some(sweep.seeds.to - sweep.seeds.from),
+            Some(sweep.seeds().end - sweep.seeds().start),
             "{bar:30} {pos}/{len} seeds, {per_sec}, {msg}, {eta} left",
         ),
         Some(_) => (None, "{spinner} {pos} seeds, {per_sec}, {msg}, {elapsed}"),
@@ -285,7 +272,7 @@ fn print_json(arguments: &Arguments, sweep: &Sweep, report: &Report, overdue: &[
         .map(|(name, count)| (name.to_owned(), count.into()))
         .collect();
     let summary = json!({
-        "base_seed": sweep.seeds.from,
+        "base_seed": sweep.seeds().start,
         "transport": arguments.transport.name(),
         "entities": arguments.mode.entities,
         "mutant": arguments.mutant,

@@ -1,4 +1,4 @@
-//! What makes two runs the same: the fingerprint of one, and where two part.
+//! What makes two runs the same: their fingerprint.
 
 use std::fmt;
 use std::str::FromStr;
@@ -67,23 +67,6 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// The first line in which two logs differ: its number, from 1, and what each has there, if it has one.
-pub fn first_difference<'a>(
-    one: &'a str,
-    other: &'a str,
-) -> Option<(usize, Option<&'a str>, Option<&'a str>)> {
-    let (mut ones, mut others) = (one.lines(), other.lines());
-    let mut number = 0;
-    loop {
-        number += 1;
-        match (ones.next(), others.next()) {
-            (None, None) => return None,
-            (one, other) if one != other => return Some((number, one, other)),
-            _ => {}
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,15 +80,5 @@ mod tests {
         };
         assert_eq!(fingerprint.to_string().parse(), Ok(fingerprint));
         assert!("messages 1 events".parse::<Fingerprint>().is_err());
-    }
-
-    #[test]
-    fn logs_part_where_they_differ_and_where_one_ends() {
-        assert_eq!(first_difference("a\nb", "a\nb\n"), None);
-        assert_eq!(
-            first_difference("a\nb", "a\nc"),
-            Some((2, Some("b"), Some("c")))
-        );
-        assert_eq!(first_difference("a", "a\nc"), Some((2, None, Some("c"))));
     }
 }

@@ -1,11 +1,11 @@
-//! Makes a plan that breaks an invariant smaller, as long as it breaks the same one: delta debugging (Zeller and
-//! Hildebrandt 2002) over the faults, then fewer nodes, then options that are left at their plainest.
+//! Makes a plan that breaks an invariant smaller, as long as it breaks the same one:
+//! fewer faults, then fewer nodes, then options that are left at their plainest.
 
 use std::time::Duration;
 
 use super::carts::Carts;
 use super::entities::{EntityPlan, Store};
-use super::plan::{Cut, Fault, Load, Manners, NodePlan, Plan, Strike, Target};
+use super::plan::{Cut, Fault, Load, Manners, NodePlan, Plan, Target};
 use super::{Failure, Outcome, run};
 
 /// Passes over everything at most; each ends with nothing left that can be taken away by itself.
@@ -146,30 +146,12 @@ impl Shrink<'_> {
         }
     }
 
-    /// Delta debugging: the strikes in `parts` parts; one part is left out at a time; the parts become smaller when all
-    /// are needed.
     fn drop_strikes(&mut self) {
-        self.try_with("no faults at all", |plan| plan.strikes.clear());
-        let mut parts = 2;
-        while !self.plan.strikes.is_empty() && self.runs < self.most_runs {
+        funk_sim::runner::shrink(self.plan.strikes.clone(), |fewer| {
             let count = self.plan.strikes.len();
-            let size = count.div_ceil(parts);
-            let without = |from: usize, strikes: &[Strike]| -> Vec<Strike> {
-                let rest = (from + size).min(strikes.len());
-                [&strikes[..from], &strikes[rest..]].concat()
-            };
-            let found = (0..count).step_by(size).any(|from| {
-                let what = format!("without {} of {count} faults", size.min(count - from));
-                self.try_with(&what, |plan| plan.strikes = without(from, &plan.strikes))
-            });
-            if found {
-                parts = (parts - 1).max(2);
-            } else if size == 1 {
-                return;
-            } else {
-                parts = (parts * 2).min(count);
-            }
-        }
+            let what = format!("without {} of {count} faults", count - fewer.len());
+            self.try_with(&what, |plan| plan.strikes = fewer.to_vec())
+        });
     }
 
     fn drop_operations(&mut self) {

@@ -1,14 +1,15 @@
 //! Many seeds of the swarm, each on one thread.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use funk_sim::runner::Sweep;
 
 use super::entities::Drill;
 use super::plan::{Plan, Transport};
 use super::{Failure, Outcome, run};
 use crate::scenarios::Scenario;
-use crate::sweep::Sweep;
 use crate::tally::Tally;
 
 /// One seed that was run.
@@ -75,14 +76,16 @@ impl Kind {
     }
 }
 
-/// Runs seeds of the swarm; `prepare` is called on each thread first, `after` for each seed as it ends.
+/// Runs seeds of the swarm; `prepare` is called before each seed on its thread, `after` when it ends.
 pub fn sweep(
     sweep: &Sweep,
     kind: Kind,
     prepare: impl Fn() + Sync,
     after: impl Fn(&Ran) + Sync,
 ) -> Report {
-    let one = |report: &mut Report, seed| {
+    let report = Mutex::new(Report::default());
+    let took = sweep.each(|seed| {
+        prepare();
         let result = match kind.scenario {
             Some(scenario) => scenario.run(seed, kind.transport),
             None => run(&kind.plan(seed)),
@@ -90,10 +93,10 @@ pub fn sweep(
         let held = result.is_ok();
         let ran = Ran { seed, result };
         after(&ran);
-        report.add(ran);
+        report.lock().expect("no panic while locked").add(ran);
         held
-    };
-    let (mut report, took) = sweep.each(prepare, one, Report::merge);
+    });
+    let mut report = report.into_inner().expect("no panic while locked");
     report.failures.sort_by_key(|(seed, _)| *seed);
     report.took = took;
     report
@@ -144,15 +147,5 @@ impl Report {
                 self.failures.push((seed, *failure));
             }
         }
-    }
-
-    fn merge(mut self, other: Self) -> Self {
-        self.tally.merge(&other.tally);
-        self.held += other.held;
-        self.failures.extend(other.failures);
-        self.simulated += other.simulated;
-        self.slowest = self.slowest.max(other.slowest);
-        self.fingerprint ^= other.fingerprint;
-        self
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! `FUNK_SEEDS=A..B` runs other seeds. `FUNK_SEED_BASE=N` begins elsewhere, for sweeps that go on from night to night.
 
+use funk_sim::runner::{Sweep, parse_seeds};
 use funk_sim_tests::pinned::{PINNED, Pin, PinError, Simulator};
-use funk_sim_tests::sweep::{Seeds, Sweep};
+use funk_sim_tests::sweep::sweep;
 
 /// The same on every machine, however slow. `.ci/full seeds` runs the first 1,000, and others.
 const SCHEDULES: u64 = 400;
@@ -49,21 +50,14 @@ fn a_pinned_seed_fails_if_it_does_not_reach_its_situation() {
 
 #[test]
 fn random_schedules_hold() {
-    let asked: Option<Seeds> = std::env::var("FUNK_SEEDS")
+    let asked = std::env::var("FUNK_SEEDS")
         .ok()
-        .map(|text| text.parse().expect("FUNK_SEEDS=A..B"));
+        .map(|text| parse_seeds(&text).expect("FUNK_SEEDS"));
     let base =
         std::env::var("FUNK_SEED_BASE").map_or(0, |text| text.parse().expect("FUNK_SEED_BASE=N"));
-    let seeds = asked.unwrap_or(Seeds {
-        from: base,
-        to: base + SCHEDULES,
-    });
-    println!("base seed {}", seeds.from);
-    let report = Sweep {
-        stop_at_failure: true,
-        ..Sweep::new(seeds)
-    }
-    .run();
+    let seeds = asked.unwrap_or(base..base + SCHEDULES);
+    println!("base seed {}", seeds.start);
+    let report = sweep(&Sweep::new(seeds).threads(2).stop_at_failure(true));
     println!("{report}");
     assert!(report.failures.is_empty(), "{}", report.failures[0]);
     if report.held >= ENOUGH {
@@ -77,9 +71,9 @@ fn random_schedules_hold() {
 #[test]
 fn uneven_schedules_hold() {
     let text = std::env::var("FUNK_UNEVEN_SEEDS").unwrap_or_else(|_| "0..120".to_owned());
-    let seeds: Seeds = text.parse().expect("FUNK_UNEVEN_SEEDS=A..B");
+    let seeds = parse_seeds(&text).expect("FUNK_UNEVEN_SEEDS");
     let (mut asked, mut proposed) = (0, 0);
-    for seed in seeds.from..seeds.to {
+    for seed in seeds.clone() {
         match funk_sim_tests::engine_world::run_uneven(seed, false) {
             Ok(outcome) => {
                 asked += outcome.tally.count("weights asked for");
@@ -89,7 +83,7 @@ fn uneven_schedules_hold() {
         }
     }
     println!("{proposed} maps, weights asked for {asked} times");
-    let schedules = seeds.to - seeds.from;
+    let schedules = seeds.end - seeds.start;
     assert!(asked > schedules / 4 && proposed > schedules * 5);
 }
 

@@ -9,4 +9,5 @@ mod machines;
 mod panics;
 mod quic;
 mod relays;
+mod runner;
 mod typed;

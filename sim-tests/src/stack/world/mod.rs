@@ -15,6 +15,7 @@ use funk::time::Time;
 use funk::timing::Timing;
 use funk::versions::VersionRange;
 use funk::{Balance, Builder, Cluster};
+use funk_sim::runner::Watchdog;
 use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
 
 use super::disk_faults::{self, Found};
@@ -30,7 +31,6 @@ use super::travellers::Journeys;
 use super::workload::{self, Caller, History};
 use crate::invariants::{Verdict, Violation};
 use crate::tally::Tally;
-use crate::watchdog::Watchdog;
 
 /// What a run that held came to.
 #[derive(Clone, Debug)]

@@ -14,8 +14,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// time, so that a process may be suspended.
 const LOOKS: u32 = 60;
 
-/// Watches the steps of one run until it is dropped.
-pub(crate) struct Watchdog {
+/// Watches the steps of one run until it is dropped. If one takes a minute, it names the run and exits the process with status 1.
+#[derive(Debug)]
+pub struct Watchdog {
     /// Counts beginnings and ends of steps, so it is odd during one.
     edges: Arc<AtomicU64>,
     _alive: mpsc::Sender<()>,
@@ -23,7 +24,7 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// `run` names the run in the last message.
-    pub(crate) fn new(run: String) -> Self {
+    pub fn new(run: String) -> Self {
         Self::with(POLL_INTERVAL, move || {
             let limit = POLL_INTERVAL * LOOKS;
             // Not `eprintln`: what a test prints that way is lost when the process exits.
@@ -52,7 +53,7 @@ impl Watchdog {
     }
 
     /// Takes one step. It has ended if it panics, too.
-    pub(crate) fn watch<T>(&self, step: impl FnOnce() -> T) -> T {
+    pub fn watch<T>(&self, step: impl FnOnce() -> T) -> T {
         struct Step<'a>(&'a AtomicU64);
         impl Drop for Step<'_> {
             fn drop(&mut self) {
