@@ -1,81 +1,27 @@
-//! An HTTP client of a simulated cluster. Requests reach a node's service in memory, without HTTP's encoding.
+//! An HTTP client of a simulated cluster.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fmt;
-use std::hash::{DefaultHasher, Hash};
+use std::hash::Hash;
 use std::rc::Rc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::Bytes;
 use axum::http::{Request, Response};
-use funk::NodeId;
 use funk::runtime::Environment;
-use funk_http::{EXECUTED, Sharded};
-use funk_sim::{CallFailure, Random};
-use tokio::sync::{mpsc, oneshot};
-use tower::ServiceExt;
+use funk_http::EXECUTED;
+use funk_sim::CallFailure;
+use funk_sim::runner::note;
 
-/// The client polls for its response: the order in which a crash would wake its tasks differs between runs.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+use super::EventSource;
+use super::connection::{Balancer, Connection, Part};
+
 const FIRST_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_BODY_BYTES: usize = 64 << 20;
+const MAX_TEXT_BYTES: usize = 64 << 20;
 
-type Exchange = (Request<Bytes>, oneshot::Sender<Response<String>>);
-
-/// What the clients of one run share.
-pub(super) struct Balancer {
-    pub(super) servers: BTreeMap<NodeId, mpsc::UnboundedSender<Exchange>>,
-    /// A hash of all responses, to compare runs.
-    pub(super) responses: DefaultHasher,
-    random: Random,
-}
-
-impl Balancer {
-    pub(super) fn new(seed: u64) -> Self {
-        Self {
-            servers: BTreeMap::new(),
-            responses: DefaultHasher::new(),
-            random: Random::new(!seed),
-        }
-    }
-
-    /// Serves requests in tasks of the current node, so that they pause and crash with it.
-    pub(super) fn serve(&mut self, node: NodeId, service: Sharded) {
-        let (server, mut requests) = mpsc::unbounded_channel();
-        self.servers.insert(node, server);
-        Environment::current().spawn(async move {
-            while let Some(exchange) = requests.recv().await {
-                Environment::current().spawn(respond(service.clone(), exchange));
-            }
-        });
-    }
-}
-
-async fn respond(service: Sharded, (request, mut client): Exchange) {
-    let response = async {
-        let Ok(response) = service.oneshot(request.map(Body::from)).await;
-        let (head, body) = response.into_parts();
-        let body = to_bytes(Body::new(body), MAX_BODY_BYTES).await.ok()?;
-        Some(Response::from_parts(
-            head,
-            String::from_utf8_lossy(&body).into_owned(),
-        ))
-    };
-    let response = tokio::select! {
-        biased;
-        // A server drops the handler of a client that has disconnected.
-        () = client.closed() => None,
-        response = response => response,
-    };
-    if let Some(response) = response {
-        let _ = client.send(response);
-    }
-}
-
-/// Sends each request to a random node, and reads the whole response as text.
+/// Sends each request to a random node.
 ///
 /// It retries with backoff after a broken connection and after 502, 503 and 504. A request that may change something gets an
 /// `Idempotency-Key`, unless it has one.
@@ -91,17 +37,18 @@ impl fmt::Debug for HttpClient {
     }
 }
 
-/// A request had no final response within the client's timeout.
+/// A request had no final response within the client's timeout, or the connection of a [`BodyStream`] broke.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct HttpError {
     /// Whether an attempt may have been executed.
     pub may_be_executed: bool,
+    reason: &'static str,
 }
 
 impl fmt::Display for HttpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the request timed out, after any retries")
+        f.write_str(self.reason)
     }
 }
 
@@ -127,7 +74,7 @@ impl HttpClient {
         Self { timeout, ..self }
     }
 
-    /// Sends a GET request. Panics if it times out.
+    /// Sends a GET request, and reads the response as text. Panics if it times out.
     pub async fn get(&self, path: &str) -> Response<String> {
         let request = Request::get(path).body("");
         let response = self.send(request.expect("the path must be valid")).await;
@@ -143,16 +90,46 @@ impl HttpClient {
         response.unwrap_or_else(|error| panic!("POST {path}: {error}"))
     }
 
-    /// Sends any request. A [`History`](funk_sim::History) can record this call.
+    /// Sends any request, and reads the response as text. A [`History`](funk_sim::History) can record this call.
     ///
     /// # Errors
     ///
-    /// If it times out.
+    /// If it times out. That includes a response that does not end, which needs [`stream`](Self::stream).
+    ///
+    /// # Panics
+    ///
+    /// If the body exceeds 64 MiB.
     pub async fn send(
         &self,
         request: Request<impl Into<Bytes>>,
     ) -> Result<Response<String>, HttpError> {
-        let mut request: Request<Bytes> = request.map(Into::into);
+        self.retry(request.map(Into::into), BodyStream::text).await
+    }
+
+    /// Sends any request, and returns once its response begins. Nothing is retried after that.
+    ///
+    /// # Errors
+    ///
+    /// If it times out before.
+    pub async fn stream(
+        &self,
+        request: Request<impl Into<Bytes>>,
+    ) -> Result<Response<BodyStream>, HttpError> {
+        let unread = async |body| Some(body);
+        self.retry(request.map(Into::into), unread).await
+    }
+
+    /// Follows the server-sent events at `path`, such as those of [`Log::follow`](crate::Log::follow).
+    pub fn events(&self, path: &str) -> EventSource {
+        EventSource::new(self.clone(), path)
+    }
+
+    /// `read` returns `None` if the connection breaks.
+    async fn retry<T>(
+        &self,
+        mut request: Request<Bytes>,
+        read: impl AsyncFn(BodyStream) -> Option<T>,
+    ) -> Result<Response<T>, HttpError> {
         if !request.method().is_safe() {
             let key = self.balancer.borrow_mut().random.next();
             request
@@ -165,55 +142,106 @@ impl HttpClient {
         let (mut backoff, mut may_be_executed) = (FIRST_BACKOFF, false);
         while environment.now() < deadline {
             let remaining = deadline.since(environment.now());
-            let response = environment
-                .timeout(remaining, self.attempt(request.clone()))
-                .await;
-            match response.flatten() {
-                Some(response) if !matches!(response.status().as_u16(), 502..=504) => {
-                    let responses = &mut self.balancer.borrow_mut().responses;
-                    (response.status(), response.body()).hash(responses);
-                    return Ok(response);
-                }
-                Some(response)
-                    if response
-                        .headers()
-                        .get(EXECUTED)
-                        .is_some_and(|is| is == "no") => {}
-                _ => may_be_executed = true,
+            let attempt = environment.timeout(remaining, self.attempt(&request, &read));
+            match attempt.await {
+                Some(Attempt::Final(response)) => return Ok(response),
+                Some(Attempt::NotExecuted) => {}
+                Some(Attempt::InDoubt) | None => may_be_executed = true,
             }
             environment
                 .sleep(backoff.min(deadline.since(environment.now())))
                 .await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
-        Err(HttpError { may_be_executed })
+        Err(HttpError {
+            may_be_executed,
+            reason: "the request timed out, after any retries",
+        })
     }
 
-    /// Returns `None` if no node is up, or if the connection breaks.
-    async fn attempt(&self, request: Request<Bytes>) -> Option<Response<String>> {
-        let (node, server) = {
-            let Balancer {
-                servers, random, ..
-            } = &mut *self.balancer.borrow_mut();
-            let (node, server) = servers
-                .iter()
-                .nth(random.below(servers.len() as u64) as usize)?;
-            (node.clone(), server.clone())
+    async fn attempt<T>(
+        &self,
+        request: &Request<Bytes>,
+        read: &impl AsyncFn(BodyStream) -> Option<T>,
+    ) -> Attempt<T> {
+        let (method, uri) = (request.method(), request.uri());
+        let Some(mut connection) = Connection::open(&self.balancer, request.clone()) else {
+            note(format_args!("{method} {uri}: no node is up"));
+            return Attempt::NotExecuted;
         };
-        let (client, mut response) = oneshot::channel();
-        server.send((request, client)).ok()?;
-        loop {
-            Environment::current().sleep(POLL_INTERVAL).await;
-            // A response that is still in flight is lost with its node.
-            self.balancer
-                .borrow()
-                .servers
-                .get(&node)
-                .filter(|now| now.same_channel(&server))?;
-            match response.try_recv() {
-                Err(oneshot::error::TryRecvError::Empty) => {}
-                response => return response.ok(),
+        let node = connection.node.clone();
+        note(format_args!("{method} {uri} to {node}"));
+        let Some(Part::Head(head)) = connection.next().await else {
+            note(format_args!(
+                "{method} {uri}: the connection to {node} broke"
+            ));
+            return Attempt::InDoubt;
+        };
+        note(format_args!("{method} {uri}: {} from {node}", head.status));
+        if matches!(head.status.as_u16(), 502..=504) {
+            return match head.headers.get(EXECUTED) {
+                Some(executed) if executed == "no" => Attempt::NotExecuted,
+                _ => Attempt::InDoubt,
+            };
+        }
+        head.status.hash(&mut self.balancer.borrow_mut().responses);
+        match read(BodyStream(Some(connection))).await {
+            Some(body) => Attempt::Final(Response::from_parts(*head, body)),
+            None => Attempt::InDoubt,
+        }
+    }
+}
+
+enum Attempt<T> {
+    Final(Response<T>),
+    NotExecuted,
+    InDoubt,
+}
+
+/// The body of a response, as it arrives. Dropping it closes the connection.
+pub struct BodyStream(Option<Connection>);
+
+impl fmt::Debug for BodyStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BodyStream")
+    }
+}
+
+impl BodyStream {
+    /// Waits for the next bytes, and returns `None` at the end of the body. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// If the connection has broken, because its node has stopped or the body has failed.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
+        let Some(connection) = &mut self.0 else {
+            return Ok(None);
+        };
+        match connection.next().await {
+            Some(Part::Data(bytes)) => Ok(Some(bytes)),
+            Some(Part::End) => {
+                self.0 = None;
+                Ok(None)
+            }
+            Some(Part::Head(_)) | None => {
+                note(format_args!("the connection to {} broke", connection.node));
+                Err(HttpError {
+                    may_be_executed: true,
+                    reason: "the connection broke during the response",
+                })
             }
         }
+    }
+
+    async fn text(mut self) -> Option<String> {
+        let mut text = Vec::new();
+        while let Some(chunk) = self.chunk().await.ok()? {
+            text.extend_from_slice(&chunk);
+            assert!(
+                text.len() <= MAX_TEXT_BYTES,
+                "the body exceeds {MAX_TEXT_BYTES} bytes: use `stream`"
+            );
+        }
+        Some(String::from_utf8_lossy(&text).into_owned())
     }
 }

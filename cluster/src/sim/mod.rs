@@ -4,10 +4,14 @@
 //! themselves.
 
 mod check;
+mod connection;
+mod events;
 mod http;
 mod run;
 
-pub use check::{Check, Report, check};
+pub use check::{Check, check};
+pub use events::{EventSource, ServerEvent};
+pub use funk_sim::runner::Report;
 pub use funk_sim::*;
-pub use http::{HttpClient, HttpError};
+pub use http::{BodyStream, HttpClient, HttpError};
 pub use run::TestCluster;

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use funk::NodeId;
 use funk::runtime::Environment;
-use funk_sim::{Disk, End, Failure, Faults, SimCluster, SimulationConfig};
+use funk_sim::runner::{Trial, note};
+use funk_sim::{Disk, End, Failure, SimCluster, SimulationConfig};
 use funk_state::EntityClient;
 
-use super::Check;
-use super::http::{Balancer, HttpClient};
+use super::connection::Balancer;
+use super::http::HttpClient;
 use crate::App;
 
 /// Few shards and long steps make simulated time cheap.
@@ -60,21 +61,20 @@ impl TestCluster {
 
 /// Returns the fingerprint of the run.
 pub(super) fn run(
-    check: &Check,
-    seed: u64,
-    faults: &Faults,
+    trial: &Trial,
+    allowed_panics: &[String],
     app: impl Fn() -> App + 'static,
     test: impl AsyncFn(&TestCluster) + 'static,
 ) -> Result<u64, Failure> {
+    let seed = trial.seed;
     let config = SimulationConfig {
         tick: TICK,
         latency: Duration::from_millis(1)..=TICK * 2,
         ..SimulationConfig::new(seed)
     };
     let balancer = Rc::new(RefCell::new(Balancer::new(seed)));
-    let mut sim = simulate(&config, check.nodes, app, balancer.clone());
-    check
-        .allowed_panics
+    let mut sim = simulate(&config, trial.nodes, app, balancer.clone());
+    allowed_panics
         .iter()
         .for_each(|text| sim.allow_panics(text));
     let failure = |sim: &SimCluster, reason: String| Failure {
@@ -82,7 +82,7 @@ pub(super) fn run(
         at: sim.elapsed(),
         reason,
     };
-    let nodes = sim.start_many(check.nodes.into());
+    let nodes = sim.start_many(trial.nodes.into());
     if !sim.run_until_operational(START_TIMEOUT)? {
         return Err(failure(&sim, "the cluster did not start".to_owned()));
     }
@@ -100,13 +100,14 @@ pub(super) fn run(
                     client: client.into(),
                     is_healed: is_healed.clone(),
                 };
+                note("the test begins");
                 test(&cluster).await;
                 is_done.set(true);
             }
         },
     );
-    let (begin, calm) = (sim.elapsed(), sim.elapsed() + check.fault_duration);
-    sim.inject(faults, check.fault_duration)
+    let (begin, calm) = (sim.elapsed(), sim.elapsed() + trial.fault_duration);
+    sim.inject(&trial.faults, trial.fault_duration)
         .map_err(|reason| failure(&sim, reason))?;
     while !is_done.get() {
         sim.step()?;
@@ -127,7 +128,7 @@ pub(super) fn run(
             }
         }
         is_healed.set(is_healed.get() || is_calm && sim.is_operational());
-        if sim.elapsed() > begin + check.fault_duration + TEST_TIMEOUT {
+        if sim.elapsed() > begin + trial.fault_duration + TEST_TIMEOUT {
             return Err(failure(
                 &sim,
                 format!("the test has not ended {TEST_TIMEOUT:?} after the faults"),

@@ -3,6 +3,7 @@
 
 mod handlers;
 mod panics;
+mod planted_bugs;
 mod process;
 mod simulation;
 // With `test = true` in the manifest, cargo would no longer build the programs.

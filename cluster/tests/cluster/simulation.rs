@@ -1,110 +1,177 @@
-//! `sim::check`, on a shop with bugs that can be switched on.
+//! `sim::check` and its clients, under faults that each test names.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::Request;
-use axum::{Router, routing::post};
+use axum::middleware::map_response;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Router, http::HeaderValue};
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::models::{Counter, CounterOperation::Increment};
 use funk_cluster::sim::{Check, History, Report, TestCluster};
-use funk_cluster::{App, Entity, Kind, key};
+use funk_cluster::{App, BoxError, Entity, Kind, Log, Snapshot, key};
+use futures_util::stream::{self, StreamExt};
 
-#[derive(Clone, Copy, PartialEq)]
-enum Bug {
-    None,
-    MailsTwice,
-    CountsInRouter,
+const POSTS: Log<u64> = Log::new("posts");
+const LATENCY: Duration = Duration::from_millis(100);
+const KILL_ALL: &str = "kill n1,n2,n3 at 350ms for 300ms";
+
+fn append(room: &mut Entity<u64>) -> u64 {
+    let number = **room + 1;
+    **room = number;
+    POSTS.append(room, &number);
+    number
 }
 
-/// The mails that were sent, by order number.
-type Mails = Arc<Mutex<Vec<u64>>>;
+async fn slow_append(mut room: Entity<u64>) -> u64 {
+    tracing::info!(target: "rooms", "a post arrives");
+    Environment::current().sleep(LATENCY).await;
+    append(&mut room)
+}
 
-fn shop(mails: Mails, bug: Bug) -> App {
-    let in_router = Arc::new(AtomicU64::new(0));
-    let order = move |mut orders: Entity<u64>| async move {
-        *orders += 1;
-        if bug == Bug::MailsTwice || !mails.lock().unwrap().contains(&*orders) {
-            mails.lock().unwrap().push(*orders);
-        }
-        Environment::current()
-            .sleep(Duration::from_millis(100))
-            .await;
-        match bug {
-            Bug::CountsInRouter => (in_router.fetch_add(1, Ordering::Relaxed) + 1).to_string(),
-            _ => orders.to_string(),
-        }
+fn rooms(_: &()) -> App {
+    let stamp = async |mut response: Response| {
+        let seen = HeaderValue::from_static("yes");
+        response.headers_mut().insert("middleware", seen);
+        response
     };
-    App::new(
-        key::path_segment(1),
-        Router::new().route("/orders/{user}", post(order)),
-    )
-    .kind(Kind::<u64>::new("orders"))
+    let post_now = async |room: Entity<u64>| slow_append(room).await.to_string();
+    let post_later = async |mut room: Entity<u64>| room.set_timer("post", LATENCY * 4);
+    let on_timer = async |mut room: Entity<u64>, _| {
+        append(&mut room);
+        Ok::<_, BoxError>(())
+    };
+    let events = async |room: Snapshot<u64>| POSTS.follow(&room);
+    let chunks = || stream::iter(["a", "b"].map(Ok::<_, BoxError>));
+    let finite = async move || Body::from_stream(chunks());
+    let endless = async move || Body::from_stream(chunks().chain(stream::pending()));
+    let routes = Router::new()
+        .route("/rooms/{room}", post(post_now))
+        .route("/rooms/{room}/later", post(post_later))
+        .route("/rooms/{room}/events", get(events))
+        .route("/finite", get(finite))
+        .route("/endless", get(endless))
+        .layer(map_response(stamp));
+    let kind = Kind::new("room").on_timer(on_timer);
+    App::new(key::path_segment(1), routes).kind(kind)
 }
 
-async fn order_until_healed(cluster: &TestCluster, mails: &Mails) {
-    let (history, mut orders) = (History::default(), 0);
-    while !cluster.is_healed() {
-        let call = cluster
-            .http()
-            .send(Request::post("/orders/ann").body("").unwrap());
-        let call = history.record("ann", call, |response| {
-            Increment(response.map(|response| response.body().parse().unwrap()))
-        });
-        call.await.unwrap();
-        orders += 1;
-    }
-    history.check(&Counter).unwrap();
-    let mails = mails.lock().unwrap().clone();
-    assert_eq!(BTreeSet::from_iter(&mails).len(), orders);
-    assert_eq!(mails.len(), orders, "a mail was sent twice");
+fn run(
+    faults: &str,
+    test: impl AsyncFn(&TestCluster, &()) + Send + Sync + 'static,
+) -> Result<(), Box<Report>> {
+    let check = Check::new(0..1).fault_duration(Duration::from_secs(1));
+    check
+        .faults(faults.parse().unwrap())
+        .run(|| (), rooms, test)
 }
 
-fn run(check: Check, bug: Bug) -> Result<(), Box<Report>> {
-    let check = check.fault_duration(Duration::from_secs(3));
-    check.run(
-        Mails::default,
-        move |mails| shop(mails.clone(), bug),
-        order_until_healed,
-    )
+fn request(method: &str, path: &str) -> Request<&'static str> {
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .body("")
+        .unwrap()
 }
 
 #[test]
-fn a_correct_shop_holds() {
-    run(Check::new(0..6), Bug::None).unwrap();
+fn a_request_is_retried_until_the_nodes_are_back_and_takes_effect_once() {
+    run(KILL_ALL, async |cluster, _| {
+        let history = History::default();
+        for number in 1..=6 {
+            let call = cluster.http().send(request("POST", "/rooms/a"));
+            let call = history.record("a", call, |response| {
+                Increment(response.map(|response| response.body().parse().unwrap()))
+            });
+            let response = call.await.unwrap();
+            assert_eq!(*response.body(), number.to_string());
+            assert_eq!(response.headers()["middleware"], "yes");
+        }
+        assert_eq!(history.len(), 6);
+        history.check(&Counter).unwrap();
+    })
+    .unwrap();
 }
 
 #[test]
-fn a_bug_is_found_shrunk_and_replayed() {
-    for (bug, reason) in [
-        (Bug::MailsTwice, "sent twice"),
-        (Bug::CountsInRouter, "not linearizable"),
+fn a_history_leaves_out_a_request_that_reached_no_node() {
+    run(KILL_ALL, async |cluster, _| {
+        let (history, http) = (History::default(), cluster.http().clone().timeout(LATENCY));
+        cluster.sleep(Duration::from_millis(300)).await;
+        for is_in_doubt in [true, false] {
+            let call = http.send(request("POST", "/rooms/a"));
+            let error = history.record("a", call, |_| Increment(None)).await;
+            assert_eq!(error.unwrap_err().may_be_executed, is_in_doubt);
+            assert_eq!(history.len(), 1);
+        }
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_subscriber_gets_each_entry_once_through_a_restart_of_all_nodes() {
+    run(KILL_ALL, async |cluster, _| {
+        let mut events = cluster.http().events("/rooms/a/events");
+        cluster.http().post("/rooms/a", "").await;
+        assert_eq!(events.next().await.data, "1");
+        // The timer falls due while all nodes are down.
+        cluster.http().post("/rooms/a/later", "").await;
+        assert_eq!(events.next().await.data, "2");
+        cluster.http().post("/rooms/a", "").await;
+        assert_eq!(events.next().await.data, "3");
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_streamed_body_ends_or_breaks_with_its_node() {
+    run(KILL_ALL, async |cluster, _| {
+        for (path, ends) in [("/finite", true), ("/endless", false)] {
+            let response = cluster.http().stream(request("GET", path)).await;
+            let mut body = response.unwrap().into_body();
+            assert_eq!(body.chunk().await.unwrap().unwrap(), "a");
+            assert_eq!(body.chunk().await.unwrap().unwrap(), "b");
+            assert_eq!(body.chunk().await.ok(), ends.then_some(None));
+        }
+    })
+    .unwrap();
+}
+
+#[test]
+fn the_timeline_has_faults_requests_and_the_logs_of_the_program() {
+    let report = run("pause n2 at 50ms for 20ms", async |cluster, _| {
+        cluster.http().post("/rooms/a", "").await;
+        panic!("as planned");
+    });
+    let timeline = std::fs::read_to_string(report.unwrap_err().timeline.unwrap()).unwrap();
+    let mut rest = &*timeline;
+    for expected in [
+        "s n1     starts",
+        "s n2     leader is now n",
+        "s client POST /rooms/a to n",
+        "s -      FAULT pause n2 at 50ms for 20ms",
+        "s client POST /rooms/a: 200 OK from n",
+        "a task of client panicked: as planned",
     ] {
-        let report = run(Check::new(0..20), bug).unwrap_err();
-        println!("{report}");
-        assert!(report.failure.reason.contains(reason), "{report}");
-        assert!((1..=3).contains(&report.faults.list.len()), "{report}");
-        let (seed, faults) = (report.failure.seed, report.faults.to_string());
-        let replay = Check::new(seed..seed + 1).faults(faults.parse().unwrap());
-        assert_eq!(
-            run(replay, bug).unwrap_err().to_string(),
-            report.to_string()
-        );
+        let found = rest.split_once(expected);
+        (_, rest) = found.unwrap_or_else(|| panic!("no {expected:?} in turn in:\n{timeline}"));
     }
-}
-
-#[test]
-fn a_request_is_retried_until_the_nodes_are_back() {
-    let faults = "kill n1,n2,n3 at 50ms for 1000ms".parse().unwrap();
-    run(Check::new(0..1).faults(faults), Bug::None).unwrap();
+    assert!(
+        timeline.contains(" INFO rooms: a post arrives"),
+        "{timeline}"
+    );
+    let logs = timeline
+        .lines()
+        .filter(|line| line.contains("INFO") || line.contains("WARN"));
+    assert_eq!(logs.count(), 1, "the library is quiet:\n{timeline}");
 }
 
 #[test]
 fn a_fault_of_an_unknown_node_is_rejected() {
-    let faults = "kill n4 at 50ms for 1000ms".parse().unwrap();
-    let report = run(Check::new(0..1).faults(faults), Bug::None).unwrap_err();
+    let report = run("kill n4 at 50ms for 100ms", async |_, _| ()).unwrap_err();
     assert!(report.failure.reason.contains("no node n4"), "{report}");
 }
 

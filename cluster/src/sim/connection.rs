@@ -1,0 +1,136 @@
+//! Connections from the test to the nodes. A request reaches a node's service in memory, without HTTP's encoding.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
+use std::rc::Rc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::http::{Request, response};
+use funk::NodeId;
+use funk::runtime::Environment;
+use funk_http::Sharded;
+use funk_sim::Random;
+use futures_util::TryStreamExt;
+use tokio::sync::mpsc::{self, error::TryRecvError};
+use tower::ServiceExt;
+
+/// The client polls for its response: the order in which a crash would wake its tasks differs between runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A server waits for a client that has not read so many parts.
+const MAX_UNREAD_PARTS: usize = 256;
+
+type Server = mpsc::UnboundedSender<(Request<Bytes>, mpsc::Sender<Part>)>;
+
+/// A response is one head, any data, and one end.
+pub(super) enum Part {
+    Head(Box<response::Parts>),
+    Data(Bytes),
+    End,
+}
+
+/// What the clients of one run share.
+pub(super) struct Balancer {
+    pub(super) servers: BTreeMap<NodeId, Server>,
+    /// A hash of all responses, to compare runs.
+    pub(super) responses: DefaultHasher,
+    pub(super) random: Random,
+}
+
+impl Balancer {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            servers: BTreeMap::new(),
+            responses: DefaultHasher::new(),
+            random: Random::new(!seed),
+        }
+    }
+
+    /// Serves requests in tasks of the current node, so that they pause and crash with it.
+    pub(super) fn serve(&mut self, node: NodeId, service: Sharded) {
+        let (server, mut requests) = mpsc::unbounded_channel();
+        self.servers.insert(node, server);
+        Environment::current().spawn(async move {
+            while let Some((request, client)) = requests.recv().await {
+                Environment::current().spawn(respond(service.clone(), request, client));
+            }
+        });
+    }
+}
+
+async fn respond(service: Sharded, request: Request<Bytes>, client: mpsc::Sender<Part>) {
+    let send = async {
+        let Ok(response) = service.oneshot(request.map(Body::from)).await;
+        let (head, body) = response.into_parts();
+        client.send(Part::Head(Box::new(head))).await.ok()?;
+        let mut body = Body::new(body).into_data_stream();
+        while let Some(bytes) = body.try_next().await.ok()? {
+            client.send(Part::Data(bytes)).await.ok()?;
+        }
+        client.send(Part::End).await.ok()
+    };
+    tokio::select! {
+        biased;
+        // A server drops the handler of a client that has disconnected.
+        () = client.closed() => {}
+        _ = send => {}
+    }
+}
+
+/// The client's side of one request.
+pub(super) struct Connection {
+    pub(super) node: NodeId,
+    balancer: Rc<RefCell<Balancer>>,
+    server: Server,
+    in_flight: mpsc::Receiver<Part>,
+    received: VecDeque<Part>,
+}
+
+impl Connection {
+    /// Sends the request to a random node. Returns `None` if no node is up.
+    pub(super) fn open(balancer: &Rc<RefCell<Balancer>>, request: Request<Bytes>) -> Option<Self> {
+        let Balancer {
+            servers, random, ..
+        } = &mut *balancer.borrow_mut();
+        let chosen = random.below(servers.len() as u64) as usize;
+        let (node, server) = servers.iter().nth(chosen)?;
+        let (client, in_flight) = mpsc::channel(MAX_UNREAD_PARTS);
+        // If the node has just stopped, the connection is broken.
+        let _ = server.send((request, client));
+        Some(Self {
+            node: node.clone(),
+            balancer: balancer.clone(),
+            server: server.clone(),
+            in_flight,
+            received: VecDeque::new(),
+        })
+    }
+
+    /// Returns `None` if the connection has broken. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Part> {
+        while self.received.is_empty() {
+            Environment::current().sleep(POLL_INTERVAL).await;
+            self.receive()?;
+        }
+        self.received.pop_front()
+    }
+
+    fn receive(&mut self) -> Option<()> {
+        let mut balancer = self.balancer.borrow_mut();
+        // What is still in flight is lost with its node.
+        let server = balancer.servers.get(&self.node);
+        server.filter(|server| server.same_channel(&self.server))?;
+        loop {
+            let part = match self.in_flight.try_recv() {
+                Ok(part) => part,
+                Err(TryRecvError::Disconnected) if self.received.is_empty() => return None,
+                Err(_) => return Some(()),
+            };
+            if let Part::Data(bytes) = &part {
+                balancer.responses.write(bytes);
+            }
+            self.received.push_back(part);
+        }
+    }
+}
