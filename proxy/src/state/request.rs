@@ -102,10 +102,12 @@ impl Program {
         if !is_repeatable && let Err(error) = entity.check_writable() {
             return blob::respond(&error, is_grpc);
         }
-        let admitted = entity.admit(idempotency_key.as_ref(), self.has_timers(&kind));
+        let admitted = entity
+            .clone()
+            .admit(idempotency_key.as_ref(), self.has_timers(&kind));
         let admission = match admitted.await {
             Ok(Admitted::New(admission)) => admission,
-            Ok(Admitted::Replayed(response)) => return response,
+            Ok(Admitted::Replayed(response)) => return entity.grant(response, true).await,
             Err(error) => return blob::respond(&error, is_grpc),
         };
         let slot = match &self.slots {
@@ -131,7 +133,10 @@ impl Program {
             }
             None => self.forward_plain(admission, shard, request).await,
         };
-        response.unwrap_or_else(|fault| fault.response(is_grpc, is_repeatable))
+        match response {
+            Ok(response) => entity.grant(response, false).await,
+            Err(fault) => fault.response(is_grpc, is_repeatable),
+        }
     }
 
     /// Records the response even if the client has left, so that its retry does not reach the program.
@@ -209,6 +214,7 @@ impl Program {
         session.trace = Trace::of(request.headers());
         let is_for_sdk = request.uri().path() == HANDLERS;
         let is_grpc = is_grpc(request.headers());
+        let begun = session.begin();
         let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();
         if delivery != Delivery::Url
             && let Some(value) = Box::pin(session.prefetch(delivery == Delivery::Pipelined)).await
@@ -222,6 +228,7 @@ impl Program {
         let response = self.upstream.forward(request);
         let mut response = session.serve_until(response).await;
         session.upload = None;
+        begun.stamp(response.headers_mut());
         kinds::bind_follower(&mut response, session.kind());
         let upgraded = shard.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         let socket = upgraded.map(|shard| self.socket_guards.open(&shard));

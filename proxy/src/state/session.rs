@@ -127,6 +127,10 @@ impl Session {
         self.admission.entity.kind()
     }
 
+    pub(super) fn begin(&self) -> funk_state::internal::blob::Begun {
+        self.admission.entity.begin()
+    }
+
     pub(super) fn entity_key_bytes(&self) -> usize {
         self.admission.entity.key().len()
     }

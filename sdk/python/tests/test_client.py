@@ -57,6 +57,15 @@ def test_the_last_outcome_is_the_callers(client: Scripted) -> None:
         client.post()
 
 
+def test_following_resumes_where_a_stream_without_entries_began(client: Scripted) -> None:
+    client.outcomes = ["retry: 500\nid: 7\n\n", "", 403]
+    events: list[httpx2.ServerSentEvent] = []
+    with pytest.raises(FunkError, match="403"):
+        asyncio.run(client.follow(events))
+    assert not events
+    assert [headers["last-event-id"] for headers, _ in client.requests] == ["", "7", "7"]
+
+
 def test_following_resumes_after_the_last_whole_event(client: Scripted) -> None:
     client.outcomes = ["id: 1\ndata: a\n\nid: 2\ndata: cut", "", 503, "id: 2\ndata: \n\nevent: trimmed\nid:\ndata: gap\n\n", 403]
     events: list[httpx2.ServerSentEvent] = []

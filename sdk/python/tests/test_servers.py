@@ -108,6 +108,13 @@ def test_a_log_is_followed(server: Cluster, key: str) -> None:
     assert next(events).data == next(server.follow(f"/url/{key}/follow", after=third.id)).data == "4"
 
 
+def test_a_stream_has_a_first_index_and_a_maximum_age(fastapi: Cluster, key: str) -> None:
+    for _ in range(3):
+        fastapi.post(f"/url/{key}/add")
+    assert fastapi.get(f"/url/{key}/follow_briefly").text.startswith("retry: 500")
+    assert next(fastapi.follow(f"/url/{key}/follow_briefly")).data == "3"
+
+
 def test_the_value_as_a_dependency_makes_no_call(fastapi: Cluster, key: str) -> None:
     fastapi.get("/url/any/calls")
     fastapi.post(f"/inline/{key}/add_async")

@@ -177,12 +177,19 @@ export class Entity<T = unknown> {
     this.#session.write('DELETE', `/jobs/${checkName(name)}`);
   }
 
-  /** Replaces the body of a 2xx response with a log as server-sent events: from its start, or from its `last` entries. */
-  follow(name: string, { last }: { last?: number } = {}): void {
+  /**
+   * Replaces the body of a 2xx response with a log as server-sent events: from its start, or from its `last` entries.
+   *
+   * The client gets no entry with an index below `notBefore`. The stream ends with the entity, or after `maxAge` seconds. The client
+   * then reconnects, and is authorised again.
+   */
+  follow(name: string, { last, notBefore, maxAge }: { last?: number; notBefore?: number; maxAge?: number } = {}): void {
     this.#session.checkOpen();
     if (this.#session.kind === 'outside') throw new TypeError('follow() needs a response; call it on the entity of a request');
     this.#session.headers['funk-follow'] = checkName(name);
     if (last !== undefined) this.#session.headers['funk-follow-last'] = String(last);
+    if (notBefore !== undefined) this.#session.headers['funk-follow-not-before'] = String(notBefore);
+    if (maxAge !== undefined) this.#session.headers['funk-follow-max-age'] = String(maxAge);
   }
 
   /** Runs `callback` once this transaction is durable, as for a broadcast. It runs at most once: a crash may prevent it. Its errors are logged. */

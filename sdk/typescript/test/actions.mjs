@@ -21,6 +21,7 @@ export const appendBytes = (entity, entries) => entries.forEach((entry) => entit
 export const keepLast = (entity, count) => entity.log('events').keepLast(count);
 export const follow = (entity) => entity.follow('events');
 export const followLast = (entity) => entity.follow('events', { last: 1 });
+export const followBriefly = (entity) => entity.follow('events', { notBefore: 1, maxAge: 0.5 });
 export const send = (entity, key) => ['é', { n: 2 }].forEach((message) => entity.send(key, message));
 export const ring = (entity) => entity.setTimer('bell', { after: 0.01 });
 export const work = (entity) => entity.startJob('count');

@@ -140,6 +140,13 @@ test('a follower gets bytes, and learns of a trim', async () => {
   assert.deepEqual([await take(1, `${path}/follow`, { after, onTrimmed: () => trims++ }), trims], [[7], 1]);
 });
 
+test('a stream has a first index and a maximum age', async () => {
+  const { run, path } = newEntity();
+  await run('append', [1, 2]);
+  assert.match(await (await client.fetch(`${path}/followBriefly`)).text(), /^retry: 500/);
+  assert.deepEqual(await take(1, `${path}/followBriefly`), [2]);
+});
+
 test('state, requests and followers outlive a kill, and an epoch does not', async (t) => {
   const { run, path, key } = newEntity();
   const before = await run('identify');

@@ -188,11 +188,12 @@ impl EntityClient {
         }
     }
 
+    /// Returns the response, and the bytes that follow it.
     pub(crate) async fn follow<T: serde::de::DeserializeOwned>(
         &self,
         key: &Bytes,
         call: &Follow,
-    ) -> Result<T, Error> {
+    ) -> Result<(T, Bytes), Error> {
         let body = match &self.0.route {
             Route::Client(_) => encode(&Call::Ask {
                 name: FOLLOW_MESSAGE,
@@ -208,8 +209,9 @@ impl EntityClient {
         let response = self
             .attempt(request.deadline(NEWS_TIMEOUT + DEFAULT_DEADLINE))
             .await?;
-        postcard::from_bytes(&response)
-            .map_err(|_| Error::invalid("the owner's response cannot be read"))
+        let (value, rest) = postcard::take_from_bytes(&response)
+            .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
+        Ok((value, response.slice_ref(rest)))
     }
 }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
+use super::grant::{Deletions, Life};
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
 use crate::format::record::{Content, RecordKey};
@@ -22,8 +23,17 @@ pub(super) struct Unsaved {
     pub(super) rows: BTreeMap<Bytes, (u64, Option<Bytes>)>,
     /// The size of `rows`.
     pub(super) bytes: usize,
-    /// An entity's content before a batch, and whether the batch changes its logs or jobs.
-    before: BTreeMap<(RecordKey, u64), (Content, bool)>,
+    /// An entity's content before a batch, and what the batch means to subscribers.
+    before: BTreeMap<(RecordKey, u64), (Content, Notice)>,
+}
+
+/// What subscribers have to learn of a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Notice {
+    None,
+    /// The entity's logs or jobs have changed.
+    Changed,
+    Deleted,
 }
 
 fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
@@ -38,26 +48,32 @@ impl Unsaved {
         }
     }
 
-    pub(super) fn add_content(&mut self, batch: u64, key: &RecordKey, old: Content, is_news: bool) {
-        self.before
-            .entry((key.clone(), batch))
-            .or_insert((old, false))
-            .1 |= is_news;
+    pub(super) fn add_content(
+        &mut self,
+        batch: u64,
+        key: &RecordKey,
+        old: Content,
+        notice: Notice,
+    ) {
+        let entry = self.before.entry((key.clone(), batch));
+        let (_, strongest) = entry.or_insert((old, notice));
+        *strongest = notice.max(*strongest);
     }
 }
 
-/// The [topics](RecordKey::topic) of the entities whose logs or jobs have changed durably under this claim.
+/// The [topics](RecordKey::topic) of the entities whose logs or jobs have changed durably under this claim, or that were deleted.
 #[derive(Default)]
 pub(super) struct News {
     latest: VecDeque<u16>,
     count: u64,
+    deletions: Deletions,
 }
 
 /// How much of a shard's news a watcher has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Seen {
-    claim: Fence,
-    count: u64,
+    pub(super) claim: Fence,
+    pub(super) count: u64,
 }
 
 pub(crate) enum Snapshot {
@@ -82,22 +98,36 @@ impl Shard {
                 .extract_if(.., |(_, batch), _| *batch <= durable),
             news.count,
         );
-        for ((key, _), _) in saved.filter(|(_, (_, is_news))| *is_news) {
+        for ((key, _), (_, notice)) in saved.filter(|(_, (_, notice))| *notice != Notice::None) {
             if news.latest.len() == MAX_NEWS {
                 news.latest.pop_back();
             }
             news.latest.push_front(key.topic());
             news.count += 1;
+            if notice == Notice::Deleted {
+                news.deletions.add(&key, news.count);
+            }
         }
         if news.count > count {
             self.outputs.push(Output::News);
         }
     }
 
+    /// All news so far.
+    pub(crate) fn seen(&self) -> Seen {
+        let (claim, count) = (self.batches.claim, self.news.count);
+        Seen { claim, count }
+    }
+
+    /// When an entity was last deleted, as far as that is durable.
+    pub(crate) fn life(&self, key: &RecordKey, exists: bool) -> Life {
+        self.news.deletions.life(key, self.seen(), exists)
+    }
+
     /// The topics that have changed since `seen`, which is brought up to date. `None`: any may have.
     pub(crate) fn news(&self, seen: &mut Seen) -> Option<Vec<u16>> {
-        let (claim, count) = (self.batches.claim, self.news.count);
-        let old = std::mem::replace(seen, Seen { claim, count });
+        let old = std::mem::replace(seen, self.seen());
+        let Seen { claim, count } = *seen;
         if old.claim != claim {
             return (mutated(Mutant::SubscribersMissTakeover) && old != Seen::default())
                 .then(Vec::new);
@@ -126,7 +156,8 @@ impl Shard {
             now_ms,
         ));
         let batch = self.append(changes);
-        self.unsaved.add_content(batch, &hold.key, old, true);
+        self.unsaved
+            .add_content(batch, &hold.key, old, Notice::Deleted);
     }
 
     /// A suspended store cannot make the deletion durable, and the failed commit would reset the whole shard.

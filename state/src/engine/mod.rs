@@ -13,6 +13,7 @@
 //! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
 //! | [`rows`] | the rows of collections, and their deletion: E14 |
 //! | [`durable`] | expiry, snapshots, and news for subscribers: E15, E16, E18 |
+//! | [`grant`] | how long a client may follow a log: E24 |
 //! | [`inbox`] | durable messages, and which attempt of a job may commit: E17, E19 |
 //! | [`window`] | a subscriber's cursor: E18 |
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
@@ -27,6 +28,8 @@ pub(crate) mod cache;
 pub(crate) mod clock;
 pub(crate) mod custody;
 pub(crate) mod durable;
+#[cfg_attr(not(feature = "http"), allow(dead_code))]
+pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod inbox;
 pub(crate) mod rows;

@@ -42,6 +42,8 @@ pub(crate) struct Outgoing {
 pub(crate) struct Edits {
     pub(crate) rows: Layer,
     pub(crate) sends: Vec<Outgoing>,
+    /// Whether it has deleted the entity, even if it then creates another with that key (rule E24).
+    pub(crate) deletes_entity: bool,
     /// An upper bound of their size in a commit.
     pub(super) bytes: usize,
     /// A lower bound of the space that deleted and replaced rows take. Measured only while the store is full (rule E26).

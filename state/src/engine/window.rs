@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use super::grant::Life;
 use crate::format::head::Collection;
 use crate::types::position::{Position, Start};
 
@@ -15,6 +16,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 #[derive(Default)]
 pub(crate) struct Window {
     log: Option<Collection>,
+    /// `None` if the owner runs an earlier release.
+    pub(crate) life: Option<Life>,
     entries: BTreeMap<u64, Bytes>,
     /// The indexes of `entries`, oldest fetch first.
     order: VecDeque<u64>,
@@ -28,6 +31,23 @@ pub(crate) enum Cursor {
     /// There was no log, so each entry of the next one is due.
     Unborn,
     At(Position),
+    /// At this position, or at the oldest entry if that is later.
+    #[cfg_attr(not(feature = "http"), allow(dead_code))]
+    From(Position),
+}
+
+#[cfg(feature = "http")]
+impl Cursor {
+    /// The position after which a subscriber resumes here, if that is known yet. The one before index 0 has the highest index.
+    pub(crate) fn resumes_after(self) -> Option<Position> {
+        match self {
+            Self::Start(_) => None,
+            Self::Unborn => Some(Position::UNBORN),
+            Self::At(next) | Self::From(next) => {
+                Some(Position::new(next.log, next.index.wrapping_sub(1)))
+            }
+        }
+    }
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -47,12 +67,13 @@ impl Window {
     }
 
     pub(crate) fn lacks(&self, position: Position) -> bool {
-        matches!(self.next(&mut Cursor::At(position)), Next::Missing(_))
+        matches!(self.next(&mut Cursor::At(position), 0), Next::Missing(_))
     }
 
     pub(crate) fn forget_entries(&mut self) {
         *self = Self {
             log: self.log,
+            life: self.life,
             ..Self::default()
         };
     }
@@ -64,7 +85,7 @@ impl Window {
         mut log: Option<Collection>,
         entries: Vec<(u64, Bytes)>,
     ) {
-        // A log shrinks at its end only if a backup was restored.
+        // A log shrinks at its end only if its store has gone back in time.
         if !self
             .log
             .zip(log)
@@ -98,24 +119,29 @@ impl Window {
         }
     }
 
-    /// Advances a cursor. The window must have been updated since the cursor was created.
-    pub(crate) fn next(&self, cursor: &mut Cursor) -> Next {
+    /// Advances a cursor, past all indexes below `floor`. The window must have been updated since the cursor was created.
+    pub(crate) fn next(&self, cursor: &mut Cursor, floor: u64) -> Next {
+        if *cursor == Cursor::Start(Start::After(Position::UNBORN)) {
+            *cursor = Cursor::Unborn;
+        }
         let Some(log) = self.log else {
             return match std::mem::replace(cursor, Cursor::Unborn) {
-                Cursor::At(_) | Cursor::Start(Start::After(_)) => Next::Trimmed,
-                _ => Next::End,
+                Cursor::Unborn | Cursor::Start(Start::First | Start::Last(_)) => Next::End,
+                _ => Next::Trimmed,
             };
         };
         let at = |index| Position::new(log.id, index);
-        let position = match *cursor {
+        let mut position = match *cursor {
             Cursor::Start(Start::First) => at(log.first),
             Cursor::Start(Start::Last(count)) => at(log.next.saturating_sub(count).max(log.first)),
             Cursor::Start(Start::After(last)) => {
-                Position::new(last.log, last.index.saturating_add(1))
+                Position::new(last.log, last.index.wrapping_add(1))
             }
             Cursor::Unborn => at(0),
             Cursor::At(position) => position,
+            Cursor::From(from) => Position::new(from.log, from.index.max(log.first)),
         };
+        position.index = position.index.max(floor.min(log.next));
         let (index, next) = match self.entries.get(&position.index) {
             _ if position.log != log.id || !(log.first..=log.next).contains(&position.index) => {
                 (log.first, Next::Trimmed)
@@ -123,7 +149,9 @@ impl Window {
             _ if position.index == log.next => (log.next, Next::End),
             Some(value) => (position.index + 1, Next::Entry(position, value.clone())),
             // It has missed nothing if the oldest entry is trimmed before it arrives.
-            None if *cursor == Cursor::Start(Start::First) => return Next::Missing(position),
+            None if matches!(cursor, Cursor::Start(Start::First) | Cursor::From(_)) => {
+                return Next::Missing(position);
+            }
             None => (position.index, Next::Missing(position)),
         };
         *cursor = Cursor::At(at(index));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 
+use super::durable::Notice;
 use super::inbox::Duty;
 use super::rows::{Edits, check_commit_size, consequences};
 use super::{Hold, Now, Reset, Shard};
@@ -178,7 +179,14 @@ impl Shard {
         (slot.is_own, slot.corrupt) = (is_own, None);
         slot.record.drop_expired_receipts(now.wall_ms);
         let (before, after) = (old.head(), slot.record.content.head());
-        let is_news = before.logs != after.logs || before.jobs != after.jobs;
+        let is_deleted = write.edits.deletes_entity || slot.record.content.is_empty();
+        let notice = if is_deleted && !old.is_empty() {
+            Notice::Deleted
+        } else if before.logs != after.logs || before.jobs != after.jobs {
+            Notice::Changed
+        } else {
+            Notice::None
+        };
         let mut all = slot.changes(&hold.key);
         all.extend(changes);
         all.extend(
@@ -190,7 +198,7 @@ impl Shard {
         );
         let deliveries = self.address(&hold.key, write.edits.sends, now);
         let batch = self.append_with(all, deliveries);
-        self.unsaved.add_content(batch, &hold.key, old, is_news);
+        self.unsaved.add_content(batch, &hold.key, old, notice);
         Ok(())
     }
 

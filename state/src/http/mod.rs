@@ -1,6 +1,7 @@
 //! Entities in handlers of axum, tonic and other tower services.
 
 pub(crate) mod fingerprint;
+pub(crate) mod following;
 pub(crate) mod read_ahead;
 pub(crate) mod replay;
 
@@ -30,6 +31,7 @@ use crate::api::kind::EntityState;
 use crate::api::snapshot::Snapshot;
 use crate::format::record::CallId;
 use crate::http::fingerprint::{await_fingerprint, idempotency_key};
+use crate::http::following::{Begun, grant};
 use crate::http::read_ahead::{Upload, Uploads};
 use crate::http::replay::{Caller, CredentialHeaders, record, replay};
 use crate::shell::locking::Outcome;
@@ -231,23 +233,30 @@ async fn serve(
             Ok(buffered) => buffered.clone().into(),
             Err(streamed) => streamed.take()?,
         };
+        let begun = Begun::now(shell, owned);
         let response = start(application, Request::from_parts(parts.clone(), body));
         Some(async move {
-            let response = response
+            let mut response = response
                 .await
                 .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
             Transaction::returned();
+            begun.stamp(response.headers_mut());
             let response = response.map(at_once);
             Ok(Responded { response, caller })
         })
     });
-    Ok(match outcome.await {
-        Ok(Outcome::New(handled)) => handled.response.map(either),
+    let (response, is_replay) = match outcome.await {
+        Ok(Outcome::New(handled)) => (handled.response.map(either), false),
         Ok(Outcome::Replayed(recorded)) => {
-            replay(&recorded, caller).unwrap_or_else(|error| respond(&error, is_grpc))
+            let replayed = replay(&recorded, caller);
+            (
+                replayed.unwrap_or_else(|error| respond(&error, is_grpc)),
+                true,
+            )
         }
-        Err(error) => respond(&error, is_grpc),
-    })
+        Err(error) => return Ok(respond(&error, is_grpc)),
+    };
+    Ok(grant(shell, owned, shard.key(), response, is_replay).await)
 }
 
 /// Whether a response reports success, as far as it has arrived.

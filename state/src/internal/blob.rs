@@ -26,6 +26,8 @@ use crate::format::record::{
 };
 pub use crate::http::fingerprint::await_fingerprint;
 use crate::http::fingerprint::idempotency_key;
+pub use crate::http::following::Begun;
+use crate::http::following::grant;
 pub use crate::http::read_ahead::{Upload, Uploads};
 use crate::http::replay::{Caller, record, replay};
 pub use crate::http::{is_success, respond, statuses};
@@ -291,6 +293,16 @@ impl BlobRef {
             (Ok(caller), Ok(target)) => self.shell.find_cycle(&[caller], &target).await,
             _ => std::future::pending().await,
         }
+    }
+
+    /// Call it before the program gets a request (rule E24).
+    pub fn begin(&self) -> Begun {
+        Begun::now(&self.shell, self.owned)
+    }
+
+    /// Completes a [stamped](Begun::stamp) response after its commit. Returns any other as it is.
+    pub async fn grant(&self, response: Response<Body>, is_replay: bool) -> Response<Body> {
+        grant(&self.shell, self.owned, &self.key, response, is_replay).await
     }
 
     /// Fails while no change can be committed because of an operator: the store is suspended, being restored, or not the cluster's.

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::{Request, ShardId};
@@ -126,7 +127,7 @@ impl EntityClient {
         self.await_owners(mark).await.map(|()| mark)
     }
 
-    async fn await_owners(&self, mark: Mark) -> Result<(), Error> {
+    pub(super) async fn await_owners(&self, mark: Mark) -> Result<(), Error> {
         let shards = stream::iter(
             0..if mutated(Mutant::OwnersNotAwaited) {
                 0
@@ -148,6 +149,14 @@ impl EntityClient {
         shard: ShardId,
         operation: Operation,
     ) -> Result<T, Error> {
+        decode(&self.send_step(shard, operation).await?)
+    }
+
+    pub(super) async fn send_step(
+        &self,
+        shard: ShardId,
+        operation: Operation,
+    ) -> Result<Bytes, Error> {
         let (body, environment, mut failing_since) = (
             Call::Operate(operation).encode(),
             Environment::current(),
@@ -163,7 +172,7 @@ impl EntityClient {
                 .await
             {
                 Err(error) if error.is_retryable() || error.kind() == ErrorKind::Ambiguous => error,
-                response => return decode(&response?),
+                response => return response,
             };
             let now = environment.now();
             if now.since(*failing_since.get_or_insert(now)) >= RETRY_TIMEOUT {

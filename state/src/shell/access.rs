@@ -47,7 +47,10 @@ impl Changes {
         duty: Option<&Duty>,
     ) -> Result<Edits, Error> {
         self.check()?;
-        shell.check_rows()?;
+        // A mere deletion needs no store with rows.
+        if !self.edits.is_empty() || content.head.is_some() {
+            shell.check_rows()?;
+        }
         shell.check_backlogs(&self.edits.sends, owned, duty).await?;
         let reader = Reader {
             locked: Some((lock, &self)),

@@ -20,7 +20,7 @@ pub(crate) struct Changes {
 
 impl Changes {
     pub(crate) fn is_empty(&self) -> bool {
-        self.edits.is_empty() && self.error.is_none()
+        self.edits.is_empty() && !self.edits.deletes_entity && self.error.is_none()
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
@@ -30,5 +30,6 @@ impl Changes {
     /// The entity was deleted. Its messages are still sent.
     pub(crate) fn discard_rows(&mut self) {
         self.edits.discard(..);
+        self.edits.deletes_entity = true;
     }
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ShardGuard;
+use funk::{OwnedShard, ShardGuard};
 
 use super::Shell;
 use super::timers::owned;
 use super::work::Count;
-use crate::format::record::RecordKey;
+use crate::engine::grant::Life;
+use crate::format::record::{Content, RecordKey};
 use crate::shell::access::{Reader, Span};
 use crate::types::error::Error;
 use crate::wire::{Follow, Tail, encode};
@@ -18,6 +19,25 @@ pub(crate) const NEWS_TIMEOUT: Duration = Duration::from_secs(2);
 const ENTRIES_PER_TAIL: usize = 512;
 
 impl Shell {
+    /// The present point in a shard's news.
+    #[cfg(feature = "http")]
+    pub(crate) fn seen(&self, owned: OwnedShard) -> crate::engine::durable::Seen {
+        let shard = self.shards.get(owned.shard);
+        shard.map(|shard| shard.seen()).unwrap_or_default()
+    }
+
+    /// The life is read last, so it covers every deletion that precedes the content (rule E24).
+    pub(crate) async fn snapshot_and_life(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+    ) -> Result<(Content, Life), Error> {
+        let content = self.snapshot(owned, key).await?;
+        let shard = self.shards.get(owned.shard)?;
+        let life = shard.step(|shard| shard.life(key, !content.is_empty()));
+        Ok((content, life))
+    }
+
     /// A caller that is not a node may read only what the program has published.
     pub(super) async fn serve_subscriber(
         &self,
@@ -35,7 +55,7 @@ impl Shell {
                     )));
                 }
                 let (owned, key) = (owned(guard), RecordKey::entity(&kind, key)?);
-                let content = self.snapshot(owned, &key).await?;
+                let (content, life) = self.snapshot_and_life(owned, &key).await?;
                 let mut tail = Tail {
                     shard: owned.shard,
                     log: content.head().logs.get(&log).copied(),
@@ -52,7 +72,10 @@ impl Shell {
                 tail.entries
                     .iter()
                     .for_each(|_| self.node().work.count(Count::EntryPublished));
-                Ok(encode(&tail))
+                Ok(match is_node {
+                    true => encode(&(tail, life)),
+                    false => encode(&tail),
+                })
             }
             Follow::News { .. } if !is_node && self.kinds.published.is_empty() => {
                 Err(Error::invalid("the program has published no log"))

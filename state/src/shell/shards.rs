@@ -148,6 +148,12 @@ impl SharedShard {
         result
     }
 
+    /// See [`Shard::seen`].
+    #[cfg(feature = "http")]
+    pub(super) fn seen(&self) -> Seen {
+        lock(&self.state).seen()
+    }
+
     /// Waits until there is [news](Shard::news). Cancel safe.
     pub(super) async fn await_news(&self, seen: &mut Seen) -> Option<Vec<u16>> {
         loop {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::error::Error;
 
-/// Names one entry of a log. A log that is deleted and filled again has other positions.
+/// Names one entry of a log. A log that is deleted and filled again, or restored from a backup, has other positions.
 ///
 /// As text it is the `id` of a server-sent event.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -18,6 +18,12 @@ pub struct Position {
 }
 
 impl Position {
+    /// Precedes the first entry of a log that does not exist yet. Earlier releases report a gap for it.
+    pub(crate) const UNBORN: Self = Self {
+        log: 0,
+        index: u64::MAX,
+    };
+
     pub(crate) fn new(log: u64, index: u64) -> Self {
         Self { log, index }
     }

@@ -132,6 +132,7 @@ pub(crate) enum Operation {
         after: Option<(funk::ShardId, Bytes)>,
         bytes: usize,
     },
+    /// After the mark, where earlier releases ignore it, the response says whether the backup has all that the cluster has.
     BeginRestore {
         origin: Origin,
         rows: u64,
@@ -158,6 +159,9 @@ pub(crate) enum Operation {
         id: u64,
     },
 }
+
+/// The error of a `ReadBackup` after which a new backup may succeed. Callers know it by this text, which earlier releases send too.
+pub(crate) const SNAPSHOT_LOST: &str = "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again";
 
 /// A change of a store's control record.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -241,7 +245,7 @@ pub(crate) struct Wake {
 /// The calls of subscriptions. Encoded by position: append only.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Follow {
-    /// The [`Tail`] of a log.
+    /// The [`Tail`] of a log. For a node, the entity's [`Life`](crate::engine::grant::Life) follows, which earlier releases ignore.
     Read {
         kind: String,
         log: String,

@@ -55,8 +55,9 @@ class Cursor:
         self.headers = {"last-event-id": after or ""}
 
     def advance(self, event: httpx2.ServerSentEvent) -> bool:
-        """False for a block that only sets the reconnection time."""
+        """False for the first block, which only sets the reconnection time and the position at which the stream begins."""
         if event.retry is not None and not event.data:
+            self.headers["last-event-id"] = event.id or self.headers["last-event-id"]
             return False
         self.headers["last-event-id"] = event.id
         return True

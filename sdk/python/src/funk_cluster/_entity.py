@@ -174,12 +174,18 @@ class BaseEntity(View):
     def cancel_job(self, name: str) -> None:
         self._session.write("DELETE", named("jobs", name))
 
-    def follow(self, log: str, *, last: int | None = None) -> None:
-        """Makes the proxy replace the body of a 2xx response by this log, as server-sent events."""
+    def follow(self, log: str, *, last: int | None = None, not_before: int | None = None, max_age: float | timedelta | None = None) -> None:
+        """Makes the proxy replace the body of a 2xx response by this log, as server-sent events.
+
+        The client gets no entry with an index below `not_before`. The stream ends with the entity, or after `max_age` (a number is in
+        seconds). The client then reconnects, and is authorised again.
+        """
         named("logs", log)
         if self._session.headers is None:
             raise FunkError(400, "follow() needs an HTTP request whose response has not begun")
-        self._session.headers = {"funk-follow": log} | ({} if last is None else {"funk-follow-last": f"{last:d}"})
+        seconds = max_age.total_seconds() if isinstance(max_age, timedelta) else max_age
+        options = {"funk-follow-last": last, "funk-follow-not-before": not_before, "funk-follow-max-age": seconds}
+        self._session.headers = {"funk-follow": log} | {name: str(value) for name, value in options.items() if value is not None}
 
     def _time(self, path: str) -> Steps[datetime | None]:
         [seconds] = yield from self._session.read(path)

@@ -87,6 +87,10 @@ def follow(entity: Entity) -> None:
     entity.follow("counts", last=2)
 
 
+def follow_briefly(entity: Entity) -> None:
+    entity.follow("counts", not_before=2, max_age=0.5)
+
+
 def stream(entity: Entity) -> Iterator[str]:
     def chunks(first: int) -> Iterator[str]:
         yield str(first)

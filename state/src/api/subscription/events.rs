@@ -8,30 +8,31 @@ use std::time::Duration;
 use axum_core::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_http::internal::identity::{Follower, boxed};
+use funk::runtime::Environment;
+use funk::time::Time;
+use funk_http::internal::identity::{Follower, boxed, error_response};
 use funk_http::{Body, EXECUTED, ShardLayer};
 use futures_util::stream::{BoxStream, StreamExt, iter, unfold};
-use http::header::{self, HeaderName, HeaderValue};
+use http::header::{self, HeaderValue};
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Frame;
 
-use super::Subscription;
+use super::feed::{Feed, LogName, Served};
 use crate::api::client::EntityClient;
 use crate::api::collections::{Log, Readable};
 use crate::api::entities::Entities;
+use crate::engine::grant::Grant;
+use crate::engine::window::{Cursor, Window};
+use crate::format::head::Collection;
 use crate::format::record::PROXY_KIND;
+use crate::http::following::{FOLLOW, KIND, LAST, MAX_AGE, NOT_BEFORE, Stamp, text};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::position::{Entry, Position, Start};
+use crate::types::position::{Position, Start};
 
-/// Response headers: the log's name, its entity's kind unless that is the proxy's, and with how many of its newest entries to begin.
-const FOLLOW: HeaderName = HeaderName::from_static("funk-follow");
-const FOLLOW_KIND: HeaderName = HeaderName::from_static("funk-follow-kind");
-const FOLLOW_LAST: HeaderName = HeaderName::from_static("funk-follow-last");
 /// Keeps proxies from closing a quiet stream, and reveals a client that has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-const RECONNECT: Bytes = Bytes::from_static(b"retry: 500\n\n");
-/// The empty id makes a browser forget its position.
-const TRIMMED: &str = "event: trimmed\nid:\ndata: the log no longer has this position\n\n";
+const RETRY: &str = "retry: 500";
+const TRIMMED: &str = "event: trimmed\ndata: the log no longer has this position";
 
 /// A response that makes the client follow a log as server-sent events. Made by [`Log::follow`].
 #[derive(Debug)]
@@ -40,12 +41,15 @@ pub struct Follow {
     kind: String,
     log: String,
     last: Option<u64>,
+    not_before: Option<u64>,
+    max_age: Option<Duration>,
 }
 
 impl<T> Log<T> {
     /// Responds with this log of the entity as server-sent events, from its oldest entry or from the request's `Last-Event-ID`.
     ///
-    /// The node that has the client's connection serves them, so the stream stays open when the owner changes.
+    /// The node that has the client's connection serves them, so the stream stays open when the owner changes. It ends when the entity
+    /// is deleted or expires. The client then reconnects, and the handler authorises it again.
     ///
     /// ```
     /// use funk_state::{Follow, Log, Snapshot};
@@ -62,6 +66,8 @@ impl<T> Log<T> {
             kind: kind.to_owned(),
             log: self.name.to_string(),
             last: None,
+            not_before: None,
+            max_age: None,
         }
     }
 }
@@ -74,12 +80,37 @@ impl Follow {
             ..self
         }
     }
+
+    /// Withholds the entries before this index, whatever `Last-Event-ID` says. If the log is cleared, the stream ends.
+    ///
+    /// To hide a room's history from a new member, store the end of [`Log::indexes`] when the member joins.
+    pub fn not_before(self, index: u64) -> Self {
+        Self {
+            not_before: Some(index),
+            ..self
+        }
+    }
+
+    /// Ends the stream after this time, so that the handler authorises the client again. The client misses nothing when it reconnects.
+    pub fn max_age(self, age: Duration) -> Self {
+        Self {
+            max_age: Some(age),
+            ..self
+        }
+    }
 }
 
 impl IntoResponse for Follow {
     fn into_response(self) -> axum_core::response::Response {
-        let last = self.last.map(|count| [(FOLLOW_LAST, count.to_string())]);
-        (last, [(FOLLOW, self.log), (FOLLOW_KIND, self.kind)], ()).into_response()
+        let last = self.last.map(|count| [(LAST, count.to_string())]);
+        let not_before = self
+            .not_before
+            .map(|index| [(NOT_BEFORE, index.to_string())]);
+        let max_age = self
+            .max_age
+            .map(|age| [(MAX_AGE, age.as_secs_f64().to_string())]);
+        let log = [(FOLLOW, self.log), (KIND, self.kind)];
+        (last, not_before, max_age, log, ()).into_response()
     }
 }
 
@@ -113,74 +144,173 @@ fn respond(
                 HeaderValue::from_static("true"),
             );
         }
-        return stream(std::mem::take(headers), iter([RECONNECT]).boxed());
+        return stream(std::mem::take(headers), iter([block(RETRY, None)]).boxed());
     }
-    let mut take = |name| {
-        headers
-            .remove(name)
-            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
-    };
-    let Some(log) = take(FOLLOW) else {
+    let Some(log) = headers.remove(FOLLOW).as_ref().map(text) else {
         return response;
     };
-    let (kind, last) = (take(FOLLOW_KIND), take(FOLLOW_LAST));
+    let (kind, stamp) = (headers.remove(KIND), Stamp::take(headers));
+    let options = Options::take(headers);
     if !status.is_success() {
         return response;
     }
-    let start = match (
-        follower.last_event_id.filter(|id| !id.is_empty()),
-        last.map(|last| last.parse()),
-    ) {
-        (Some(id), _) => match id.to_str().unwrap_or_default().parse::<Position>() {
-            Ok(position) => Start::After(position),
-            Err(error) => {
-                return funk_http::internal::identity::error_response(
-                    StatusCode::BAD_REQUEST,
-                    None,
-                    true,
-                    format!("Last-Event-ID: {error}"),
-                );
-            }
-        },
-        (None, Some(Ok(count))) => Start::Last(count),
-        (None, Some(Err(_))) => {
-            return Error::invalid("`funk-follow-last` must be a number")
-                .into_response()
-                .map(boxed);
-        }
-        (None, None) => Start::First,
+    let options = match options {
+        Ok(options) => options,
+        Err(error) => return error.into_response().map(boxed),
     };
-    let entries = client.subscribe(
-        kind.as_deref().unwrap_or(PROXY_KIND),
-        follower.key,
-        &Log::bytes("").named(log),
-        start,
-    );
-    let events = unfold(
-        (entries, client.environment()),
-        |(mut entries, environment): (Subscription<_>, _)| async move {
-            let text = match environment.timeout(KEEP_ALIVE, entries.next()).await {
-                None => ":\n\n".to_owned(),
-                Some(entry) => match entry? {
-                    Ok(entry) => event(&entry),
-                    Err(error) if error.kind() == ErrorKind::Trimmed => TRIMMED.to_owned(),
-                    Err(error) => {
-                        tracing::debug!(%error, "an event stream has ended");
-                        return None;
-                    }
-                },
-            };
-            Some((Bytes::from(text), (entries, environment)))
-        },
-    );
-    stream(
-        std::mem::take(headers),
-        iter([RECONNECT]).chain(events).boxed(),
-    )
+    let after = follower.last_event_id.filter(|id| !id.is_empty());
+    let after = match after.map(|id| text(&id).parse::<Position>()).transpose() {
+        Ok(after) => after,
+        Err(error) => {
+            let message = format!("Last-Event-ID: {error}");
+            return error_response(StatusCode::BAD_REQUEST, None, true, message);
+        }
+    };
+    let headers = std::mem::take(headers);
+    let (kind, start, grant) = match stamp {
+        Some(Stamp::Granted { kind, log, grant }) => (kind, options.start(log), grant),
+        Some(_) => return stream(headers, iter([block(RETRY, None)]).boxed()),
+        None => (
+            kind.as_ref().map_or(PROXY_KIND.to_owned(), text),
+            Cursor::Start(options.last.map_or(Start::First, Start::Last)),
+            Grant::new(None, None),
+        ),
+    };
+    let cursor = after.map_or(start, |after| Cursor::Start(Start::After(after)));
+    let (key, environment) = (follower.key, client.environment());
+    let feed = client.feed(LogName { kind, key, log });
+    let subscriber = Subscriber {
+        // The grant and the position may be newer than what the feed knows.
+        read: feed.0.refresh(),
+        feed,
+        cursor,
+        grant,
+        not_before: options.not_before,
+        max_age: options.max_age.unwrap_or(Duration::MAX),
+        begun: environment.now(),
+        environment,
+    };
+    let events = unfold(subscriber, async |mut subscriber| {
+        Some((subscriber.next().await?, subscriber))
+    });
+    // With this id, a client that reconnects before its first entry misses none.
+    let first = block(RETRY, cursor.resumes_after());
+    stream(headers, iter([first]).chain(events).boxed())
+}
+
+/// What the program has asked for.
+struct Options {
+    last: Option<u64>,
+    not_before: Option<u64>,
+    max_age: Option<Duration>,
+}
+
+impl Options {
+    /// Removes their headers, also if one is invalid.
+    fn take(headers: &mut HeaderMap) -> Result<Self, Error> {
+        let [last, not_before, max_age] =
+            [LAST, NOT_BEFORE, MAX_AGE].map(|name| headers.remove(name).as_ref().map(text));
+        let last = last.map(|count| {
+            let invalid = |_| Error::invalid(format!("`{LAST}` must be a number"));
+            count.parse().map_err(invalid)
+        });
+        let not_before = not_before.map(|index| {
+            let invalid = |_| Error::invalid(format!("`{NOT_BEFORE}` must be an index"));
+            index.parse().map_err(invalid)
+        });
+        let max_age = max_age.map(|seconds| {
+            let seconds = seconds.parse().ok();
+            let age = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+            let invalid =
+                || Error::invalid(format!("`{MAX_AGE}` must be a positive number of seconds"));
+            age.filter(|age| !age.is_zero()).ok_or_else(invalid)
+        });
+        Ok(Self {
+            last: last.transpose()?,
+            not_before: not_before.transpose()?,
+            max_age: max_age.transpose()?,
+        })
+    }
+
+    /// Where a client without a position begins in the log as it was when the program responded.
+    fn start(&self, log: Option<Collection>) -> Cursor {
+        let Some(log) = log else {
+            return Cursor::Unborn;
+        };
+        let index = log.next.saturating_sub(self.last.unwrap_or(u64::MAX));
+        let position = Position::new(log.id, index.max(log.first));
+        // History that is trimmed before it arrives was never promised.
+        match position.index < log.next {
+            true => Cursor::From(position),
+            false => Cursor::At(position),
+        }
+    }
+}
+
+/// One client's stream.
+struct Subscriber {
+    feed: Arc<Served<Feed>>,
+    /// The number of the feed's first read that counts.
+    read: u64,
+    cursor: Cursor,
+    grant: Grant,
+    not_before: Option<u64>,
+    max_age: Duration,
+    begun: Time,
+    environment: Environment,
+}
+
+impl Subscriber {
+    /// The next event or comment. `None` ends the stream.
+    async fn next(&mut self) -> Option<Bytes> {
+        let age = self.environment.now().since(self.begun);
+        let time_left = self
+            .max_age
+            .checked_sub(age)
+            .filter(|left| !left.is_zero())?;
+        let advance = |window: &Window| {
+            let log = window.end().map(|end| end.log);
+            // The program's index means nothing in another log.
+            let has_lost_floor = self.not_before.is_some() && self.grant.has_lost_log(log);
+            if has_lost_floor || !self.grant.renew(log, window.life.as_ref()) {
+                return Err(Error::new(
+                    ErrorKind::Cancelled,
+                    "the client has to be authorised again",
+                ));
+            }
+            Ok(window.next(&mut self.cursor, self.not_before.unwrap_or(0)))
+        };
+        let next = self.feed.0.next(self.read, advance);
+        let event = match self
+            .environment
+            .timeout(KEEP_ALIVE.min(time_left), next)
+            .await
+        {
+            None if time_left <= KEEP_ALIVE => return None,
+            None => Ok(Bytes::from_static(b":\n\n")),
+            Some(Ok(None)) => Ok(block(TRIMMED, self.cursor.resumes_after())),
+            Some(Ok(Some((position, row)))) => {
+                let value = Log::bytes("").codec.decode(&row);
+                value.map(|value| event(position, &value).into())
+            }
+            Some(Err(error)) => Err(error),
+        };
+        event
+            .inspect_err(|error| tracing::debug!(%error, "an event stream has ended"))
+            .ok()
+    }
+}
+
+/// These fields, and the id with which the client is to reconnect.
+fn block(fields: &str, id: Option<Position>) -> Bytes {
+    match id {
+        Some(id) => format!("{fields}\nid: {id}\n\n").into(),
+        None => format!("{fields}\n\n").into(),
+    }
 }
 
 /// Each line gets a field of its own, so that an entry cannot forge others. The format has only line feeds, and only UTF-8.
-fn event(Entry { position, value }: &Entry<Bytes>) -> String {
+fn event(position: Position, value: &[u8]) -> String {
     match str::from_utf8(value) {
         Ok(text) => format!(
             "id: {position}\ndata: {}\n\n",

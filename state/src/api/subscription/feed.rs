@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 
 use crate::api::client::EntityClient;
 use crate::engine::durable::Seen;
-use crate::engine::window::{Cursor, Next, Window};
+use crate::engine::window::{Next, Window};
 use crate::format::record::RecordKey;
 use crate::lock;
 use crate::types::error::{Error, ErrorKind};
@@ -143,18 +143,19 @@ impl Feed {
         state.begun + 1
     }
 
-    /// The entry at a cursor that is no newer than read number `read`. `None` if it was trimmed.
+    /// Waits until `advance` finds an entry or a gap in a window that is no older than read number `read`. `None` is a gap.
     pub(super) async fn next(
         &self,
-        cursor: &mut Cursor,
         read: u64,
+        mut advance: impl FnMut(&Window) -> Result<Next, Error>,
     ) -> Result<Option<(Position, Bytes)>, Error> {
         loop {
             let supplied = self.supply.notified();
             {
                 let mut state = lock(&self.state);
                 state.failure.clone().map_or(Ok(()), Err)?;
-                match (state.completed >= read).then(|| state.window.next(cursor)) {
+                let next = (state.completed >= read).then(|| advance(&state.window));
+                match next.transpose()? {
                     Some(Next::Entry(position, value)) => return Ok(Some((position, value))),
                     Some(Next::Trimmed) => return Ok(None),
                     Some(Next::Missing(position)) => {
@@ -229,7 +230,7 @@ impl EntityClient {
                 log: name.log.clone(),
                 from,
             };
-            let tail: Tail = loop {
+            let (tail, rest): (Tail, _) = loop {
                 match self.follow(&name.key, &read).await {
                     Err(error) if error.is_retryable() || error.kind() == ErrorKind::Ambiguous => {
                         environment.sleep(BACKOFF).await
@@ -246,6 +247,7 @@ impl EntityClient {
             let is_stuck = {
                 let mut state = lock(&feed.state);
                 state.window.update(from, tail.log, tail.entries);
+                state.window.life = postcard::from_bytes(&rest).ok();
                 state.completed = state.begun;
                 from.is_some_and(|from| state.window.lacks(from))
             };
@@ -283,7 +285,7 @@ impl EntityClient {
                 .await;
             let pauses = place.is_none() || news.is_err();
             match news {
-                Ok((now, topics)) => {
+                Ok(((now, topics), _)) => {
                     seen = now;
                     announce(&audience, topics);
                 }

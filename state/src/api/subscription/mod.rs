@@ -105,7 +105,8 @@ impl EntityClient {
                         "the log no longer has this position; its oldest entry follows",
                     )
                 };
-                Some(match feed.0.next(&mut cursor, read).await {
+                let next = feed.0.next(read, |window| Ok(window.next(&mut cursor, 0)));
+                Some(match next.await {
                     Ok(row) => (row.ok_or_else(trimmed), Some((feed, cursor))),
                     Err(error) => (Err(error), None),
                 })

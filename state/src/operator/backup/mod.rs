@@ -4,20 +4,24 @@
 //! read and write on the calling thread.
 
 pub(crate) mod file;
+mod renumber;
 
 use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
 
+use funk::ShardId;
 use funk::runtime::Environment;
 
 use crate::api::client::EntityClient;
 use crate::format::record::{Record, RecordKey};
+use crate::operator::export::decode;
 use crate::store::Change;
 use crate::store::control::{Row, START};
-use crate::types::error::Error;
+use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{Operation, Origin};
+use crate::wire::{Mark, Operation, Origin, SNAPSHOT_LOST};
 use file::{Reader, Writer};
+use renumber::renumber;
 
 /// The size of the first page. A larger record is sent alone.
 const MIN_PAGE_BYTES: usize = 1 << 10;
@@ -101,6 +105,14 @@ pub enum BackupError {
     Cluster(#[from] Error),
 }
 
+impl BackupError {
+    /// Whether another attempt may succeed without any repair, as after a node has restarted.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Cluster(error)
+            if error.is_retryable() || error.kind() == ErrorKind::Ambiguous || error.to_string() == SNAPSHOT_LOST)
+    }
+}
+
 /// Reads a whole backup, and checks its checksum and its end.
 ///
 /// # Errors
@@ -136,6 +148,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// As for [`suspend`](Self::suspend), or if the owner of shard 0 changes meanwhile. What was written is then no valid backup.
+    /// If the error [is transient](BackupError::is_transient), begin again with an empty output.
     pub async fn backup(
         &self,
         output: impl Write,
@@ -165,6 +178,9 @@ impl EntityClient {
     /// Replaces all entities by those of a backup, in the store that the nodes were started with. That store becomes the cluster's, and a
     /// suspension ends. The file is verified before anything changes.
     ///
+    /// The entries of logs keep their indexes, and get new [positions](crate::Position), so that subscribers learn of the restore. They
+    /// keep their positions only if the cluster is still in the suspension in which the backup was taken.
+    ///
     /// # Errors
     ///
     /// As for [`suspend`](Self::suspend) and [`verify`], or if the backup exceeds the log store's limit.
@@ -189,7 +205,11 @@ impl EntityClient {
             bytes: summary.bytes,
             replaces,
         };
-        let (generation, mut deleted) = (self.order(begin).await?.generation, 0);
+        let begun = self.send_step(ShardId(0), begin).await?;
+        let (mark, is_lossless): (Mark, bool) =
+            decode(&begun).or_else(|_| decode(&begun).map(|mark| (mark, false)))?;
+        self.await_owners(mark).await?;
+        let (generation, mut deleted) = (mark.generation, 0);
         while let count @ 1.. = self
             .step::<u64>(Operation::Clear {
                 generation,
@@ -207,7 +227,11 @@ impl EntityClient {
                 next.take_if(|row| rows.is_empty() || bytes + row.bytes() <= page_bytes)
             {
                 bytes += row.bytes();
-                rows.push(row);
+                // Not on the nodes: those of an earlier release would leave their part of the rows as it is.
+                rows.push(match is_lossless {
+                    true => row,
+                    false => renumber(row, generation),
+                });
                 next = reader.read()?;
             }
             paced(

@@ -18,7 +18,7 @@ use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap
 use crate::store::{Change, StoreError};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{Mark, Operation, Origin, encode};
+use crate::wire::{Mark, Operation, Origin, SNAPSHOT_LOST, encode};
 
 /// Each holds a connection, or keeps replaced rows of the log in memory. A further one ends the one that was used longest ago.
 const MAX_BACKUPS: usize = 2;
@@ -134,7 +134,8 @@ impl Shell {
                 if let Some(log) = &self.log {
                     log.check_room(rows, bytes)?;
                 }
-                self.begin_restore(cluster, &origin, replaces, random).await
+                let begun = self.begin_restore(cluster, &origin, replaces, random);
+                return Ok(encode(&begun.await?));
             }
             Operation::Clear {
                 generation,
@@ -265,8 +266,7 @@ impl Shell {
                 backup.used_at = self.node().environment.now();
                 backup.snapshot.clone()
             });
-        let lost = "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again";
-        let mut snapshot = snapshot.ok_or_else(|| Error::invalid(lost))?;
+        let mut snapshot = snapshot.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
         if mutated(Mutant::BackupWithoutSnapshot) {
             snapshot = self.ask_store(self.control()?.snapshot()).await?.into();
         }
@@ -300,13 +300,14 @@ impl Shell {
         Ok(is_same.then_some(found))
     }
 
+    /// Also returns whether nothing has changed since the backup.
     async fn begin_restore(
         &self,
         cluster: &Cluster,
         origin: &Origin,
         replaces: bool,
         random: u64,
-    ) -> Result<Mark, Error> {
+    ) -> Result<(Mark, bool), Error> {
         let control = self.control()?;
         self.open_or_create(cluster).await?;
         let record = self
@@ -329,6 +330,10 @@ impl Shell {
         {
             return Err(needs_confirmation());
         }
+        let is_lossless = match remembered {
+            Some(StoreId::Log) => self.log_of(origin).await?.is_some(),
+            _ => is_in_use && Some(record.mode) == origin.suspension.map(Mode::Suspended),
+        };
         let close = |record: &mut ControlRecord| {
             record.mode = if is_in_use && !is_partial(record) {
                 Mode::Closing
@@ -337,7 +342,7 @@ impl Shell {
             };
             record.generation = random;
         };
-        self.ask_store(self.adopt(close)).await
+        Ok((self.ask_store(self.adopt(close)).await?, is_lossless))
     }
 
     async fn advance(&self, generation: u64, from: Mode, to: Mode) -> Result<Mark, Error> {

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod collections;
+mod following;
 mod imports;
 mod jobs;
 mod messages;

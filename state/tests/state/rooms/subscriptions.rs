@@ -123,7 +123,12 @@ fn e18_a_position_that_is_gone_is_reported() {
 
 const LINES: Log<Bytes> = Log::bytes("lines");
 
-async fn open(service: &Sharded, path: &str, last_event_id: &str) -> (u16, Body) {
+/// Returns the status, the id with which to reconnect, and the rest of the stream.
+pub(super) async fn open(
+    service: &Sharded,
+    path: &str,
+    last_event_id: &str,
+) -> (u16, String, Body) {
     let request = Request::get(path)
         .header("accept", "text/event-stream")
         .header("last-event-id", last_event_id);
@@ -132,11 +137,16 @@ async fn open(service: &Sharded, path: &str, last_event_id: &str) -> (u16, Body)
         .oneshot(request.body(Body::default()).unwrap())
         .await;
     let (head, mut body) = response.into_parts();
+    let mut id = last_event_id.to_owned();
     if head.status == 200 {
         assert_eq!(head.headers["content-type"], "text/event-stream");
-        assert_eq!(event(&mut body).await, "retry: 500\n\n");
+        let first = event(&mut body).await;
+        let rest = first.strip_prefix("retry: 500\n").unwrap();
+        if let Some(start) = rest.strip_prefix("id: ") {
+            start.trim_end().clone_into(&mut id);
+        }
     }
-    (head.status.as_u16(), body)
+    (head.status.as_u16(), id, body)
 }
 
 async fn event(body: &mut Body) -> String {
@@ -168,7 +178,7 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
         };
         let services: Vec<_> = world.nodes.values().map(serve).collect();
         let service = &services[usize::from(world.owner("a") % 3)];
-        let (_, mut events) = open(service, "/a", "").await;
+        let (_, _, mut events) = open(service, "/a", "").await;
         world
             .change("a", async |mut room| {
                 _ = LINES.append(&mut room, &"one\r\n\nid: 7\rtwo".into())
@@ -188,15 +198,15 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
             second.ends_with("-1\nevent: base64\ndata: /w==\n\n"),
             "{second}"
         );
-        assert_eq!(event(&mut open(service, "/a", id).await.1).await, second);
+        assert_eq!(event(&mut open(service, "/a", id).await.2).await, second);
         assert!(
-            event(&mut open(service, "/a", "0-0").await.1)
+            event(&mut open(service, "/a", "0-0").await.2)
                 .await
                 .starts_with("event: trimmed\n")
         );
         assert_eq!(open(service, "/a", "seven").await.0, 400);
         tap.store.set_faults(StoreFaults::down());
-        let (status, mut retry) = open(service, "/unloaded", "").await;
+        let (status, _, mut retry) = open(service, "/unloaded", "").await;
         assert!(status == 200 && retry.frame().await.is_none());
     });
 }

@@ -8,7 +8,7 @@ use crate::common::{Scratch, free};
 
 /// Each step is a method, a path and a body, with spaces between them.
 #[track_caller]
-fn change(handler: &Handler, steps: &[&str]) {
+pub(super) fn change(handler: &Handler, steps: &[&str]) {
     for step in steps {
         let mut words = step.splitn(3, ' ');
         let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -20,14 +20,14 @@ fn change(handler: &Handler, steps: &[&str]) {
 }
 
 #[track_caller]
-fn request(proxy: &Puppet, key: &str, steps: &[&str], status: u16) {
+pub(super) fn request(proxy: &Puppet, key: &str, steps: &[&str], status: u16) {
     let (mut client, mut handler) = proxy.call(&format!("POST /c/{key}"), "");
     change(&handler, steps);
     handler.respond(status, "");
     client.read().is(status, "");
 }
 
-fn respond_with(handler: &mut Handler, status: u16, header: &str) {
+pub(super) fn respond_with(handler: &mut Handler, status: u16, header: &str) {
     handler.peer.write(&format!(
         "HTTP/1.1 {status} X\r\n{header}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
     ));
@@ -254,6 +254,7 @@ fn a_followed_log_stays_open_when_its_owner_leaves() {
     request(&other, "k", &["POST /logs/l two"], 200);
     let id = first
         .lines()
+        .rev()
         .find_map(|line| line.strip_prefix("id: "))
         .unwrap();
     for mut client in [

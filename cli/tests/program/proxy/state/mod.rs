@@ -3,6 +3,7 @@
 mod callers;
 mod collections;
 mod examples;
+mod following;
 mod handlers;
 mod kinds;
 mod leaving;

@@ -1,0 +1,160 @@
+//! How long a program's permission to follow a log lasts: until the entity is deleted (rule E24).
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::durable::Seen;
+use crate::format::record::RecordKey;
+
+/// A stream whose log is created or cleared after more deletions in its shard has to be authorised again.
+const MAX_DELETIONS: usize = 256;
+
+/// The entities that were deleted last under a shard's claim. Each deletion has the number of its news.
+#[derive(Default)]
+pub(super) struct Deletions {
+    /// The hash of each key, oldest first.
+    latest: VecDeque<(u64, u64)>,
+    /// The number of the last deletion that was dropped from `latest`, or 0.
+    forgotten: u64,
+}
+
+impl Deletions {
+    pub(super) fn add(&mut self, key: &RecordKey, number: u64) {
+        if self.latest.len() == MAX_DELETIONS {
+            self.forgotten = self.latest.pop_front().map_or(0, |(_, number)| number);
+        }
+        self.latest.push_back((xxh3_64(&key.0), number));
+    }
+
+    pub(super) fn life(&self, key: &RecordKey, now: Seen, exists: bool) -> Life {
+        let hash = xxh3_64(&key.0);
+        let last = self.latest.iter().rfind(|(deleted, _)| *deleted == hash);
+        Life {
+            now,
+            exists,
+            deleted: last.map_or(0, |(_, number)| *number),
+            forgotten: self.forgotten,
+        }
+    }
+}
+
+/// What an owner knows about the deletions of one entity. Sent between nodes by position.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Life {
+    now: Seen,
+    exists: bool,
+    /// The number of its last deletion under this claim, or 0.
+    deleted: u64,
+    /// Deletions up to this number may be missing.
+    forgotten: u64,
+}
+
+impl Life {
+    /// Whether the entity was deleted after `since`. `None` if the owner cannot tell.
+    pub(crate) fn is_deleted_since(&self, since: Seen) -> Option<bool> {
+        match self.now.claim == since.claim {
+            true if self.deleted > since.count => Some(true),
+            true => (self.forgotten <= since.count).then_some(false),
+            false => (self.deleted > 0).then_some(true),
+        }
+    }
+}
+
+/// The last evidence that an entity is still the one that the program has authorised. Sent between nodes by position.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    /// The id of the followed log, if that existed.
+    log: Option<u64>,
+    /// `None` if the owner runs an earlier release, which reports no deletions.
+    seen: Option<Seen>,
+    /// Whether the entity did not exist. The grant then covers the next one with its key.
+    is_vacant: bool,
+}
+
+impl Grant {
+    pub(crate) fn new(log: Option<u64>, life: Option<&Life>) -> Self {
+        Self {
+            log,
+            seen: life.map(|life| life.now),
+            is_vacant: life.is_some_and(|life| !life.exists),
+        }
+    }
+
+    /// Whether the log that it was given for has been cleared.
+    pub(crate) fn has_lost_log(&self, log: Option<u64>) -> bool {
+        self.log.is_some() && self.log != log
+    }
+
+    /// Takes a later report of the owner, and returns whether the grant still holds.
+    pub(crate) fn renew(&mut self, log: Option<u64>, life: Option<&Life>) -> bool {
+        let holds = match life.zip(self.seen) {
+            // No log outlives its entity.
+            _ if self.log.is_some() && self.log == log => true,
+            Some((life, seen)) => life
+                .is_deleted_since(seen)
+                .map_or(self.is_vacant, |is_deleted| !is_deleted),
+            None => self.log.is_none() && (self.seen.is_none() || self.is_vacant),
+        };
+        if holds {
+            let is_vacant = self.is_vacant && life.is_none_or(|life| !life.exists);
+            *self = Self {
+                is_vacant: is_vacant && log.is_none(),
+                ..Self::new(log, life)
+            };
+        }
+        holds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use funk::Epoch;
+
+    use super::*;
+    use crate::store::batch::Fence;
+
+    fn key(name: &str) -> RecordKey {
+        RecordKey::entity("room", name.as_bytes()).unwrap()
+    }
+
+    /// What the owner of this epoch reports about the room "a" after these deletions.
+    fn life(epoch: u64, deleted: &[&str], exists: bool) -> Life {
+        let mut deletions = Deletions::default();
+        for (number, name) in (1..).zip(deleted) {
+            deletions.add(&key(name), number);
+        }
+        let now = Seen {
+            claim: Fence::new(Epoch(epoch), 1),
+            count: deleted.len() as u64,
+        };
+        deletions.life(&key("a"), now, exists)
+    }
+
+    #[test]
+    fn e24_a_grant_holds_only_while_a_deletion_is_ruled_out() {
+        let hidden = [&["a", "a"][..], &["b"; MAX_DELETIONS]].concat();
+        // For a log that exists and stays, one that is created, and an entity that is created.
+        for (later, expected) in [
+            (Some(life(1, &["a", "b"], true)), [true, true, true]),
+            (Some(life(1, &["a", "a"], true)), [true, false, false]),
+            (Some(life(1, &hidden, true)), [true, false, true]),
+            (Some(life(2, &[], true)), [true, false, true]),
+            (Some(life(2, &["a"], true)), [true, false, false]),
+            (None, [true, false, true]),
+        ] {
+            let holds = [(Some(7), true), (None, true), (None, false)].map(|(log, exists)| {
+                Grant::new(log, Some(&life(1, &["a"], exists))).renew(Some(7), later.as_ref())
+            });
+            assert_eq!(holds, expected, "{later:?}");
+        }
+    }
+
+    #[test]
+    fn e24_the_grant_of_an_earlier_release_ends_with_its_first_log() {
+        let mut grant = Grant::new(None, None);
+        assert!(grant.renew(None, None) && grant.renew(Some(7), None));
+        assert!(!grant.renew(Some(8), None) && !grant.renew(None, None));
+    }
+}

@@ -1,0 +1,134 @@
+//! The owner's side of a response with `funk-follow`: it binds the stream to the entity that the program has seen (rule E24).
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use funk::OwnedShard;
+use funk_http::Body;
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use serde::{Deserialize, Serialize};
+
+use super::respond;
+use crate::engine::durable::Seen;
+use crate::engine::grant::Grant;
+use crate::format::head::Collection;
+use crate::format::record::{PROXY_KIND, RecordKey};
+use crate::shell::Shell;
+use crate::types::error::{Error, ErrorKind};
+use crate::wire::encode;
+
+/// The log's name, and its entity's kind unless that is the proxy's.
+pub(crate) const FOLLOW: HeaderName = HeaderName::from_static("funk-follow");
+pub(crate) const KIND: HeaderName = HeaderName::from_static("funk-follow-kind");
+/// With how many of the newest entries to begin.
+pub(crate) const LAST: HeaderName = HeaderName::from_static("funk-follow-last");
+/// The first index that the client may get.
+pub(crate) const NOT_BEFORE: HeaderName = HeaderName::from_static("funk-follow-not-before");
+/// After how many seconds the stream ends.
+pub(crate) const MAX_AGE: HeaderName = HeaderName::from_static("funk-follow-max-age");
+/// A [`Stamp`].
+const STAMP: HeaderName = HeaderName::from_static("funk-follow-stamp");
+/// No kind has this name, so a node of an earlier release, which would ignore a stream's limits, ends it at once.
+const NO_KIND: HeaderValue = HeaderValue::from_static("?");
+
+/// Part of recorded responses, and sent between nodes. Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Stamp {
+    /// When the program began to handle the request. It does not leave the owner.
+    Begun(Seen),
+    /// The entity has not been deleted since then. `log` is as it was after the request's commit.
+    Granted {
+        kind: String,
+        log: Option<Collection>,
+        grant: Grant,
+    },
+    /// It may have been, so the client has to reconnect.
+    Outdated,
+}
+
+impl Stamp {
+    fn put(&self, headers: &mut HeaderMap) {
+        let text = BASE64_STANDARD.encode(encode(self));
+        headers.insert(STAMP, text.try_into().expect("Base64 is valid in a header"));
+    }
+
+    /// `None` if the response is from an earlier release.
+    pub(crate) fn take(headers: &mut HeaderMap) -> Option<Self> {
+        let bytes = BASE64_STANDARD.decode(headers.remove(STAMP)?).ok();
+        let stamp = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        Some(stamp.unwrap_or(Self::Outdated))
+    }
+}
+
+pub(crate) fn text(value: &HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).into_owned()
+}
+
+/// The point in a shard's history at which a program begins to handle a request.
+#[derive(Clone, Copy)]
+pub struct Begun(Seen);
+
+impl Begun {
+    pub(crate) fn now(shell: &Shell, owned: OwnedShard) -> Self {
+        Self(shell.seen(owned))
+    }
+
+    /// Marks the program's response if it follows a log. Call it before the response is recorded, so that a replay has the mark too.
+    pub fn stamp(self, headers: &mut HeaderMap) {
+        if headers.contains_key(FOLLOW) {
+            Stamp::Begun(self.0).put(headers);
+        }
+    }
+}
+
+/// Completes a [stamped](Begun::stamp) response after its commit. Returns any other as it is.
+pub(crate) async fn grant(
+    shell: &Shell,
+    owned: OwnedShard,
+    key: &[u8],
+    mut response: Response<Body>,
+    is_replay: bool,
+) -> Response<Body> {
+    let (status, headers) = (response.status(), response.headers_mut());
+    let Some(log) = headers.get(FOLLOW).map(text) else {
+        return response;
+    };
+    let (Some(Stamp::Begun(begun)), true) = (Stamp::take(headers), status.is_success()) else {
+        return response;
+    };
+    let kind = headers.get(KIND).map_or(PROXY_KIND.to_owned(), text);
+    let stamp = match Box::pin(check(shell, owned, kind, key, &log, begun)).await {
+        // A retry would get the same replay.
+        Ok(Stamp::Outdated) if is_replay => {
+            let message = "the request has taken effect, but its entity may have been deleted since; follow the log with a new request";
+            return respond(&Error::new(ErrorKind::ReplyLost, message), false);
+        }
+        Ok(stamp) => stamp,
+        Err(error) if error.is_retryable() => Stamp::Outdated,
+        Err(error) => return respond(&error.after_doubt(), false),
+    };
+    let is_limited = headers.contains_key(NOT_BEFORE) || headers.contains_key(MAX_AGE);
+    if is_limited || matches!(stamp, Stamp::Outdated) {
+        headers.insert(KIND, NO_KIND);
+    }
+    stamp.put(headers);
+    response
+}
+
+async fn check(
+    shell: &Shell,
+    owned: OwnedShard,
+    kind: String,
+    key: &[u8],
+    log: &str,
+    begun: Seen,
+) -> Result<Stamp, Error> {
+    shell.kinds.by_name(&kind)?;
+    let (content, life) = shell
+        .snapshot_and_life(owned, &RecordKey::entity(&kind, key)?)
+        .await?;
+    if life.is_deleted_since(begun) != Some(false) {
+        return Ok(Stamp::Outdated);
+    }
+    let log = content.head().logs.get(log).copied();
+    let grant = Grant::new(log.map(|log| log.id), Some(&life));
+    Ok(Stamp::Granted { kind, log, grant })
+}

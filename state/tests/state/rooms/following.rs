@@ -1,0 +1,229 @@
+//! Rules E24 and E25: when an event stream ends, and what its client gets when it reconnects.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use funk_http::{Body, ShardLayer, Sharded, key};
+use funk_state::Follow;
+use funk_state::backup::IfNotEmpty;
+use http_body_util::BodyExt;
+
+use super::subscriptions::open;
+use super::*;
+
+const MAX_AGE: Duration = Duration::from_secs(40);
+
+async fn follow(Path((_, how)): Path<(String, String)>, room: Snapshot<Room>) -> Follow {
+    match &*how {
+        "live" => POSTS.follow(&room).last(0),
+        "member" => POSTS.follow(&room).not_before(room.value),
+        "brief" => POSTS.follow(&room).max_age(MAX_AGE),
+        _ => POSTS.follow(&room),
+    }
+}
+
+/// Serves on all nodes, and returns the service of one that does not own the room "a".
+fn serve(world: &World) -> Sharded {
+    let routes = axum::Router::new().route("/{room}/{how}", axum::routing::get(follow));
+    let serve = |node: &crate::world::Node| {
+        let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
+        node.entities.behind(layer, routes.clone())
+    };
+    let services: Vec<_> = world.nodes.values().map(serve).collect();
+    services[usize::from(world.owner("a") % 3)].clone()
+}
+
+/// A client that keeps its last id, as a browser does.
+struct Browser {
+    service: Sharded,
+    path: &'static str,
+    id: String,
+    body: Body,
+}
+
+impl Browser {
+    async fn open(service: &Sharded, path: &'static str) -> Self {
+        let mut browser = Self {
+            service: service.clone(),
+            path,
+            id: String::new(),
+            body: Body::default(),
+        };
+        browser.reconnect().await;
+        browser
+    }
+
+    async fn reconnect(&mut self) {
+        (_, self.id, self.body) = open(&self.service, self.path, &self.id).await;
+    }
+
+    /// The next entry, `trimmed` or `end`.
+    async fn next(&mut self) -> String {
+        loop {
+            let Some(frame) = self.body.frame().await else {
+                return "end".to_owned();
+            };
+            let text = String::from_utf8(frame.unwrap().into_data().unwrap().into()).unwrap();
+            let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
+            if let Some(event) = field("event: ").or(field("data: ")) {
+                self.id = field("id: ").unwrap().to_owned();
+                return event.to_owned();
+            }
+        }
+    }
+
+    /// All that arrives until the stream is quiet, with spaces in between.
+    async fn read(&mut self) -> String {
+        let mut all = Vec::new();
+        while all.last().is_none_or(|last| last != "end")
+            && let Ok(event) = tokio::time::timeout(Duration::from_secs(3), self.next()).await
+        {
+            all.push(event);
+        }
+        all.join(" ")
+    }
+}
+
+#[test]
+fn e24_a_stream_ends_with_its_entity() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        for (has_log, ending) in [false, true]
+            .into_iter()
+            .flat_map(|log| [0, 1, 2].map(|ending| (log, ending)))
+        {
+            world.change("a", async |mut room| room.delete()).await;
+            world.change("a", async |mut room| room.value = 1).await;
+            world.post("a", 0..has_log.into()).await;
+            let mut browser = Browser::open(&service, "/a/all").await;
+            assert_eq!(browser.read().await, if has_log { "0" } else { "" });
+            let end = move |mut room: Entity<Room>| async move {
+                match ending {
+                    0 => room.expire_after(Duration::from_secs(1)),
+                    1 => room.delete(),
+                    _ => {
+                        room.delete();
+                        room.value = 2;
+                    }
+                }
+            };
+            world.change("a", end).await;
+            assert_eq!(browser.read().await, "end", "{has_log} {ending}");
+        }
+    });
+}
+
+#[test]
+fn e24_a_stream_outlives_its_log_and_other_entities() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        world.change("a", async |mut room| room.value = 1).await;
+        let mut browser = Browser::open(&service, "/a/all").await;
+        let mut keys = "b c d e f g h i j k l m n o p q r s t u v w x y z".split(' ');
+        let neighbour = keys.find(|key| shard_of(key) == shard_of("a")).unwrap();
+        world.post(neighbour, 0..1).await;
+        world
+            .change(neighbour, async |mut room| room.delete())
+            .await;
+        world.post("a", 0..1).await;
+        assert_eq!(browser.read().await, "0");
+        world
+            .change("a", async |mut room| POSTS.clear(&mut room))
+            .await;
+        world.post("a", 5..6).await;
+        assert_eq!(browser.read().await, "trimmed 5");
+    });
+}
+
+#[test]
+fn e24_a_new_owner_cannot_vouch_for_an_entity_without_a_log() {
+    on_both_stores(async |mut world| {
+        let service = serve(&world);
+        world.change("a", async |mut room| room.value = 1).await;
+        let mut browser = Browser::open(&service, "/a/live").await;
+        world.stop(world.owner("a")).await;
+        world.post("a", 0..2).await;
+        assert_eq!(browser.read().await, "end");
+        browser.reconnect().await;
+        assert_eq!(browser.read().await, "0 1");
+    });
+}
+
+#[test]
+fn e24_a_handler_limits_the_entries_and_the_age_of_a_stream() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        world.post("a", 0..2).await;
+        let begun = tokio::time::Instant::now();
+        let mut brief = Browser::open(&service, "/a/brief").await;
+        assert_eq!(brief.read().await, "0 1");
+        assert_eq!(brief.next().await, "end");
+        assert_eq!(begun.elapsed().as_secs(), MAX_AGE.as_secs());
+
+        world.change("a", async |mut room| room.value = 4).await;
+        let mut member = Browser::open(&service, "/a/member").await;
+        assert_eq!(member.read().await, "");
+        world.post("a", 2..6).await;
+        assert_eq!(member.read().await, "4 5");
+        for (id, expected) in [(brief.id, "4 5"), ("1-0".to_owned(), "trimmed 4 5")] {
+            member.id = id;
+            member.reconnect().await;
+            assert_eq!(member.read().await, expected);
+        }
+        world
+            .change("a", async |mut room| POSTS.clear(&mut room))
+            .await;
+        assert_eq!(member.read().await, "end");
+    });
+}
+
+#[test]
+fn e18_a_reconnect_at_any_moment_misses_nothing_or_reports_the_gap() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        // Before the first entry of a stream, without and with a log.
+        for (posts, expected) in [(0..2, "0 1"), (2..4, "2 3")] {
+            let mut browser = Browser::open(&service, "/a/live").await;
+            world.post("a", posts).await;
+            browser.reconnect().await;
+            assert_eq!(browser.read().await, expected);
+        }
+        // Directly after a gap.
+        let mut browser = Browser::open(&service, "/a/live").await;
+        world.post("a", 4..8).await;
+        world
+            .change("a", async |mut room| POSTS.trim(&mut room, 6))
+            .await;
+        browser.reconnect().await;
+        assert_eq!(browser.next().await, "trimmed");
+        browser.reconnect().await;
+        assert_eq!(browser.read().await, "6 7");
+    });
+}
+
+#[test]
+fn e25_a_restore_reuses_no_position() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        let restore = async |file| world.restore(file, IfNotEmpty::Replace).await.unwrap();
+        world.post("a", 0..2).await;
+        let mut browser = Browser::open(&service, "/a/all").await;
+        assert_eq!(browser.read().await, "0 1");
+        world.client.suspend().await.unwrap();
+        let file = world.back_up().await;
+        // Nothing is lost by this one.
+        restore(&file).await;
+        world.post("a", 2..3).await;
+        assert_eq!(browser.read().await, "2");
+        for (posts, expected) in [
+            (10..12, "trimmed 0 1 10 11"),
+            (20..23, "trimmed 0 1 20 21 22"),
+        ] {
+            restore(&file).await;
+            world.post("a", posts).await;
+            assert_eq!(browser.read().await, "end");
+            browser.reconnect().await;
+            assert_eq!(browser.read().await, expected);
+        }
+    });
+}
