@@ -1,6 +1,7 @@
 //! `funk state`: inspects, repairs, backs up and restores entities.
 
 mod backup;
+mod connection;
 mod failing;
 mod import;
 mod usage;
@@ -14,9 +15,8 @@ use funk_state::{EntityClient, ErrorKind, Exported};
 use futures_util::{Stream, StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::arguments::{HostPort, host_port};
-use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
+use connection::Connection;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -45,15 +45,6 @@ Exit status: 0 done; 1 no such entity or kind, some entity is unreadable, or a r
 pub(crate) struct StateArgs {
     #[command(subcommand)]
     command: Command,
-}
-
-#[derive(Args, Debug)]
-struct Connection {
-    /// Address of any node of the cluster
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7401", value_parser = host_port)]
-    connect: HostPort,
-    #[command(flatten)]
-    client: ClientArgs,
 }
 
 #[derive(Subcommand, Debug)]
@@ -172,7 +163,7 @@ enum Command {
     },
     /// Write all entities, timers and receipts to a file, as they are at one point in time
     Backup {
-        /// The backup
+        /// The backup, or - for standard output (with --verify, standard input)
         file: PathBuf,
         /// Only check the existing file; needs no cluster
         #[arg(long)]
@@ -185,7 +176,7 @@ enum Command {
     },
     /// Load a backup into the store that the nodes were started with, and serve it
     Restore {
-        /// The backup
+        /// The backup, or - for standard input
         file: PathBuf,
         /// Confirm that all existing state is to be deleted
         #[arg(long, visible_alias = "yes")]
@@ -229,15 +220,10 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::List { connection, .. }
     | Command::Export { connection, .. }
     | Command::Import { connection, .. }) = &command;
-    let (client, addresses) = connection
-        .client
-        .start(std::slice::from_ref(&connection.connect))?;
-    let result = match client::status(&client, &addresses).await {
-        Ok(status) if status.shards == 0 => Err(Failure::error(
-            "the node has not joined a cluster yet; see `funk status`",
-        )),
-        Ok(status) => execute(&command, &client.clone().into(), status.shards).await,
-        Err(error) => Err(Failure::error(connection.client.explain(&error))),
+    let (client, addresses) = connection.start()?;
+    let result = match connection.shards(&client, &addresses).await {
+        Ok(shards) => execute(&command, &client.clone().into(), shards).await,
+        Err(failure) => Err(failure),
     };
     client.close().await;
     result

@@ -8,6 +8,7 @@ const KUBERNETES: &str = include_str!("../../../deploy/kubernetes.yaml");
 const SIDECAR: &str = include_str!("../../../deploy/kubernetes-proxy.yaml");
 const DEPLOYMENT: &str = include_str!("../../../deploy/kubernetes-deployment.yaml");
 const RECOVERY: &str = include_str!("../../../deploy/kubernetes-recover.yaml");
+const BACKUP: &str = include_str!("../../../deploy/kubernetes-backup.yaml");
 const SYSTEMD: &str = include_str!("../../../deploy/funk.service");
 
 /// Fails if one of the arguments is unknown or has an impossible value: they are read before the help is asked for.
@@ -53,6 +54,15 @@ fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
         check.extend(arguments[1..].iter().copied().filter(is_local));
         Scratch::new("deploy-sidecar").funk(&check).succeeds();
     }
+}
+
+#[test]
+fn the_scheduled_backup_has_valid_arguments_and_finds_the_nodes() {
+    let mut arguments = arguments_in(BACKUP, "backup");
+    let nodes = arguments[1].strip_prefix("--connect=").unwrap();
+    assert!(SIDECAR.contains(&format!("--join={nodes}\n")));
+    arguments.insert(0, "state");
+    are_taken(&arguments);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! `--state` and `--one-at-a-time`.
 
+mod backups;
 mod callers;
 mod collections;
 mod examples;

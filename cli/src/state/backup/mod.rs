@@ -1,0 +1,226 @@
+//! `funk state backup` and `funk state restore`: the files and the output.
+
+mod files;
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use funk::Signals;
+use funk::runtime::Environment;
+use funk_state::EntityClient;
+use funk_state::backup::{self, BackupError, IfNotEmpty, Progress, Summary};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
+
+use crate::failure::Failure;
+use crate::output::errln;
+use files::Partial;
+
+/// The seconds before each further attempt of a backup. A rolling restart can move shard 0 once for each node.
+const BACKOFFS: [u64; 8] = [1, 1, 2, 4, 8, 15, 30, 30];
+
+/// Whether the path stands for standard input or output.
+fn is_standard(path: &Path) -> bool {
+    path == Path::new("-")
+}
+
+/// What errors call a backup that is read.
+fn source(path: &Path) -> String {
+    match is_standard(path) {
+        true => "standard input".to_owned(),
+        false => path.display().to_string(),
+    }
+}
+
+fn show(bar: ProgressBar) -> impl FnMut(Progress) {
+    let bar = bar.with_finish(ProgressFinish::AndClear);
+    move |Progress {
+              phase, done, total, ..
+          }| {
+        bar.set_message(match total {
+            Some(total) => format!("{done} of {total} {phase}"),
+            None => format!("{done} {phase}"),
+        });
+    }
+}
+
+fn failure(name: &str, error: BackupError) -> Failure {
+    match error {
+        BackupError::Cluster(error) => Failure::error(error),
+        error => Failure::error(format!("{name}: {error}")),
+    }
+}
+
+fn describe(summary: &Summary, verb: &str, json: bool) -> String {
+    if json {
+        return format!("{}\n", serde_json::json!(summary));
+    }
+    let Summary {
+        cluster,
+        entities,
+        records,
+        ..
+    } = summary;
+    let now_ms = Environment::current().wall_nanos() / 1_000_000;
+    let age = indicatif::HumanDuration(Duration::from_millis(
+        now_ms.saturating_sub(summary.taken_ms),
+    ));
+    let (bytes, state) = (
+        HumanBytes(summary.bytes),
+        if summary.suspended {
+            "suspended"
+        } else {
+            "running"
+        },
+    );
+    format!(
+        "{verb} {entities} entities ({records} records, {bytes}), as the {state} cluster {cluster:?} had them {age} ago\n"
+    )
+}
+
+/// A backup replaces its file by renaming, and a restore reads it twice.
+fn check_regular(path: &Path) -> Result<(), Failure> {
+    match path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        true => Err(Failure::bad_arguments(format!(
+            "{} must be a regular file, not a folder, a pipe or a device; - stands for standard input or output",
+            path.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn check_redirected(stream: &impl IsTerminal, name: &str) -> Result<(), Failure> {
+    match stream.is_terminal() {
+        true => Err(Failure::bad_arguments(format!(
+            "{name} is a terminal, which cannot carry a backup; redirect it, and pass no -t to kubectl or docker"
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn with_progress(input: impl Read, bytes: Option<u64>) -> impl Read {
+    let template = match bytes {
+        Some(_) => "{wide_bar} {bytes} of {total_bytes}",
+        None => "{spinner} {bytes} read",
+    };
+    let bar = super::progress(bytes, template).with_finish(ProgressFinish::AndClear);
+    bar.wrap_read(input)
+}
+
+pub(super) fn verify(path: &Path, json: bool) -> Result<u8, Failure> {
+    let verified = if is_standard(path) {
+        check_redirected(&io::stdin(), "standard input")?;
+        backup::verify(with_progress(io::stdin(), None))
+    } else {
+        File::open(path)
+            .map_err(Into::into)
+            .and_then(|file| backup::verify(with_progress(&file, Some(file.metadata()?.len()))))
+    };
+    let summary = verified.map_err(|error| failure(&source(path), error))?;
+    crate::write_out(&describe(&summary, "verified", json))
+}
+
+/// Writes a backup into `file`, and begins again if the cluster interrupts it.
+async fn fill(entities: &EntityClient, mut file: &File) -> Result<Summary, BackupError> {
+    let mut backoffs = BACKOFFS.into_iter();
+    loop {
+        let progress = show(super::progress(None, "{spinner} {msg}"));
+        match (entities.backup(file, progress).await, backoffs.next()) {
+            (Err(error), Some(seconds)) if error.is_transient() => {
+                errln!(
+                    "funk state: the backup was interrupted, and begins again in {seconds} s ({error})"
+                );
+                Environment::current()
+                    .sleep(Duration::from_secs(seconds))
+                    .await;
+                file.set_len(0)?;
+                file.rewind()?;
+            }
+            (result, _) => return result,
+        }
+    }
+}
+
+/// An earlier file of that name stays until the new one is durable. Only its owner can read it.
+pub(super) async fn write(entities: &EntityClient, path: &Path, json: bool) -> Result<u8, Failure> {
+    if is_standard(path) {
+        return write_to_stdout(entities, json).await;
+    }
+    check_regular(path)?;
+    let target = path
+        .canonicalize()
+        .or_else(|_| std::path::absolute(path))
+        .map_err(Failure::error)?;
+    let mut signals = Signals::new().map_err(Failure::error)?;
+    // Before, to make room; and after, for a process that was killed meanwhile.
+    files::remove_abandoned(&target);
+    let written = async {
+        let partial = Partial::create(&target)?;
+        let summary = fill(entities, &partial.file).await?;
+        partial.persist(&target)?;
+        Ok(summary)
+    };
+    let summary = tokio::select! {
+        biased;
+        () = signals.next() => Err(Failure::error(format!("interrupted by a signal; {} is unchanged", path.display()))),
+        written = written => written.map_err(|error| failure(&path.display().to_string(), error)),
+    }?;
+    files::remove_abandoned(&target);
+    crate::write_out(&describe(&summary, "backed up", json))
+}
+
+/// Output cannot be taken back, so it begins when an attempt has succeeded.
+async fn write_to_stdout(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
+    check_redirected(&io::stdout(), "standard output")?;
+    let mut file = files::unnamed().map_err(Failure::error)?;
+    let summary = fill(entities, &file).await;
+    let summary = summary.map_err(|error| failure("the temporary file in TMPDIR", error))?;
+    let mut stdout = io::stdout().lock();
+    file.rewind()
+        .and_then(|()| io::copy(&mut file, &mut stdout))
+        .and_then(|_| stdout.flush())
+        .map_err(|error| Failure::error(format!("cannot write to standard output: {error}")))?;
+    errln!("{}", describe(&summary, "backed up", json).trim_end());
+    Ok(0)
+}
+
+/// Standard input is copied, because it is verified before anything changes.
+fn open(path: &Path) -> Result<File, Failure> {
+    if !is_standard(path) {
+        check_regular(path)?;
+        return File::open(path).map_err(|error| failure(&source(path), error.into()));
+    }
+    check_redirected(&io::stdin(), "standard input")?;
+    let mut file = files::unnamed().map_err(Failure::error)?;
+    io::copy(&mut with_progress(io::stdin(), None), &mut file).map_err(|error| {
+        Failure::error(format!(
+            "cannot copy standard input to a file in TMPDIR: {error}"
+        ))
+    })?;
+    Ok(file)
+}
+
+pub(super) async fn restore(
+    entities: &EntityClient,
+    path: &Path,
+    replaces: bool,
+    json: bool,
+) -> Result<u8, Failure> {
+    let file = open(path)?;
+    let existing = if replaces {
+        IfNotEmpty::Replace
+    } else {
+        IfNotEmpty::Fail
+    };
+    let progress = show(super::progress(None, "{spinner} {msg}"));
+    match entities.restore(file, existing, progress).await {
+        Err(BackupError::Cluster(error)) if error.is_retryable() || error.may_be_executed() => {
+            Err(Failure::error(format!(
+                "{error}. The restore may be incomplete; `funk status` says so, and no entity is served, until you have run it again"
+            )))
+        }
+        Err(error) => Err(failure(&source(path), error)),
+        Ok(summary) => crate::write_out(&describe(&summary, "restored", json)),
+    }
+}

@@ -1,0 +1,57 @@
+//! How `funk state` finds a node of the cluster, while others may be restarting.
+
+use std::net::SocketAddr;
+
+use clap::Args;
+use funk::Client;
+
+use crate::arguments::{HostPort, host_port};
+use crate::client::ClientArgs;
+use crate::failure::Failure;
+use crate::output::errln;
+
+#[derive(Args, Debug)]
+pub(super) struct Connection {
+    /// Addresses of nodes of the cluster, separated by commas; one that responds is enough
+    #[arg(long, value_name = "ADDR,...", default_value = "127.0.0.1:7401", value_parser = host_port, value_delimiter = ',')]
+    connect: Vec<HostPort>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Connection {
+    /// Starts the client. The name of a pod that restarts has no address, so one name that resolves is enough.
+    pub(super) fn start(&self) -> Result<(Client, Vec<SocketAddr>), Failure> {
+        let (mut known, mut errors) = (Vec::new(), Vec::new());
+        for host_port in &self.connect {
+            match host_port.addresses("--connect") {
+                Ok(_) => known.push(host_port.clone()),
+                Err(error) => errors.push(error),
+            }
+        }
+        if known.is_empty() && !errors.is_empty() {
+            return Err(errors.remove(0).into());
+        }
+        for error in errors {
+            errln!("funk state: {error}");
+        }
+        self.client.start(&known)
+    }
+
+    /// The number of shards, from the first node that has joined the cluster.
+    pub(super) async fn shards(
+        &self,
+        client: &Client,
+        addresses: &[SocketAddr],
+    ) -> Result<u32, Failure> {
+        let mut reason = String::new();
+        for address in addresses {
+            reason = match client.status(*address).await {
+                Ok(status) if status.shards > 0 => return Ok(status.shards),
+                Ok(_) => "the node has not joined a cluster yet; see `funk status`".to_owned(),
+                Err(error) => self.client.explain(&error),
+            };
+        }
+        Err(Failure::error(reason))
+    }
+}
