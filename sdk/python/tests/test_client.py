@@ -1,6 +1,8 @@
 """Both clients, against scripted failures of the network."""
 
 import asyncio
+import time
+from email.utils import formatdate
 from typing import Any
 
 import httpx2
@@ -11,7 +13,7 @@ from funk_cluster import AsyncClient, Client, FunkError
 class Scripted:
     def __init__(self, is_async: bool) -> None:
         self.is_async = is_async
-        self.outcomes: list[int | str | Exception] = []
+        self.outcomes: list[int | str | httpx2.Response | Exception] = []
         self.requests: list[tuple[dict[str, str], bytes]] = []
         self.options: dict[str, Any] = {"base_url": "http://127.0.0.1", "transport": httpx2.MockTransport(self.respond)}
 
@@ -22,6 +24,8 @@ class Scripted:
                 return httpx2.Response(status)
             case str(events):
                 return httpx2.Response(200, text=f"retry: 500\n\n{events}", headers={"content-type": "text/event-stream"})
+            case httpx2.Response() as response:
+                return response
             case error:
                 raise error
 
@@ -64,6 +68,21 @@ def test_following_resumes_where_a_stream_without_entries_began(client: Scripted
         asyncio.run(client.follow(events))
     assert not events
     assert [headers["last-event-id"] for headers, _ in client.requests] == ["", "7", "7"]
+
+
+def test_a_retry_waits_for_retry_after_and_a_random_time(client: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
+    delays: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        delays.append(seconds)
+
+    monkeypatch.setattr(time, "sleep", delays.append)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    values = ["3", "3", formatdate(time.time() + 600, usegmt=True), "soon", "9" * 400]
+    client.outcomes, client.options["retry_for"] = [httpx2.Response(503, headers={"retry-after": value}) for value in values], 3_600
+    assert client.post() == 503
+    first, second, dated, malformed = delays
+    assert first != second and 3 <= first <= 6 and 3 <= second <= 6 and 300 < dated <= 1_200 and malformed <= 1
 
 
 def test_following_resumes_after_the_last_whole_event(client: Scripted) -> None:

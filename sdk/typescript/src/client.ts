@@ -57,7 +57,23 @@ function watchdog(parent?: AbortSignal | null) {
 // Browsers have `randomUUID` only on secure pages.
 const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join('-');
 
-const backoffMs = (failures: number) => Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
+/** The delays between the attempts of one request. They are random, so that clients that have failed together do not return together. */
+class Backoff {
+  failures = 0;
+  #retryAfterMs = 0;
+
+  /** Reads `Retry-After`, which has seconds or a date. */
+  observe(response: Response): void {
+    const value = response.headers.get('retry-after') ?? '';
+    this.#retryAfterMs = (/^\d+$/.test(value) ? Number(value) * 1000 : Date.parse(value) - Date.now()) || 0;
+  }
+
+  nextMs(): number {
+    const least = Math.max(Math.min(FIRST_BACKOFF_MS * 2 ** this.failures++, MAX_BACKOFF_MS) / 2, this.#retryAfterMs);
+    this.#retryAfterMs = 0;
+    return least * (1 + Math.random());
+  }
+}
 
 async function sleep(ms: number, signal?: AbortSignal | null): Promise<void> {
   const alarm = watchdog(signal);
@@ -86,7 +102,8 @@ export class Client {
   }
 
   /**
-   * Like `fetch`, but retries after network errors, 502, 503 and 504, with one `Idempotency-Key`. Both bodies are buffered.
+   * Like `fetch`, but retries after network errors, 502, 503 and 504, with one `Idempotency-Key`. It backs off for a random time,
+   * and at least for `Retry-After`. Both bodies are buffered.
    *
    * At the timeout it throws the last failure. The request may then have taken effect.
    */
@@ -96,22 +113,24 @@ export class Client {
     const body = request.body && (await request.blob());
     if (!['GET', 'HEAD', 'OPTIONS'].includes(method) && !headers.has('idempotency-key')) headers.set('idempotency-key', randomKey());
     const deadline = performance.now() + this.#options.timeout * 1000;
-    for (let failures = 0; ; failures++) {
+    for (const backoff = new Backoff(); ; ) {
       const attempt = watchdog(init.signal);
-      const backoff = backoffMs(failures);
+      let delayMs: number;
       try {
         attempt.set(Math.min(this.#options.attemptTimeout * 1000, deadline - performance.now()));
         const response = await fetch(url, { ...init, headers, body, signal: attempt.signal });
+        backoff.observe(response);
         if (RETRIED_STATUSES.includes(response.status)) throw new FunkError(response.status, await response.text());
         // A body that breaks needs a retry too.
         const content = await response.arrayBuffer();
         return new Response(content.byteLength > 0 ? content : null, response);
       } catch (error) {
-        if (performance.now() + backoff >= deadline) throw error;
+        delayMs = backoff.nextMs();
+        if (performance.now() + delayMs >= deadline) throw error;
       } finally {
         attempt.stop();
       }
-      await sleep(backoff, init.signal);
+      await sleep(delayMs, init.signal);
     }
   }
 
@@ -135,10 +154,10 @@ export class Client {
   /** The entries of the log that `path` follows, each once and in order. It reconnects until the loop is left or `signal` aborts. */
   async *follow<T>(path: string, { after, codec = json, signal, onTrimmed, onError = console.error }: FollowOptions<T> = {}): AsyncGenerator<{ id: string; value: T }> {
     let failingSince: number | undefined;
-    for (let failures = 0; ; failures++) {
+    for (const backoff = new Backoff(); ; ) {
       const request = this.#request(path, { headers: { accept: 'text/event-stream', ...(after && { 'last-event-id': after }) } });
       let failure: unknown = new FunkError(503, `the event stream of ${path} keeps ending at once; check that the cluster serves its key`);
-      for await (const { type, id, data, isComment } of this.#events(request, signal, (error) => (failure = error))) {
+      for await (const { type, id, data, isComment } of this.#events(request, backoff, signal, (error) => (failure = error))) {
         // A proxy that cannot reach the owner sends only `retry`.
         if (id !== undefined || isComment) failingSince = undefined;
         after = id ?? after;
@@ -146,7 +165,7 @@ export class Client {
           if (!onTrimmed) throw new FunkError(410, 'the log was trimmed past this position; follow it anew, or pass onTrimmed');
           onTrimmed();
         } else if (id && data.length > 0) {
-          failures = 0;
+          backoff.failures = 0;
           const stored = data.join('\n');
           yield { id, value: codec.decode(type === 'base64' ? Uint8Array.from(atob(stored), (byte) => byte.charCodeAt(0)) : stored) };
         }
@@ -157,16 +176,17 @@ export class Client {
         failingSince = performance.now();
         await onError(failure);
       }
-      await sleep(backoffMs(failures), signal);
+      await sleep(backoff.nextMs(), signal);
     }
   }
 
   /** The events of one connection. Throws only if a retry would not help. */
-  async *#events(request: Request, signal: AbortSignal | undefined, failed: (error: unknown) => void) {
+  async *#events(request: Request, backoff: Backoff, signal: AbortSignal | undefined, failed: (error: unknown) => void) {
     const attempt = watchdog(signal);
     try {
       attempt.set(this.#options.attemptTimeout * 1000);
       const response = await fetch(request.url, { headers: request.headers, signal: attempt.signal });
+      backoff.observe(response);
       if (!response.ok) throw new FunkError(response.status, await response.text());
       if (!response.body || !response.headers.get('content-type')?.startsWith('text/event-stream')) {
         throw new FunkError(response.status, 'the response is no event stream; call entity.follow() in its handler');

@@ -42,6 +42,14 @@ test('other statuses are final', async (t) => {
   await assert.rejects(client.follow('/').next(), /no event stream/);
 });
 
+test('a request is not retried before Retry-After', async (t) => {
+  const later = (value) => [(response) => response.writeHead(503, { 'retry-after': value }).end(), status(200, '1')];
+  for (const value of ['3600', new Date(Date.now() + 3_600_000).toUTCString()]) {
+    await assert.rejects((await serve(t, later(value))).client.get('/'), { status: 503 });
+  }
+  for (const value of ['1', 'soon']) assert.equal(await (await serve(t, later(value))).client.get('/'), 1);
+});
+
 test('an attempt times out, and so does a request', async (t) => {
   assert.equal(await (await serve(t, [() => {}, status(200, '1')], { attemptTimeout: 0.3 })).client.get('/'), 1);
   await assert.rejects((await serve(t, [() => {}], { timeout: 0.1 })).client.get('/'), { name: 'TimeoutError' });

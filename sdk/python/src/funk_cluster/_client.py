@@ -7,6 +7,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, Generator
 from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from typing import Any
 
 import httpx2
@@ -31,6 +32,20 @@ def _options(base_url: str | None, options: dict[str, Any]) -> dict[str, Any]:
     return {"base_url": base_url, "timeout": ATTEMPT_TIMEOUT, "mounts": {"all://127.0.0.1": None, "all://localhost": None}} | options
 
 
+def _jittered(seconds: float) -> float:
+    """Between `seconds` and twice that, so that clients that have failed together do not return together."""
+    return random.uniform(seconds, 2 * seconds)
+
+
+def _retry_after(response: httpx2.Response) -> float:
+    """In seconds. 0 if the header is missing or malformed."""
+    value = response.headers.get("retry-after", "")
+    try:
+        return float(value) if value.isdecimal() else parsedate_to_datetime(value).timestamp() - time.time()
+    except (ValueError, OverflowError):
+        return 0
+
+
 class Retries:
     """The attempts of one request."""
 
@@ -38,13 +53,16 @@ class Retries:
         if request.method not in SAFE_METHODS:
             request.headers.setdefault("idempotency-key", str(uuid.uuid4()))
         self._deadline, self._backoff = time.monotonic() + seconds, MIN_BACKOFF
+        self.delay = 0.0
 
     def is_final(self, response: httpx2.Response | None = None) -> bool:
-        return time.monotonic() >= self._deadline or (response is not None and response.status_code not in RETRIED_STATUSES)
-
-    def delay(self) -> float:
+        """If it is not, the next attempt follows after `delay` seconds."""
+        if response is not None and response.status_code not in RETRIED_STATUSES:
+            return True
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
-        return random.uniform(self._backoff / 2, self._backoff)
+        least, left = max(self._backoff / 2, 0 if response is None else _retry_after(response)), self._deadline - time.monotonic()
+        self.delay = min(_jittered(least), left)
+        return least >= left
 
 
 class Cursor:
@@ -66,7 +84,8 @@ class Cursor:
 class Client(httpx2.Client):
     """An `httpx2.Client` for `base_url` or FUNK_URL that repeats a request with one `Idempotency-Key`.
 
-    It retries after a broken connection, a timeout, 502, 503 and 504. After `retry_for` seconds the last outcome is the caller's.
+    It retries after a broken connection, a timeout, 502, 503 and 504, with a random backoff and not before `Retry-After`.
+    When no further attempt can begin within `retry_for` seconds, the last outcome is the caller's.
     """
 
     def __init__(self, base_url: str | None = None, *, retry_for: float = 60, **options: Any) -> None:
@@ -85,7 +104,7 @@ class Client(httpx2.Client):
             except RETRIED_ERRORS:
                 if retries.is_final():
                     raise
-            time.sleep(retries.delay())
+            time.sleep(retries.delay)
 
     def follow(self, url: str, *, after: str | None = None) -> Generator[httpx2.ServerSentEvent, None, None]:
         """The events of a log without end, each once, optionally after an event's `id`. An error status raises `FunkError`."""
@@ -95,7 +114,7 @@ class Client(httpx2.Client):
                 if not response.is_success:
                     raise FunkError(response.status_code, response.read().decode(errors="replace").strip())
                 yield from filter(cursor.advance, httpx2.EventSource(response, MAX_EVENT_BYTES))
-            time.sleep(RECONNECT_DELAY)
+            time.sleep(_jittered(RECONNECT_DELAY))
 
 
 class AsyncClient(httpx2.AsyncClient):
@@ -117,7 +136,7 @@ class AsyncClient(httpx2.AsyncClient):
             except RETRIED_ERRORS:
                 if retries.is_final():
                     raise
-            await asyncio.sleep(retries.delay())
+            await asyncio.sleep(retries.delay)
 
     async def follow(self, url: str, *, after: str | None = None) -> AsyncGenerator[httpx2.ServerSentEvent, None]:
         cursor = Cursor(after)
@@ -129,4 +148,4 @@ class AsyncClient(httpx2.AsyncClient):
                     async for event in httpx2.EventSource(response, MAX_EVENT_BYTES):
                         if cursor.advance(event):
                             yield event
-            await asyncio.sleep(RECONNECT_DELAY)
+            await asyncio.sleep(_jittered(RECONNECT_DELAY))
