@@ -44,7 +44,7 @@ pub(crate) struct Connection {
     body: Option<Incoming>,
     /// Whether the last request has a response that allows another.
     stays_open: bool,
-    /// For how long the program says that it keeps an idle connection.
+    /// For how long the program says that it keeps an idle connection. Zero if it may be about to close it.
     pub(super) keep_alive: Option<Duration>,
 }
 
@@ -134,7 +134,11 @@ impl Connection {
         })?;
         let stays_open = head::stays_open(&response);
         head::repair(&mut response)?;
-        (self.stays_open, self.keep_alive) = (stays_open, head::keep_alive(response.headers()));
+        self.stays_open = stays_open;
+        self.keep_alive = match head::may_close(&response) {
+            true => Some(Duration::ZERO),
+            false => head::keep_alive(response.headers()),
+        };
         // The rest of the upload must proceed whether or not the response is read.
         if Arc::strong_count(&self.uploads) > 1 || !self.is_flushed.load(Ordering::Relaxed) {
             self.uploader = self.driver.take().map(detach);

@@ -68,6 +68,15 @@ pub(super) fn stays_open(response: &Response<Incoming>) -> bool {
     has_clear_end && !has("close") && (response.version() != Version::HTTP_10 || has("keep-alive"))
 }
 
+/// Whether the server may close the connection after this response without saying so.
+///
+/// Uvicorn sends 500 for an unhandled exception, logs it, and closes only then. Many servers do the same after a request that they
+/// have not read to its end.
+pub(super) fn may_close(response: &Response<Incoming>) -> bool {
+    let status = response.status();
+    status.is_server_error() || matches!(status.as_u16(), 408 | 413 | 414 | 431)
+}
+
 /// Leaves at most one `Content-Length`, which clients of every version accept. Fails if the body cannot be passed on.
 pub(super) fn repair(response: &mut Response<Incoming>) -> Result<(), SendError> {
     let may_have_length = response.status() != StatusCode::NO_CONTENT;

@@ -60,12 +60,12 @@ impl Pool {
     }
 
     fn keep(&self, connection: Box<Connection>) {
-        if connection.stays_open() && !self.keep_alive.is_zero() {
-            let announced = connection
-                .keep_alive
-                .map_or(Duration::MAX, |timeout| timeout / 2);
-            let until = Instant::now() + self.keep_alive.min(announced);
-            self.idle().push((connection, until));
+        let announced = connection
+            .keep_alive
+            .map_or(Duration::MAX, |timeout| timeout / 2);
+        let keep_alive = self.keep_alive.min(announced);
+        if connection.stays_open() && !keep_alive.is_zero() {
+            self.idle().push((connection, Instant::now() + keep_alive));
         }
     }
 
