@@ -6,7 +6,7 @@ use axum::Router;
 use funk::{Builder, Cluster};
 use funk_config::Config;
 use funk_http::key::Key;
-use funk_http::{ShardLayer, Sharded};
+use funk_http::{DEFAULT_QUEUE_TIMEOUT, ShardLayer, Sharded};
 use funk_state::{Entities, EntitiesBuilder, EntityState, Kind};
 
 /// An axum service as a node of a cluster. Each request runs on the node that owns its key, and can use that key's
@@ -40,7 +40,9 @@ impl App {
             config: Config::default(),
             entities: Entities::builder(),
             node: Box::new(|builder| builder),
-            layer: Box::new(|cluster| ShardLayer::new(cluster, key)),
+            layer: Box::new(|cluster| {
+                ShardLayer::new(cluster, key).queue_timeout(DEFAULT_QUEUE_TIMEOUT)
+            }),
             routes: Box::new(routes),
         }
     }
@@ -60,7 +62,7 @@ impl App {
         self
     }
 
-    /// Changes the HTTP layer, for example its [deadline](ShardLayer::deadline).
+    /// Changes the HTTP layer, for example its [deadline](ShardLayer::deadline) or its [queue timeout](ShardLayer::queue_timeout).
     pub fn shard_layer(
         mut self,
         change: impl FnOnce(ShardLayer) -> ShardLayer + Send + 'static,

@@ -30,6 +30,7 @@ use crate::origin::exchange::Exchanges;
 use crate::origin::expiry::Expiry;
 use crate::origin::forward::{forward, is_idempotent, is_upgrade};
 use crate::origin::lasting::Lasting;
+use crate::overload::Limiter;
 use crate::owner::application::{Application, Erased, Lent};
 use crate::owner::running::Running;
 use crate::owner::shard::Shard;
@@ -66,6 +67,7 @@ pub struct ShardLayer {
     key: Arc<dyn Key>,
     name: Arc<str>,
     deadline: Duration,
+    queue_timeout: Option<Duration>,
     identify: Option<Arc<Identify>>,
     follow: Option<Arc<Follow>>,
     tries_next_owner: bool,
@@ -86,6 +88,7 @@ impl ShardLayer {
             key: Arc::new(key),
             name: DEFAULT_NAME.into(),
             deadline: DEFAULT_DEADLINE,
+            queue_timeout: None,
             identify: None,
             follow: None,
             tries_next_owner: false,
@@ -99,6 +102,19 @@ impl ShardLayer {
     /// A gRPC call has its `grpc-timeout` instead. Without one it waits this long for an owner, and may then run for any time.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self
+    }
+
+    /// Sheds load: while the application cannot keep up, further requests wait in the layer, and get status 503 after `timeout`,
+    /// or after a quarter of the [deadline](Self::deadline) if that is less. Their handlers are not called.
+    ///
+    /// The layer detects a queue by latencies that rise with the number of requests, so slow handlers, long polls and streams are
+    /// not limited. A sudden burst of them may be delayed by about a second.
+    ///
+    /// With `None` every request reaches the application at once. That is the default, but an `App` of the crate `funk-cluster`
+    /// sets [`DEFAULT_QUEUE_TIMEOUT`](crate::DEFAULT_QUEUE_TIMEOUT).
+    pub fn queue_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
+        self.queue_timeout = timeout.into();
         self
     }
 
@@ -136,7 +152,9 @@ where
     ///
     /// If this node has an application, or a service, of the same name.
     fn layer(&self, application: S) -> Sharded {
-        self.around(Arc::new(Erased(application)))
+        let limiter = |timeout| Limiter::new(&self.cluster, timeout, self.deadline, None);
+        let limiter = self.queue_timeout.map(limiter);
+        self.around(Limiter::around(limiter, Arc::new(Erased(application))))
     }
 }
 

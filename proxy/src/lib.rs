@@ -10,6 +10,7 @@
 //! | `routing` | finds the key; [`funk_http`] then takes the request to the key's owner |
 //! | `state` | durable state, or a lock, for the key |
 //! | `upstream` | sends the request to the program |
+//! | `overload` | sets up the shedding of load |
 //! | `health` | probes the program |
 //! | `hooks` | notifies the program of the shards that it gains and loses |
 #![allow(
@@ -30,6 +31,7 @@ mod health;
 mod hooks;
 mod leaving;
 mod output_path;
+mod overload;
 mod reserved;
 mod routing;
 mod start;

@@ -9,6 +9,7 @@ use funk::runtime::Task;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
 use funk_http::ShardLayer;
+use funk_http::internal::proxy::Limiter;
 use tokio::net::TcpListener;
 
 use crate::error::StartError;
@@ -18,6 +19,7 @@ use crate::health::{self, HealthArgs};
 use crate::hooks::Hooks;
 use crate::hooks::moves::{MoveArgs, Moves};
 use crate::leaving;
+use crate::overload::OverloadArgs;
 use crate::reserved::Reserved;
 use crate::routing::{Routing, RoutingArgs, no_key};
 use crate::state::{State, StateArgs};
@@ -48,6 +50,8 @@ pub struct Options {
     #[command(flatten)]
     health: HealthArgs,
     #[command(flatten)]
+    overload: OverloadArgs,
+    #[command(flatten)]
     state: StateArgs,
 }
 
@@ -70,6 +74,7 @@ pub struct Proxy {
     state_listener: Option<TcpListener>,
     upstream: Upstream,
     health: HealthArgs,
+    overload: OverloadArgs,
     deadline: Duration,
 }
 
@@ -134,6 +139,7 @@ impl Proxy {
             state_listener,
             upstream,
             health: options.health,
+            overload: options.overload,
             deadline: options.deadline,
         };
         Ok((proxy, ProxyService { hooks, state }))
@@ -149,14 +155,19 @@ impl Proxy {
         let program = self.upstream.clone();
         let keep = async move { program.acquired.keep(&program).await };
         cluster.spawn_supervised("the task that watches the program", keep);
+        let limiter = self
+            .overload
+            .limiter(cluster, self.upstream.clone(), self.deadline);
+        self.state.share(limiter.as_ref());
         health::monitor(cluster, self.upstream, self.health, self.deadline);
         let layer = ShardLayer::new(cluster.clone(), no_key)
             .try_next_owner()
             .manage_streams();
         let layer = self.state.start(cluster, self.state_listener, layer);
-        let routed = self
-            .routing
-            .around(cluster.clone(), layer.around(self.state.clone()));
+        let routed = self.routing.around(
+            cluster.clone(),
+            layer.around(Limiter::around(limiter, self.state.clone())),
+        );
         self.state.send_calls_through(&routed);
         let serve = leaving::serve(self.front, routed, cluster.clone());
         cluster.spawn_supervised("the HTTP server", serve)

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the tests watch from outside")]
 
 mod handlers;
+mod overload;
 mod panics;
 mod planted_bugs;
 mod process;

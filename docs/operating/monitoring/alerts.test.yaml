@@ -147,6 +147,7 @@ tests:
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-late"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="overload"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="clock"}', values: 0 1 0x7 1x10 0x9 }
     promql_expr_test:
       - expr: &conditions count by (alertname, condition) (ALERTS{alertstate="firing"})
@@ -167,6 +168,7 @@ tests:
           - { labels: '{alertname="FunkMessagesLate",condition="messages-late"}', value: 1 }
           - { labels: '{alertname="FunkJobsFail",condition="jobs-failing"}', value: 1 }
           - { labels: '{alertname="FunkJobsLate",condition="jobs-late"}', value: 1 }
+          - { labels: '{alertname="FunkOverloaded",condition="overload"}', value: 1 }
           - { labels: '{alertname="FunkClockWrong",condition="clock"}', value: 1 }
       - expr: *conditions
         eval_time: 25m

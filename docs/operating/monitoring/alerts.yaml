@@ -179,6 +179,14 @@ groups:
         annotations:
           summary: "Jobs wait to start on {{ $labels.node }}"
           description: "`funk state jobs` shows which run and which wait. Add nodes, or let more jobs run at once."
+      - alert: FunkOverloaded
+        expr: funk_condition{condition="overload"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.node }} keeps shedding requests"
+          description: "Its application cannot keep up. Add workers or nodes, or look for a busy key. funk_http_shed_total has the rate."
       - alert: FunkClockWrong
         expr: funk_condition{condition="clock"} == 1
         for: 5m

@@ -77,6 +77,9 @@ async fn run(cluster: Cluster, prober: Prober) {
                 fault = Some(Fault::Down("it refused a connection".to_owned()));
             }
         }
+        if fault.is_none() && (is_first || before.is_some()) {
+            prober.try_probing_workers().await;
+        }
         let wait = match &fault {
             Some(fault) => {
                 backoff.unhealthy(Instant::now(), matches!(fault, Fault::Down(_)));

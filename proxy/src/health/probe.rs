@@ -12,12 +12,10 @@ use super::HealthArgs;
 use crate::upstream::Upstream;
 use crate::upstream::health::Fault;
 
-/// Timeout of `--ready`, and how long the program may be silent before it is sent a request of the proxy's own.
+/// Timeout of `--ready` in a program that is not busy, and how long the program may be silent before it is sent a request of the proxy's own.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a probe that waits checks for responses to other requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How much is read from a connection without a request. HTTP/2 servers send their settings.
-const MAX_GREETING_BYTES: u64 = 4 << 10;
 /// What an HTTP/2 client sends first, with empty settings (RFC 9113, section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
@@ -62,15 +60,22 @@ impl Prober {
                 .and_then(|reply| reply.result)
                 .map_err(Fault::NotReady)
         };
-        timeout(PROBE_TIMEOUT, call).await.unwrap_or_else(|_| {
-            let limit = self.arguments.hang_timeout;
-            Err(match health.traffic().reacted_at.elapsed() >= limit {
+        let (limit, started) = (self.arguments.hang_timeout, Instant::now());
+        // Rule O7: the probe may be waiting in the same queue as the requests.
+        let is_late = async {
+            sleep(PROBE_TIMEOUT).await;
+            while health.is_busy(limit / 2) && started.elapsed() < limit.max(self.deadline) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = call => result,
+            () = is_late => Err(match health.traffic().reacted_at.elapsed() >= limit {
                 true => Fault::Hangs(limit),
-                false => {
-                    Fault::NotReady(format!("{hook} did not respond within {PROBE_TIMEOUT:?}"))
-                }
-            })
-        })
+                false => Fault::NotReady(format!("{hook} did not respond within {PROBE_TIMEOUT:?}")),
+            }),
+        }
     }
 
     /// Sends no request unless the program seems stuck, so that a healthy program's handlers and access log see nothing.
@@ -101,20 +106,18 @@ impl Prober {
         }
     }
 
-    /// Connects and closes the sending side. A server of any protocol closes its own side then, unless it is stuck: the system
-    /// accepts connections even for a process that is suspended.
+    /// Finds out whether the program's free workers [can be probed](crate::upstream::health::Health::can_probe_workers).
+    pub(super) async fn try_probing_workers(&self) {
+        if !self.program.health.can_probe_workers() {
+            let _ = timeout(PROBE_TIMEOUT, self.program.closes_connection()).await;
+        }
+    }
+
     async fn closes_connection(&self) -> Result<(), Fault> {
-        let mut stream = match self.program.connect().await {
+        match self.program.closes_connection().await {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => std::future::pending().await,
-            connected => connected.map_err(down)?,
-        };
-        // A reset is a reaction too.
-        let _ = stream.shutdown().await;
-        let _ = stream
-            .take(MAX_GREETING_BYTES)
-            .read_to_end(&mut Vec::new())
-            .await;
-        Ok(())
+            closed => closed.map_err(down),
+        }
     }
 
     /// Whether the program reacts to the start of an HTTP/2 connection. A gRPC server may ignore everything else.

@@ -7,19 +7,25 @@ use funk_http::Shard;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-/// Runs `work` in a task. If the caller stops waiting, the work continues until `timeout` after its start.
+use crate::upstream::extensions::Begun;
+
+/// Runs `work` in a task. If the caller stops waiting, work that has `begun` continues until `timeout` after its start.
 ///
 /// `None`: the shard was lost.
 pub(super) async fn detached<T: Send + 'static>(
     shard: Shard,
     timeout: Duration,
+    begun: Begun,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Option<T> {
     let (mut sender, output) = oneshot::channel();
     let task = async move {
         let abandoned = async {
-            Environment::current().sleep(timeout).await;
+            let timeout = Environment::current().sleep(timeout);
             sender.closed().await;
+            if begun.is_set() {
+                timeout.await;
+            }
         };
         let output = tokio::select! {
             biased;

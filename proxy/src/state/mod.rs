@@ -8,6 +8,7 @@
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
 //! | [`background`] | posts timers, messages and jobs |
+//! | [`pace`] | decides when they may start |
 //! | [`trace`] | their trace context |
 //! | [`calls`] | calls between entities |
 //! | [`waits`] | waits for a commit, or for a log to grow |
@@ -25,6 +26,7 @@ mod detached;
 mod fault;
 pub(crate) mod fuzzing;
 mod outside;
+mod pace;
 mod protocol;
 mod request;
 mod serial;
@@ -36,18 +38,18 @@ mod urls;
 mod waits;
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
-use funk_http::internal::proxy::{Application, Lent};
+use funk_http::internal::proxy::{Application, Lent, Limiter};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::internal::blob::Uploads;
-use funk_state::limits::MAX_LOG_LIMIT_BYTES;
+use funk_state::limits::{MAX_LOG_LIMIT_BYTES, MAX_RUNNING_JOBS};
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
 
@@ -58,6 +60,7 @@ use crate::upstream::client::parse_path;
 use crate::upstream::{Guard, Upstream};
 use background::Work;
 use outside::Outside;
+use pace::Pace;
 use protocol::Handlers;
 use request::Program;
 use serial::Serial;
@@ -75,6 +78,9 @@ const JOB: HeaderName = HeaderName::from_static("funk-job");
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
 /// Response header: a batch of operations.
 const CHANGES: HeaderName = HeaderName::from_static("funk-changes");
+
+/// The limit without `--timer-concurrency`.
+const MAX_RUNNING_TIMERS: usize = 1_024;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StateArgs {
@@ -97,9 +103,12 @@ pub(crate) struct StateArgs {
     /// Write a secret URL to this file, at which the program can begin transactions outside any request
     #[arg(long, value_name = "FILE", requires = "state")]
     state_url_file: Option<std::path::PathBuf>,
-    /// Most timers that are in the program at once; with a fixed pool, use half of its workers
-    #[arg(long, value_name = "N", default_value = "1024", value_parser = clap::value_parser!(u16).range(1..))]
-    timer_concurrency: u16,
+    /// Most timers and messages that are in the program at once [default: as many as leave workers for requests, up to 1024]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    timer_concurrency: Option<u16>,
+    /// Most jobs that are in the program at once [default: as many as leave workers for requests, up to 1024]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_RUNNING_JOBS as i64))]
+    job_concurrency: Option<u16>,
     /// How long an Idempotency-Key is remembered, with --state, in seconds; at least 30 are used
     #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = seconds)]
     keep_idempotency_keys: Duration,
@@ -171,6 +180,7 @@ enum Mode {
 struct Durable {
     entities: Entities,
     program: Arc<Program>,
+    pace: Arc<Pace>,
 }
 
 impl State {
@@ -200,7 +210,16 @@ impl State {
             .open()?
             .await_restore(arguments.await_restore)
             .log_limit(arguments.state_limit << 20)
-            .timer_concurrency(arguments.timer_concurrency.into())
+            .timer_concurrency(
+                arguments
+                    .timer_concurrency
+                    .map_or(MAX_RUNNING_TIMERS, usize::from),
+            )
+            .job_concurrency(
+                arguments
+                    .job_concurrency
+                    .map_or(MAX_RUNNING_JOBS, usize::from),
+            )
             .keep_idempotency_keys(arguments.keep_idempotency_keys);
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
@@ -235,7 +254,15 @@ impl State {
             lock_timeout: arguments.lock_timeout,
         });
         let [timers, messages, jobs] = [(); 3].map(|()| program.clone());
+        let pace = Arc::new(Pace {
+            upstream: upstream.clone(),
+            has_flag: [arguments.timer_concurrency, arguments.job_concurrency]
+                .map(|limit| limit.is_some()),
+            limiter: OnceLock::new(),
+        });
+        let paced = pace.clone();
         let entities = entities
+            .pace(Box::new(move |kind| Box::pin(paced.clone().admit(kind))))
             .blobs(Arc::new(move |timer, name| {
                 Box::pin(timers.clone().post(timer, Work::Timer(name)))
             }))
@@ -246,7 +273,11 @@ impl State {
                 Box::pin(jobs.clone().post(job, Work::Job(name)))
             }))
             .build();
-        let mode = Mode::Durable(Arc::new(Durable { entities, program }));
+        let mode = Mode::Durable(Arc::new(Durable {
+            entities,
+            program,
+            pace,
+        }));
         Ok((
             Self {
                 upstream,
@@ -261,6 +292,13 @@ impl State {
         match &self.mode {
             Mode::Durable(durable) => durable.entities.install(builder),
             _ => builder,
+        }
+    }
+
+    /// Makes timers, messages and jobs wait in the same queue as requests.
+    pub(crate) fn share(&self, limiter: Option<&Arc<Limiter>>) {
+        if let (Mode::Durable(durable), Some(limiter)) = (&self.mode, limiter) {
+            durable.pace.limiter.get_or_init(|| limiter.clone());
         }
     }
 

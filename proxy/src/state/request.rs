@@ -35,7 +35,7 @@ use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::routing::{Delivery, Routed, Routes, kinds};
 use crate::upstream::Upstream;
-use crate::upstream::extensions::StateLifetime;
+use crate::upstream::extensions::{Begun, StateLifetime};
 
 /// How long a response of unknown length may take to end before it counts as a stream.
 const BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
@@ -148,6 +148,8 @@ impl Program {
         slot: Option<Slot>,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
+        let begun = Begun::default();
+        request.extensions_mut().insert(begun.clone());
         let (mut session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
         let work = async move {
             let _slot = slot;
@@ -159,7 +161,7 @@ impl Program {
                 .finish(Some(&key))
                 .await
         };
-        let response = detached(shard, timeout, work).await;
+        let response = detached(shard, timeout, begun, work).await;
         response.ok_or_else(Fault::interrupted)?
     }
 

@@ -1,6 +1,7 @@
 //! Request extensions that change how a request is sent to the program.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::oneshot;
 
@@ -16,3 +17,17 @@ pub(crate) struct StateLifetime {
 /// Request extension: the proxy itself has made the request, so it may have a reserved path.
 #[derive(Clone, Copy)]
 pub(crate) struct FromProxy;
+
+/// Request extension: whether the program may have seen the request.
+#[derive(Clone, Default)]
+pub(crate) struct Begun(Arc<AtomicBool>);
+
+impl Begun {
+    pub(super) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}

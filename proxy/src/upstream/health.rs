@@ -1,5 +1,6 @@
 //! The program's health, which is the node's health: what requests and probes find out, and what follows from it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,8 @@ use tokio::sync::{Notify, watch};
 const SIGNAL_SKEW: Duration = Duration::from_millis(500);
 /// The monitor notices an exit of the program within this time.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that takes this long may have waited for a worker.
+const SLOW: Duration = Duration::from_millis(200);
 
 /// Why the program is unhealthy.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
@@ -28,6 +31,8 @@ pub(crate) struct Traffic {
     pub(crate) reacted_at: Instant,
     /// When the first request was sent since then.
     pub(crate) awaited_since: Option<Instant>,
+    /// When the last [`SLOW`] request got its response.
+    slow_at: Option<Instant>,
     /// When the first connection was refused since the monitor last found the program running.
     pub(crate) refused_since: Option<Instant>,
 }
@@ -35,6 +40,7 @@ pub(crate) struct Traffic {
 /// The state that requests, hooks and the monitor share.
 pub(crate) struct Health {
     traffic: Mutex<Traffic>,
+    closes_connections: AtomicBool,
     /// Wakes the monitor when a connection is refused.
     pub(crate) refusal: Notify,
     /// The monitor's latest finding.
@@ -50,8 +56,10 @@ impl Health {
             traffic: Mutex::new(Traffic {
                 reacted_at: Instant::now(),
                 awaited_since: None,
+                slow_at: None,
                 refused_since: None,
             }),
+            closes_connections: AtomicBool::new(false),
             refusal: Notify::new(),
             fault: watch::Sender::new(None),
             may_own_shards: watch::Sender::new(None),
@@ -73,6 +81,30 @@ impl Health {
             .awaited_since
             .get_or_insert_with(Instant::now);
         Ok(())
+    }
+
+    pub(crate) fn end_request(&self, sent_at: Instant) {
+        let (now, mut traffic) = (Instant::now(), self.traffic());
+        (traffic.reacted_at, traffic.awaited_since) = (now, None);
+        if now >= sent_at + SLOW {
+            traffic.slow_at = Some(now);
+        }
+    }
+
+    /// Whether requests are slow too, and the program has been working on them without a response for less than `patience`.
+    pub(crate) fn is_busy(&self, patience: Duration) -> bool {
+        let traffic = self.traffic();
+        let awaited_since = traffic.awaited_since.filter(|at| at.elapsed() >= SLOW);
+        (traffic.slow_at.max(awaited_since)).is_some_and(|at| at.elapsed() < patience)
+    }
+
+    pub(crate) fn record_close(&self) {
+        self.closes_connections.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the program has ever closed a connection without a request. Only then does a wait for that mean anything.
+    pub(crate) fn can_probe_workers(&self) -> bool {
+        self.closes_connections.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_response(&self) {

@@ -5,8 +5,10 @@ pub(crate) mod client;
 pub(crate) mod extensions;
 pub(crate) mod health;
 pub(crate) mod own_headers;
+pub(crate) mod workers;
 
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 use std::{fmt, io};
 
 use funk_http::internal::proxy::{
@@ -16,6 +18,7 @@ use funk_http::{Body, Shard};
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::headers::remove_signature;
 use crate::reserved::{Reserved, decline_upgrade_to_http};
@@ -23,15 +26,20 @@ use crate::throttle::Throttle;
 use crate::transport::Stream;
 use acquired::Acquired;
 use client::{Client, Extras, HookConnection, SendError};
-use extensions::{FromProxy, StateLifetime};
+use extensions::{Begun, FromProxy, StateLifetime};
 use health::Health;
 use own_headers::ShardHeaders;
+use workers::Workers;
+
+/// How much is read from a connection without a request. HTTP/2 servers send their settings.
+const MAX_GREETING_BYTES: u64 = 4 << 10;
 
 #[derive(Clone)]
 pub(crate) struct Upstream {
     pub(crate) client: Arc<Client>,
     pub(crate) health: Arc<Health>,
     pub(crate) acquired: Arc<Acquired>,
+    pub(crate) workers: Arc<Workers>,
     reserved: Arc<Reserved>,
     failures: Arc<Throttle>,
 }
@@ -72,6 +80,7 @@ impl Upstream {
             client,
             health: Arc::new(Health::new()),
             acquired: Arc::new(acquired),
+            workers: Arc::new(Workers::new()),
             reserved: Arc::new(reserved),
             failures: Arc::default(),
         }
@@ -178,10 +187,14 @@ impl Upstream {
             extras.check_shard()?;
         }
         self.health.begin_request().map_err(unavailable)?;
+        if let Some(begun) = head.extensions.get::<Begun>() {
+            begun.set();
+        }
+        let sent_at = Instant::now();
         let sent = self.client.send(head, body, extras).await;
         match &sent {
             Ok(_) | Err(SendError::Lost(_) | SendError::NotSent(_)) => {
-                self.health.record_response()
+                self.health.end_request(sent_at)
             }
             Err(SendError::Connect(error)) => self.watch_refusal(error),
             Err(SendError::Overloaded | SendError::Upload) => {}
@@ -222,6 +235,14 @@ impl Upstream {
             .inspect_err(|error| self.watch_refusal(error))
     }
 
+    /// Connects and closes the sending side. A server of any protocol closes its own side once it has a free worker. Connecting
+    /// alone shows nothing: the system accepts connections even for a process that is suspended.
+    pub(crate) async fn closes_connection(&self) -> io::Result<()> {
+        await_close(self.connect().await?).await;
+        self.health.record_close();
+        Ok(())
+    }
+
     /// Opens a connection for calls of one hook.
     pub(crate) async fn open(&self, hook: &str) -> io::Result<HookConnection> {
         let opened = HookConnection::open(self.client.clone(), hook).await;
@@ -232,6 +253,7 @@ impl Upstream {
     fn watch_refusal(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::ConnectionRefused {
             self.acquired.has_ended();
+            self.workers.forget();
             self.health.record_refusal();
         }
     }
@@ -254,4 +276,13 @@ impl Upstream {
         let called = called.await;
         called.map_err(|reason| format!("the program at {}: {reason}", self.client))
     }
+}
+
+/// Closes the sending side, and waits until the program has closed or reset the connection.
+async fn await_close(mut stream: Box<dyn Stream>) {
+    let _ = stream.shutdown().await;
+    let _ = stream
+        .take(MAX_GREETING_BYTES)
+        .read_to_end(&mut Vec::new())
+        .await;
 }

@@ -15,7 +15,7 @@ use crate::shell::{Settings, Shell};
 use crate::store::Store;
 use crate::store::log::{LogStore, TAG};
 use crate::types::error::Error;
-use crate::types::limits::MAX_LOG_LIMIT_BYTES;
+use crate::types::limits::{MAX_LOG_LIMIT_BYTES, MAX_RUNNING_JOBS};
 use crate::wire::SERVICE;
 
 /// The entities of one node. All nodes of a cluster must have the same kinds and the same store.
@@ -48,6 +48,7 @@ impl Entities {
                 memory_budget: 256 << 20,
                 keep_idempotency_keys: Duration::from_secs(600),
                 timer_concurrency: 2_048,
+                job_concurrency: MAX_RUNNING_JOBS,
                 inbox_limit: 10_000,
             },
         }
@@ -181,6 +182,17 @@ impl EntitiesBuilder {
     pub fn timer_concurrency(mut self, timers: usize) -> Self {
         assert!(timers > 0, "at least one timer must be able to run");
         self.settings.timer_concurrency = timers;
+        self
+    }
+
+    /// Sets how many jobs this node runs at once: [`MAX_RUNNING_JOBS`] by default and at most. Further ones wait.
+    ///
+    /// # Panics
+    ///
+    /// If it is 0.
+    pub fn job_concurrency(mut self, jobs: usize) -> Self {
+        assert!(jobs > 0, "at least one job must be able to run");
+        self.settings.job_concurrency = jobs.min(MAX_RUNNING_JOBS);
         self
     }
 

@@ -36,6 +36,7 @@ use crate::shell::access::{self, Reader, Write as _, Writer};
 use crate::shell::changes::Changes;
 pub use crate::shell::cycles::Calling;
 use crate::shell::locking::{Held, Outcome};
+pub use crate::shell::registry::{Background, Pace};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
 use crate::types::error::Context;
@@ -139,6 +140,13 @@ impl EntitiesBuilder {
             )
         };
         self.kinds.jobs.insert(KIND.to_owned(), Box::new(run));
+        self
+    }
+
+    /// Makes timers, messages and jobs wait until the program has room for them.
+    #[doc(hidden)]
+    pub fn pace(mut self, pace: Box<Pace>) -> Self {
+        self.kinds.pace = Some(pace);
         self
     }
 

@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 
 use super::Shell;
 use super::locking::Held;
+use super::registry::Background;
 use super::timers::owned;
 use super::transaction::Request;
 use super::work::Count;
@@ -21,7 +22,7 @@ use crate::format::record::RecordKey;
 use crate::later;
 use crate::types::error::ErrorKind;
 
-/// How long a job waits while its node runs too many, or its entity cannot be read.
+/// How long a job waits while too many are due on its node, or its entity cannot be read.
 const DEFERRAL: Duration = Duration::from_secs(10);
 
 impl Shell {
@@ -46,16 +47,21 @@ impl Shell {
         let Some(name) = name else {
             return reschedule(None);
         };
-        let Ok(_place) = node.work.jobs.try_acquire() else {
+        let Ok(_place) = node.work.due_jobs.try_acquire() else {
             return defer();
         };
-        node.work.count(Count::JobStarted);
-        let _running = node.survey.run(&job.hold.key, self.now().lease);
+        let attempt = async {
+            let _permit = node.work.jobs.acquire().await;
+            let _paced = self.kinds.pace(Background::Job).await;
+            node.work.count(Count::JobStarted);
+            let _running = node.survey.run(&job.hold.key, self.now().lease);
+            self.attempt(owned, &entity, job, &name).await
+        };
         let result = tokio::select! {
             biased;
             () = guard.draining() => return None,
             removed = self.job_removed(owned, &entity, job) => return removed.and_then(|()| reschedule(None)),
-            result = self.attempt(owned, &entity, job, &name) => result,
+            result = attempt => result,
         };
         let Err(reason) = result else {
             return self

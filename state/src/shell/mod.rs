@@ -68,6 +68,7 @@ pub(crate) struct Settings {
     pub(crate) memory_budget: usize,
     pub(crate) keep_idempotency_keys: Duration,
     pub(crate) timer_concurrency: usize,
+    pub(crate) job_concurrency: usize,
     pub(crate) inbox_limit: u64,
 }
 
@@ -174,7 +175,7 @@ impl Shell {
             clock: Clock::new(cluster),
             metrics: Metrics::new(name),
             survey: survey::Survey::new(name),
-            work: work::Work::new(name),
+            work: work::Work::new(name, self.settings.job_concurrency),
             tasks: Arc::new(Tasks {
                 node: name.clone(),
                 claims: claims.0,

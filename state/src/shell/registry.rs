@@ -27,6 +27,20 @@ type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 type Migrate =
     dyn Fn(u32, Value) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
 
+/// Work that no client waits for.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub enum Background {
+    /// A timer, or the messages of one inbox.
+    Timer,
+    /// An attempt of a job.
+    Job,
+}
+
+/// Waits until such work may start. The result is dropped when it ends.
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub type Pace = dyn Fn(Background) -> BoxFuture<'static, Box<dyn Send>> + Send + Sync;
+
 /// How the state of a kind, or a durable message, is read and written.
 pub(crate) struct Schema {
     pub(crate) name: String,
@@ -76,9 +90,14 @@ pub(crate) struct Registry {
     pub(crate) published: BTreeSet<(String, String)>,
     /// Whether the handlers of [`PROXY_KIND`] serve every valid [`KindName`].
     pub(crate) is_proxy: bool,
+    pub(crate) pace: Option<Box<Pace>>,
 }
 
 impl Registry {
+    pub(crate) async fn pace(&self, kind: Background) -> Option<Box<dyn Send>> {
+        Some(self.pace.as_ref()?(kind).await)
+    }
+
     pub(crate) fn register(&mut self, registered: Registered) {
         let name = registered.name.clone();
         assert!(

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::Shell;
 use super::custody::Standing;
 use super::locking::{Held, Outcome};
+use super::registry::Background;
 use super::shards::TimerEvent;
 use super::transaction::Request;
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
@@ -101,7 +102,13 @@ impl Shell {
     }
 
     async fn process(self: Arc<Self>, id: Id, step: Step) {
+        // Before the record is held, so that a request can still fire the timer at once (rule E10).
+        let paced = match step {
+            Step::Fire => self.kinds.pace(Background::Timer).await,
+            _ => None,
+        };
         let ended = self.guarded(id.0, Work::Scheduled(&id.1, step)).await;
+        drop(paced);
         if ended.is_none() {
             // Or scans would return to it at once.
             self.node().environment.sleep(MIN_BACKOFF).await;

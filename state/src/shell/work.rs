@@ -7,7 +7,9 @@ use funk::NodeId;
 use tokio::sync::Semaphore;
 
 use crate::format::record::RecordKey;
-use crate::types::limits::MAX_RUNNING_JOBS;
+
+/// Further jobs are deferred in the store, because each scan must read past all that wait.
+const MAX_WAITING_JOBS: usize = 1_024;
 
 #[derive(Clone, Copy)]
 pub(super) enum Count {
@@ -47,15 +49,18 @@ pub(super) struct Work {
     /// The receivers whose backlog was last found near its limit.
     pub(super) full_inboxes: Mutex<BTreeSet<RecordKey>>,
     pub(super) jobs: Semaphore,
+    /// The jobs that run or wait for that.
+    pub(super) due_jobs: Semaphore,
     #[cfg(feature = "metrics")]
     counters: [metrics::Counter; COUNTERS.len()],
 }
 
 impl Work {
-    pub(super) fn new(_node: &NodeId) -> Self {
+    pub(super) fn new(_node: &NodeId, job_concurrency: usize) -> Self {
         Self {
             full_inboxes: Mutex::default(),
-            jobs: Semaphore::new(MAX_RUNNING_JOBS),
+            jobs: Semaphore::new(job_concurrency),
+            due_jobs: Semaphore::new(job_concurrency + MAX_WAITING_JOBS),
             #[cfg(feature = "metrics")]
             counters: COUNTERS.map(|(name, text)| {
                 metrics::describe_counter!(name, text);

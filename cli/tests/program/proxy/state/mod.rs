@@ -10,6 +10,7 @@ mod kinds;
 mod leaving;
 mod log;
 mod operations;
+mod overload;
 mod puppet;
 mod receipts;
 mod released;
