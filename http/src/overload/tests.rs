@@ -287,6 +287,25 @@ fn service_is_normal_soon_after_a_burst() {
 }
 
 #[test]
+fn a_burst_ends_soon_even_if_its_clients_give_up_after_a_second() {
+    for (workers, duration) in [(4, 50), (4, 200), (2, 300), (40, 100)] {
+        for seed in 0..SEEDS {
+            let mut world = World::new(workers as usize, seed);
+            world.patience = 1_000;
+            let per_second = workers * 1_000 / duration;
+            world.add(per_second * 5, 0..20_000, |_, _| duration as f64);
+            world.add(per_second * 40, 1_000..5_000, |_, _| duration as f64);
+            world.run(22_000);
+            let lost = world.count(|work| work.arrival > 10_000 && !work.is_served_within(1_000));
+            assert!(
+                lost <= 1,
+                "{workers} workers, {duration} ms, seed {seed}: {lost} are lost"
+            );
+        }
+    }
+}
+
+#[test]
 fn long_polls_that_follow_an_overload_are_not_shed() {
     let mut world = World::new(4, 0);
     world.add(1_200, 0..5_000, |_, _| 50.0);

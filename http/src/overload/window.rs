@@ -63,8 +63,8 @@ struct Trend {
 }
 
 impl Trend {
-    fn is_orderly(&self) -> bool {
-        self.responses >= 6 && 3 * self.responses >= 2 * self.passed
+    fn is_orderly(&self, min_responses: u64) -> bool {
+        self.responses >= min_responses && 3 * self.responses >= 2 * self.passed
     }
 
     fn record(&mut self, latency: Duration, position: u64) {
@@ -257,11 +257,12 @@ impl Window {
         sent.number > self.passed
             && self.trend.steps > 0
             && self.strays == 0
-            && self.trend.responses >= INITIAL_SIZE / 2
-            && self.trend.is_orderly()
-            && now < self.passed_at + latency / 2
-            && sent.position.min(self.backlog()) >= INITIAL_SIZE / 2
-            && (2 * self.trend.level..MAX_PATIENCE).contains(&latency.mul_f32(1.5))
+            && self
+                .trend
+                .is_orderly(if latency < STRAY_AFTER { 2 } else { 16 })
+            && now < self.passed_at + latency
+            && self.backlog() >= INITIAL_SIZE / 2
+            && (self.trend.level..MAX_PATIENCE).contains(&latency)
     }
 
     fn lift(&mut self) {
@@ -325,7 +326,7 @@ impl Window {
         let Trend { steps, .. } = self.trend;
         steps >= STEPS
             && u64::from(steps) * sent.position.min(self.backlog()) >= MIN_EVIDENCE
-            && self.trend.is_orderly()
+            && self.trend.is_orderly(6)
     }
 
     /// Changes the window after each round, and watches whether the latency follows.
