@@ -1,4 +1,4 @@
-//! [`Queue`]: the work that waits for room in the [`Window`], and when it is shed (rules O2, O4 and O5).
+//! [`Queue`]: the work that waits for room in the [`Window`], and when it is shed (rules Q2, Q4 and Q5).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! [`Window`]: how many requests an application may have in its backlog (rules O1 to O3 of `docs/internals/overload.md`).
+//! [`Window`]: how many requests an application may have in its backlog (rules Q1 to Q3 of `docs/internals/overload.md`).
 
 use std::cmp::{max_by_key, min_by_key};
 use std::time::Duration;

@@ -61,7 +61,7 @@ impl Prober {
                 .map_err(Fault::NotReady)
         };
         let (limit, started) = (self.arguments.hang_timeout, Instant::now());
-        // Rule O7: the probe may be waiting in the same queue as the requests.
+        // Rule Q7: the probe may be waiting in the same queue as the requests.
         let is_late = async {
             sleep(PROBE_TIMEOUT).await;
             while health.is_busy(limit / 2) && started.elapsed() < limit.max(self.deadline) {

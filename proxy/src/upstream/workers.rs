@@ -1,4 +1,4 @@
-//! Keeps timers, messages and jobs from taking all workers of the program (rule O6 of `docs/internals/overload.md`).
+//! Keeps timers, messages and jobs from taking all workers of the program (rule Q6 of `docs/internals/overload.md`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

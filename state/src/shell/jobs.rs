@@ -53,15 +53,19 @@ impl Shell {
         let attempt = async {
             let _permit = node.work.jobs.acquire().await;
             let _paced = self.kinds.pace(Background::Job).await;
+            // An import may have begun while it waited (rule O7).
+            if self.custody.standing.borrow().pause().is_some() {
+                return None;
+            }
             node.work.count(Count::JobStarted);
             let _running = node.survey.run(&job.hold.key, self.now().lease);
-            self.attempt(owned, &entity, job, &name).await
+            Some(self.attempt(owned, &entity, job, &name).await)
         };
         let result = tokio::select! {
             biased;
             () = guard.draining() => return None,
             removed = self.job_removed(owned, &entity, job) => return removed.and_then(|()| reschedule(None)),
-            result = attempt => result,
+            result = attempt => result?,
         };
         let Err(reason) = result else {
             return self
