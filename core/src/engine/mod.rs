@@ -18,7 +18,7 @@
 //! - `leader`: lease grants, hand-overs and the raft configuration. `admin`: operators' orders.
 //! - `map`: computing ([`placement`]) and encoding ([`map_encoding`]) shard maps.
 //! - `timeout_scale`: adaptive timeouts. `successor`: stopping a cluster that a recovery has replaced.
-//! - `stall` and `quorum`: diagnostics for operators.
+//! - `stall` and `quorum`: diagnostics for operators. `invariants`: what holds after every input.
 //!
 //! `mutated(Mutant::..)` marks a deliberate fault. It is the constant `false` in ordinary builds, so skip those branches.
 //!
@@ -37,6 +37,9 @@ mod admin;
 pub mod bootstrap;
 mod counters;
 mod idle;
+mod invariants;
+#[cfg(all(test, debug_assertions))]
+mod invariants_tests;
 pub mod io;
 mod leader;
 mod lifecycle;
@@ -258,8 +261,10 @@ impl Engine {
         if self.state == NodeState::Invalid {
             return;
         }
+        let before = self.before_input();
         if self.replaced_until.is_some() {
-            return self.handle_input_when_replaced(input);
+            self.handle_input_when_replaced(input);
+            return self.check_input(before);
         }
         let is_relevant = self.is_relevant(&input);
         self.dispatch(input);
@@ -267,9 +272,7 @@ impl Engine {
             leader.mark_dirty();
         }
         self.follow_up();
-        if cfg!(debug_assertions) {
-            self.check_invariants();
-        }
+        self.check_input(before);
     }
 
     /// Returns the next output, or `None` if there is none until the next input.
@@ -306,24 +309,10 @@ impl Engine {
 
     /// Replaces this node's tags. Peers pull them when gossip announces the new version.
     pub fn set_tags(&mut self, now: Time, tags: Tags) {
+        let before = self.before_input();
         self.membership.set_tags(now, tags);
         self.follow_up();
-    }
-
-    /// Asserts every relation between fields that must hold after each input.
-    pub fn check_invariants(&self) {
-        self.serving.check_invariants();
-        assert!(
-            self.pending
-                .as_ref()
-                .is_none_or(|pending| pending.map.index() > self.committed.index())
-        );
-        assert!(
-            self.leader_state
-                .as_ref()
-                .is_none_or(|leader| leader.term() <= self.newest_term)
-        );
-        assert!(self.leadership.term <= self.newest_term);
+        self.check_input(before);
     }
 
     /// Whether this input may change a leader's decisions. The frequent inputs rarely do.
@@ -528,7 +517,9 @@ impl Engine {
             raft: &self.raft,
             alarm: Alarm::default(),
         };
+        let first_output = self.outputs.len();
         act(leader, &context, &mut self.outputs, &mut self.counters);
+        leader.check_step(&context, &self.outputs, first_output);
     }
 
     // Eligibility for shards.

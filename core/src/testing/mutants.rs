@@ -404,6 +404,13 @@ pub const fn mutated(_mutant: Mutant) -> bool {
     false
 }
 
+/// Whether the engines assert their invariants: in builds with debug assertions.
+#[cfg(not(funk_mutants))]
+#[inline(always)]
+pub const fn checks_invariants() -> bool {
+    cfg!(debug_assertions)
+}
+
 #[cfg(funk_mutants)]
 mod switch {
     use crate::testing::mutants::Mutant;
@@ -429,7 +436,13 @@ mod switch {
     pub fn mutated(mutant: Mutant) -> bool {
         ACTIVE.with(|active| active.get() == Some(mutant))
     }
+
+    /// Whether the engines assert their invariants. They do not while a fault is switched on, because the fault must reach the
+    /// test or simulator that it is meant to check.
+    pub fn checks_invariants() -> bool {
+        cfg!(debug_assertions) && ACTIVE.with(|active| active.get().is_none())
+    }
 }
 
 #[cfg(funk_mutants)]
-pub use switch::{mutated, set_mutant};
+pub use switch::{checks_invariants, mutated, set_mutant};

@@ -126,6 +126,37 @@ impl Batches {
     }
 }
 
+/// Invariants.
+impl Batches {
+    /// Whether the batch is in flight or still to be sent.
+    pub(super) fn is_outstanding(&self, batch: u64) -> bool {
+        self.is_claimed() && !self.is_durable(batch) && batch <= self.last()
+    }
+
+    /// Returns how many changes it has visited.
+    pub(super) fn check_invariants(&self) -> usize {
+        match self.durable {
+            None => assert!(
+                self.unsent.is_empty() && self.last_sent == self.claim.sequence,
+                "E4: changes were accepted before the claim"
+            ),
+            Some(durable) => assert!(
+                self.claim.sequence <= durable && (durable..=durable + 1).contains(&self.last_sent),
+                "E4: the fence went back, or several batches are in flight"
+            ),
+        }
+        let mut visits = 0;
+        for batch in &self.unsent {
+            let deliveries = batch.deliveries.iter().map(|(_, change)| change);
+            let changes = batch.changes.values().chain(deliveries);
+            let bytes: usize = changes.map(Change::bytes).sum();
+            assert_eq!(batch.bytes, bytes, "a batch's size is out of date");
+            visits += batch.changes.len() + batch.deliveries.len();
+        }
+        visits
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

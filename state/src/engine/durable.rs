@@ -6,6 +6,7 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
+use super::batches::Batches;
 use super::grant::{Deletions, Life};
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
@@ -58,6 +59,22 @@ impl Unsaved {
         let entry = self.before.entry((key.clone(), batch));
         let (_, strongest) = entry.or_insert((old, notice));
         *strongest = notice.max(*strongest);
+    }
+
+    /// Returns how many entries it has visited.
+    pub(super) fn check_invariants(&self, batches: &Batches) -> usize {
+        let rows = self.rows.values().map(|(batch, _)| batch);
+        for batch in rows.chain(self.before.keys().map(|(_, batch)| batch)) {
+            assert!(
+                batches.is_outstanding(*batch),
+                "E14, E16: a change of batch {batch} counts as unsaved, but that is durable or does not exist"
+            );
+        }
+        let rows = self.rows.iter();
+        let sizes = rows.map(|(key, (_, value))| row_bytes(key, value.as_ref()));
+        let bytes: usize = sizes.sum();
+        assert_eq!(self.bytes, bytes, "the size of unsaved rows is out of date");
+        self.rows.len() + self.before.len()
     }
 }
 

@@ -6,6 +6,7 @@
 //! | module | rules of `docs/internals/entities.md` |
 //! | --- | --- |
 //! | [`shard`] | ties the following together |
+//! | [`invariants`] | what holds after every step |
 //! | [`slot`] | one record and its queue: E1, E10 |
 //! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
 //! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
@@ -32,6 +33,7 @@ pub(crate) mod durable;
 pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod inbox;
+mod invariants;
 pub(crate) mod rows;
 pub(crate) mod schedule;
 mod shard;

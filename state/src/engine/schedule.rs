@@ -9,6 +9,7 @@ use funk::ShardId;
 use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
+use super::invariants::Sampler;
 use super::{MIN_BACKOFF, Now};
 use crate::format::record::RecordKey;
 use crate::later;
@@ -100,6 +101,7 @@ pub(crate) struct Schedule {
     active: BTreeSet<(Time, Id)>,
     lanes: [Lane; 2],
     last_lane: usize,
+    sampler: Sampler,
     outputs: VecDeque<Output>,
 }
 
@@ -134,6 +136,7 @@ impl Schedule {
             }
             Input::Ended(id, ended) => self.ended(id, ended, now),
         }
+        self.check_invariants();
     }
 
     pub(crate) fn poll_output(&mut self, now: Now) -> Option<Output> {
@@ -265,5 +268,43 @@ impl Schedule {
         !self.lanes[lane].waiting.is_empty()
             && first.running + retries.running < self.concurrency
             && (lane != RETRIES || retries.running < (self.concurrency / 2).max(1))
+    }
+}
+
+/// Invariants.
+impl Schedule {
+    fn check_invariants(&mut self) {
+        if !self.sampler.is_due() {
+            return;
+        }
+        let [first, retries] = &self.lanes;
+        assert!(
+            first.running + retries.running <= self.concurrency
+                && retries.running <= (self.concurrency / 2).max(1)
+                && retries.waiting.len() <= MAX_WAITING_RETRIES,
+            "E11: too many timers run, or too many retries wait"
+        );
+        for (index, lane) in self.lanes.iter().enumerate() {
+            let running = self.jobs.values().filter(|job| job.lane == Some(index));
+            assert_eq!(lane.running, running.count(), "E11: a place has leaked");
+            assert!(
+                !self.can_start(index),
+                "E11: a timer waits although it could run"
+            );
+            for id in &lane.waiting {
+                assert!(
+                    self.jobs.get(id).is_some_and(|job| job.lane.is_none()),
+                    "E7: a timer waits although it runs or has ended"
+                );
+            }
+        }
+        for (since, id) in &self.active {
+            assert!(
+                self.jobs.get(id).is_some_and(|job| job.since == *since),
+                "E11: a step that has ended counts as active"
+            );
+        }
+        // Each job is visited about four times.
+        self.sampler.record_visits(4 * self.jobs.len());
     }
 }

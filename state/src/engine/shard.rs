@@ -7,6 +7,7 @@ use funk::{Epoch, ShardId};
 
 use super::batches::Batches;
 use super::durable::{News, Unsaved};
+use super::invariants::Sampler;
 use super::slot::{Outputs, Slot};
 use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
 use crate::format::keys::{ARRIVAL, ROW};
@@ -27,7 +28,8 @@ pub(crate) struct Shard {
     /// Whether the store rejected a commit under the previous claim.
     follows_rejection: bool,
     /// Who waits for which batch.
-    syncs: Vec<(u64, Ticket)>,
+    pub(super) syncs: Vec<(u64, Ticket)>,
+    pub(super) sampler: Sampler,
     pub(super) batches: Batches,
     pub(super) slots: BTreeMap<RecordKey, Box<Slot>>,
     /// Invariant: the sum of the slots' sizes.
@@ -55,6 +57,7 @@ impl Shard {
             is_owned: false,
             follows_rejection: false,
             syncs: Vec::new(),
+            sampler: Sampler::default(),
             batches: Batches::default(),
             slots: BTreeMap::new(),
             bytes: 0,
@@ -66,6 +69,9 @@ impl Shard {
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        if self.outputs.queue.is_empty() {
+            self.check_invariants();
+        }
         self.outputs.queue.pop_front()
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
+use super::batches::Batches;
 use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
 use crate::format::keys::REST;
@@ -301,6 +302,55 @@ impl Slot {
         if self.waiters.is_empty() {
             // The memory budget does not count the queue.
             self.waiters.shrink_to_fit();
+        }
+    }
+}
+
+/// Invariants.
+impl Slot {
+    pub(super) fn check_invariants(&self, key: &RecordKey, batches: &Batches) {
+        let is_served = batches.is_claimed() && self.is_loaded;
+        assert!(
+            is_served || self.locked_by.or(self.fired_by).is_none(),
+            "E4: {key} is held before the claim or its load"
+        );
+        assert!(
+            batches.is_claimed() || !self.is_loading,
+            "E4: {key} is loaded before the claim"
+        );
+        assert!(
+            batches.is_durable(self.batch)
+                || (self.is_loaded && batches.is_outstanding(self.batch)),
+            "E1: {key} has an unsaved change that is not in memory, or in no batch"
+        );
+        assert!(
+            !self.is_revoked || self.locked_by.is_some(),
+            "E15: the next lock of {key} would be revoked"
+        );
+        assert!(
+            self.waiters.iter().map(|waiter| waiter.ticket).is_sorted(),
+            "E1: the callers of {key} are not in order of arrival"
+        );
+        for waiter in &self.waiters {
+            assert!(
+                self.is_queue_mixed || waiter.needs_only_lock(),
+                "E10: a caller of {key} could be overlooked behind the first"
+            );
+            if is_served {
+                assert!(
+                    !self.admits(waiter),
+                    "E1: a caller of {key} waits although it could enter"
+                );
+                assert!(
+                    waiter.timers.is_empty() || self.fired_by.is_some(),
+                    "E10: a caller of {key} waits for a timer that is not firing"
+                );
+            } else {
+                assert!(
+                    self.is_loading || !batches.is_claimed(),
+                    "E1: a caller of {key} waits for a load that was not requested"
+                );
+            }
         }
     }
 }

@@ -117,6 +117,11 @@ impl Window {
                 .bytes
                 .saturating_sub(value.len() + ENTRY_OVERHEAD_BYTES);
         }
+        debug_assert_eq!(
+            self.order.len(),
+            self.entries.len(),
+            "an entry would never be evicted"
+        );
     }
 
     /// Advances a cursor, past all indexes below `floor`. The window must have been updated since the cursor was created.

@@ -25,8 +25,8 @@ const MAX_STARTED_SETS: usize = 16;
 pub(super) struct OwnSet {
     pub(super) cluster: ClusterId,
     /// The other members, exactly as gossip showed them when they were chosen.
-    others: BTreeMap<NodeId, CandidateView>,
-    promised: BTreeSet<NodeId>,
+    pub(super) others: BTreeMap<NodeId, CandidateView>,
+    pub(super) promised: BTreeSet<NodeId>,
     pub(super) invites: Backoff,
     rounds: u32,
     /// The log is being initialised. From now on the set can be abandoned only by replacing the store.

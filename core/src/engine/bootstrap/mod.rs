@@ -54,6 +54,7 @@
 
 mod backoff;
 mod initiator;
+mod invariants;
 mod member;
 mod message;
 #[cfg(test)]
@@ -395,14 +396,14 @@ impl Bootstrap {
         let now = self.now;
         self.busy.retain(|_, until| *until > now);
         self.unresponsive.retain(|_, until| *until > now);
-        if self.is_idle() {
-            return;
+        if !self.is_idle() {
+            self.update_candidates();
+            self.update_mismatches();
+            self.drive_promised();
+            self.drive_own_set();
+            self.drive_notice();
         }
-        self.update_candidates();
-        self.update_mismatches();
-        self.drive_promised();
-        self.drive_own_set();
-        self.drive_notice();
+        self.check_invariants();
     }
 
     /// Whether there is no cluster to form and no provisional log to abandon.

@@ -64,6 +64,7 @@ impl Flaps {
         if times.len() > MAX_REMEMBERED_FLAPS {
             times.pop_front();
         }
+        debug_assert!(times.len() <= MAX_REMEMBERED_FLAPS && times.iter().is_sorted());
     }
 
     /// Until when the node gets no shards if it is not in the map; `None` if it need not wait.

@@ -44,6 +44,7 @@ mod eligible;
 pub mod flaps;
 mod followers;
 mod grants;
+mod invariants;
 mod members;
 mod pending;
 mod preparation;

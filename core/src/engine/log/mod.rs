@@ -2,4 +2,5 @@
 
 mod apply;
 pub mod entry;
+mod invariants;
 pub mod state;

@@ -161,6 +161,13 @@ struct Encoded {
 impl Replicated {
     /// Applies the entry at `index`, written in `term`.
     pub fn apply(&mut self, index: LogIndex, term: Term, message: &LogMessage) -> Change {
+        let before = self.summary();
+        let change = self.apply_message(index, term, message);
+        self.check_change(before, index, &change);
+        change
+    }
+
+    fn apply_message(&mut self, index: LogIndex, term: Term, message: &LogMessage) -> Change {
         match message {
             LogMessage::LeaderOpened { leader, spans } => {
                 self.spans = self.spans.longest(*spans);

@@ -40,6 +40,7 @@ use crate::types::versions::VersionRange;
 
 mod identity;
 mod inbound;
+mod invariants;
 mod joining;
 mod member;
 mod outbound;

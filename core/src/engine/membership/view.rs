@@ -33,6 +33,7 @@ impl Membership {
             let clusters = there.filter_map(|known| known.identity.profile.cluster);
             self.heard = clusters.min();
             self.swim.resize(self.known.len());
+            self.check_invariants();
         }
         let ping_at = self.next_suspect_ping.unwrap_or(self.now);
         self.next_suspect_ping = any_suspect.then_some(ping_at);
@@ -108,6 +109,7 @@ impl Membership {
         if known.state == MemberState::Failed {
             known.stale = true;
             self.revision += u64::from(self.members.remove(node).is_some());
+            self.check_invariants();
         }
     }
 
@@ -158,6 +160,7 @@ impl Membership {
             self.swim.forget(now, identity);
         }
         self.next_sweep = next;
+        self.check_invariants();
         if any_lost {
             let alone = self.is_alone();
             self.joining.wake(now, alone);

@@ -71,6 +71,13 @@ impl CatchUp {
         self.deadline
     }
 
+    pub(crate) fn check_invariants(&self) {
+        assert!(
+            self.deferred.is_empty() || (self.behind.is_some() && self.deadline.is_some()),
+            "S8: shards wait although the application has caught up, or without a timeout"
+        );
+    }
+
     fn take(&mut self) -> Vec<(ShardId, Epoch)> {
         self.deadline = None;
         std::mem::take(&mut self.deferred).into_iter().collect()

@@ -76,6 +76,22 @@ impl Lease {
             self.unapplied.clear();
         }
     }
+
+    /// `applied` is the latest proposal that the node has applied.
+    pub(crate) fn check_invariants(&self, applied: LogIndex) {
+        assert!(
+            self.view.generation > 0 || self.view.until == Time::default(),
+            "S6: a lease has no generation"
+        );
+        assert!(
+            self.unapplied.len() <= MAX_UNAPPLIED,
+            "too many grants wait"
+        );
+        assert!(
+            self.unapplied.iter().all(|grant| grant.map > applied),
+            "L1: a grant waits for a map that is applied"
+        );
+    }
 }
 
 #[cfg(test)]

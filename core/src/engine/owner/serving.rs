@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::testing::mutants::{Mutant, mutated};
+use crate::testing::mutants::{Mutant, checks_invariants, mutated};
 use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
@@ -121,6 +121,7 @@ impl Serving {
                 }
             });
         }
+        self.check_invariants();
         steps
     }
 
@@ -149,6 +150,7 @@ impl Serving {
                 self.failing.insert(shard);
             }
         }
+        self.check_invariants();
         steps
     }
 
@@ -181,6 +183,7 @@ impl Serving {
                 steps.acquire.push((shard, epoch));
             }
         }
+        self.check_invariants();
         steps
     }
 
@@ -259,10 +262,10 @@ impl Serving {
         self.failing.iter().filter(fails).copied()
     }
 
-    pub(crate) fn check_invariants(&self) {
-        // With more slots, checking after every input would make a debug build miss its peers' timeouts.
+    fn check_invariants(&self) {
+        // With more slots, checking after every hook would make a debug build miss its peers' timeouts.
         const MAX_CHECKED_SLOTS: usize = 20_000;
-        if mutated(Mutant::AcquiredUnchecked) || self.slots.len() > MAX_CHECKED_SLOTS {
+        if !checks_invariants() || self.slots.len() > MAX_CHECKED_SLOTS {
             return;
         }
         for (shard, slot) in &self.slots {
@@ -280,6 +283,19 @@ impl Serving {
         }
         let open = |slot: &&Slot| slot.stage == Stage::Open;
         assert_eq!(self.slots.values().filter(open).count(), self.opened);
+        let mut indexed = self
+            .desired
+            .keys()
+            .chain(&self.draining)
+            .chain(&self.failing);
+        assert!(
+            indexed.all(|shard| self.slots.contains_key(shard)),
+            "S3: a shard is desired, draining or failing, but has no slot"
+        );
+        assert!(
+            !self.released || self.desired.is_empty(),
+            "S7: a shard is desired after all were released"
+        );
     }
 }
 

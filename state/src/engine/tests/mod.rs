@@ -1,5 +1,7 @@
 //! The engine without a runtime.
 
+#[cfg(debug_assertions)]
+mod invariants;
 mod model;
 mod rows;
 mod schedule;
