@@ -2,7 +2,8 @@
 //! authenticated nodes.
 //!
 //! A transport does not handle framing, RPC, deadlines or size limits: this crate adds them on top.
-//! [`memory`] is a transport for unit tests, and [`conformance`] has the tests that every transport must pass.
+//! [`memory`] is a transport for unit tests, and [`conformance`] has the tests that every transport must pass. The manual has a guide to
+//! writing one, `docs/building/transports.md`.
 
 use std::fmt;
 use std::future::Future;

@@ -8,7 +8,7 @@ use funk::ids::NodeId;
 use funk::runtime::Environment;
 use funk::transport::conformance::{CASES, Fixture};
 use funk::transport::{BoxFuture, Transport, TransportError};
-use funk_quic::{Authority, QuicConfig, QuicTransport};
+use funk_quic::{Authority, Credentials, QuicConfig, QuicTransport};
 
 struct Loopback {
     authority: Authority,
@@ -43,9 +43,25 @@ impl Fixture for Loopback {
         })
     }
 
+    fn bind_client<'a>(&'a self, client: &'a NodeId) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { Some(with(self.authority.client_credentials(client).unwrap())) })
+    }
+
+    fn bind_operator<'a>(
+        &'a self,
+        client: &'a NodeId,
+    ) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { Some(with(self.authority.operator_credentials(client).unwrap())) })
+    }
+
     fn vacant_addr(&self) -> SocketAddr {
         self.vacant.local_addr().unwrap()
     }
+}
+
+fn with(credentials: Credentials) -> Arc<dyn Transport> {
+    let addr = "127.0.0.1:0".parse().unwrap();
+    QuicTransport::bind(addr, credentials, QuicConfig::default()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,6 +72,6 @@ async fn quic_passes_the_conformance_suite() {
     };
     for case in CASES {
         println!("{case:?}");
-        case.run(&fixture).await;
+        case.check(&fixture).await.unwrap();
     }
 }

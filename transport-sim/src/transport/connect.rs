@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::PeerAddr;
+use funk::ids::{NodeId, PeerAddr};
 use funk::runtime::Environment;
 use funk::transport::{Incoming, Peer, TransportError};
 use tokio::sync::oneshot;
@@ -18,7 +18,21 @@ use crate::reach::Permission;
 /// How long one dial may take, and the pause after one that found nobody to talk to.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The reason for refusing an older run, by which that recognises the refusal.
+pub(super) fn superseded(node: &NodeId) -> String {
+    format!("a newer run of {node} was seen")
+}
+
 impl Inner {
+    /// Tells the node if a peer has refused it as an older run. If its queue is full, the next refusal does.
+    fn report_superseded(&self, reason: &str) {
+        if let Some(running) = &self.lock().running
+            && reason == superseded(&running.local.instance.node)
+        {
+            let _ = running.incoming.try_send(Incoming::Superseded { by: None });
+        }
+    }
+
     /// Accepts connections on behalf of the node, as its kernel would: also while the node is paused.
     pub(super) async fn accept(self: Arc<Self>, listener: TcpListener, environment: Environment) {
         while let Ok((connection, from)) = listener.accept().await {
@@ -105,7 +119,10 @@ impl Inner {
                     }
                     _ => self.admit(&hello, addr.ip()),
                 },
-                Some(Answer::Refused(reason)) => Err(reason),
+                Some(Answer::Refused(reason)) => {
+                    self.report_superseded(&reason);
+                    Err(reason)
+                }
                 // It went away meanwhile, which nobody would have heard on a real network.
                 None => {
                     environment.sleep(DIAL_TIMEOUT).await;

@@ -244,7 +244,7 @@ impl Inner {
         }
         let newest = running.newest.entry(node.clone()).or_insert(*boot);
         if boot < newest {
-            return Err(format!("a newer run of {node} was seen"));
+            return Err(connect::superseded(node));
         }
         if boot > newest {
             *newest = *boot;

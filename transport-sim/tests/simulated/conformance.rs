@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use funk::ids::NodeId;
 use funk::runtime::Environment;
-use funk::transport::conformance::{CASES, Case, Fixture};
+use funk::transport::conformance::{CASES, Case, Fixture, Part};
 use funk::transport::{BoxFuture, PeerKind, Transport, TransportError};
 use funk_sim::{Clock, Names, Network, SimNode, Simulation, SimulationConfig};
 
@@ -35,6 +35,10 @@ impl Fixture for OnOneHost {
         })
     }
 
+    fn bind_client<'a>(&'a self, client: &'a NodeId) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { self.0.transport_as(PeerKind::Client, client, 0).await.ok() })
+    }
+
     fn vacant_addr(&self) -> SocketAddr {
         SocketAddr::new(self.0.addr_of(&self.0.name).ip(), 1)
     }
@@ -53,7 +57,10 @@ fn run(case: &'static Case, network: Network, seed: u64) {
     simulation.add(&host, Clock::default(), move |node| {
         let done = done.clone();
         async move {
-            case.run(&OnOneHost(node)).await;
+            if let Err(missing) = case.check(&OnOneHost(node)).await {
+                // In a simulation every client is an operator.
+                assert_eq!(missing.part, Part::Operators, "{missing}");
+            }
             done.store(true, Ordering::SeqCst);
             Ok(())
         }

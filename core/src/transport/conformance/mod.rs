@@ -10,9 +10,15 @@
 //! - A datagram may be lost, so cases resend until one arrives.
 //! - A refused connection is distinguishable from an unreachable address.
 //! - Contact from a newer incarnation of a node resets the streams with its older one.
+//!
+//! # Optional parts
+//!
+//! A transport passes without the optional [`Part`]s: [`run_all`] names those that are missing on standard error. To require them,
+//! assert that [`check_all`] returns none. The manual has a guide to writing a transport, `docs/building/transports.md`.
 
 use std::fmt;
 use std::future::Future;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -23,16 +29,24 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::{BoxFuture, Incoming, LocalNode, Peer, Stream, Transport};
+use super::{BoxFuture, Incoming, LocalNode, Peer, PeerKind, Stream, Transport, TransportError};
 use crate::runtime::Environment;
 use crate::types::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
 use crate::types::versions::VersionRange;
 
+mod clients;
 mod datagrams;
 mod endings;
+mod gate;
 mod identity;
+mod parts;
 mod streams;
+mod superseded;
+#[cfg(test)]
+mod tests;
 mod versions;
+
+pub use parts::{Missing, Part};
 
 /// How long a case may take, by the node's clock, before it counts as hung. Generous, because a loaded machine is not a
 /// bug.
@@ -41,6 +55,9 @@ pub const HANG: Duration = Duration::from_secs(120);
 const SILENCE: Duration = Duration::from_millis(400);
 /// Interval at which a datagram that may be lost is resent.
 const RESEND: Duration = Duration::from_millis(50);
+/// How often a case provokes a notification, and waits [`SILENCE`] for it, before it counts as missing.
+const ROUNDS: usize = 10;
+const CLUSTER: &str = "conformance";
 
 /// Creates the transports under test. Implement this to run the suite.
 pub trait Fixture: Send + Sync {
@@ -58,15 +75,33 @@ pub trait Fixture: Send + Sync {
 
     /// An address at which no transport listens.
     fn vacant_addr(&self) -> SocketAddr;
+
+    /// Creates a transport that is not started yet, with the credentials of a client that is no operator. `None` by default, so that
+    /// [`Part::Clients`] counts as missing.
+    fn bind_client<'a>(&'a self, _client: &'a NodeId) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { None })
+    }
+
+    /// The same for a client that [may operate](Transport::may_operate). `None` by default, so that [`Part::Operators`] counts as
+    /// missing.
+    fn bind_operator<'a>(
+        &'a self,
+        _client: &'a NodeId,
+    ) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { None })
+    }
 }
 
-type Run = for<'a> fn(&'a dyn Fixture) -> BoxFuture<'a, ()>;
+/// Why an optional part is missing. Its cases avoid panics, which would fail a simulation.
+type Checked = Result<(), String>;
+type Run = for<'a> fn(&'a dyn Fixture) -> BoxFuture<'a, Checked>;
 
 /// One case of the suite.
 #[derive(Clone, Copy)]
 pub struct Case {
     /// Name of the case, which says what it tests, in snake case.
     pub name: &'static str,
+    part: Option<Part>,
     run: Run,
 }
 
@@ -77,35 +112,70 @@ impl fmt::Debug for Case {
 }
 
 impl Case {
-    /// Runs the case.
+    /// The optional part that the case tests; `None` if every transport must pass it.
+    pub fn part(&self) -> Option<Part> {
+        self.part
+    }
+
+    /// Runs the case. If it tests an optional part and fails, this says so on standard error.
     ///
     /// # Panics
     ///
-    /// With the case's name, if the transport fails it or takes longer than [`HANG`]. The reason is printed before.
+    /// As [`check`](Self::check).
     pub async fn run(&self, fixture: &dyn Fixture) {
-        let case = AssertUnwindSafe((self.run)(fixture)).catch_unwind();
-        match Environment::current().timeout(HANG, case).await {
-            Some(Ok(())) => {}
-            Some(Err(panic)) => {
-                let reason = panic
-                    .downcast_ref::<String>()
-                    .map(String::as_str)
-                    .or_else(|| panic.downcast_ref::<&str>().copied())
-                    .unwrap_or("see above");
-                panic!("transport conformance, {}: {reason}", self.name);
-            }
-            None => panic!("transport conformance, {}: hung", self.name),
+        self.check(fixture).await.err().iter().for_each(report);
+    }
+
+    /// Runs the case.
+    ///
+    /// # Errors
+    ///
+    /// If it tests an optional part, and the transport fails it.
+    ///
+    /// # Panics
+    ///
+    /// With the case's name, if the transport fails any other case or takes longer than [`HANG`] for it.
+    pub async fn check(&self, fixture: &dyn Fixture) -> Result<(), Missing> {
+        let run = AssertUnwindSafe((self.run)(fixture)).catch_unwind();
+        let reason = match Environment::current().timeout(HANG, run).await {
+            Some(Ok(Ok(()))) => return Ok(()),
+            Some(Ok(Err(reason))) => reason,
+            Some(Err(panic)) => panic
+                .downcast_ref::<String>()
+                .map(String::as_str)
+                .or_else(|| panic.downcast_ref::<&str>().copied())
+                .unwrap_or("see above")
+                .to_owned(),
+            None => "hung".to_owned(),
+        };
+        let case = self.name;
+        match self.part {
+            Some(part) => Err(Missing { part, case, reason }),
+            None => panic!("transport conformance, {case}: {reason}"),
         }
     }
 }
 
+fn report(missing: &Missing) {
+    // The test harness would hide `eprintln!` in a test that passes.
+    let _ = writeln!(std::io::stderr(), "{missing}");
+}
+
 macro_rules! cases {
-    ($($module:ident::$case:ident,)*) => {
-        /// Every case.
-        pub const CASES: &[Case] = &[$(Case {
-            name: stringify!($case),
-            run: |fixture| Box::pin($module::$case(fixture)),
-        },)*];
+    ($($module:ident::$case:ident,)* ; $($part:ident => $of:ident::$optional:ident,)*) => {
+        /// Every case, those of optional parts last.
+        pub const CASES: &[Case] = &[
+            $(Case {
+                name: stringify!($case),
+                part: None,
+                run: |fixture| Box::pin($module::$case(fixture).map(Ok)),
+            },)*
+            $(Case {
+                name: stringify!($optional),
+                part: Some(Part::$part),
+                run: |fixture| Box::pin($of::$optional(fixture)),
+            },)*
+        ];
     };
 }
 
@@ -138,17 +208,39 @@ cases! {
     endings::a_closed_transport_says_so,
     endings::an_abort_is_silent,
     endings::an_aborted_node_neither_sends_nor_hears,
+    ;
+    Superseded => superseded::an_older_run_is_refused_and_told_so,
+    Gate => gate::a_node_without_a_cluster_id_is_admitted,
+    Gate => gate::another_cluster_id_is_refused_before_it_supersedes_anybody,
+    Gate => gate::both_gates_learn_the_other_cluster_and_its_rank,
+    Clients => clients::a_client_calls_a_node_and_is_known_as_a_client,
+    Clients => clients::clients_share_names_with_each_other_and_with_nodes,
+    Clients => clients::a_client_of_another_cluster_is_refused,
+    Operators => clients::only_an_operator_may_operate,
 }
 
-/// Runs every case, one after the other.
+/// Runs the cases one after the other, and names the optional parts that are missing on standard error.
 ///
 /// # Panics
 ///
-/// At the first case that fails: see [`Case::run`].
+/// At the first required case that fails: see [`Case::check`].
 pub async fn run_all(fixture: &dyn Fixture) {
+    check_all(fixture).await.iter().for_each(report);
+}
+
+/// Runs the cases one after the other, and returns the optional parts that are missing, each with its first case that failed.
+///
+/// # Panics
+///
+/// At the first required case that fails: see [`Case::check`].
+pub async fn check_all(fixture: &dyn Fixture) -> Vec<Missing> {
+    let mut missing: Vec<Missing> = Vec::new();
     for case in CASES {
-        case.run(fixture).await;
+        if !missing.iter().any(|known| case.part == Some(known.part)) {
+            missing.extend(case.check(fixture).await.err());
+        }
     }
+    missing
 }
 
 /// A node of a case.
@@ -162,10 +254,23 @@ fn name(name: &str) -> NodeId {
     NodeId::new(name).expect("a name of the suite")
 }
 
+/// An incarnation of a node of [`CLUSTER`].
+fn local(node: &str, boot: u64) -> LocalNode {
+    LocalNode {
+        versions: VersionRange::SPOKEN,
+        kind: PeerKind::Node,
+        cluster: ClusterName::new(CLUSTER).expect("a name of the suite"),
+        instance: Instance {
+            node: name(node),
+            boot: BootId(boot),
+        },
+    }
+}
+
 impl Node {
-    /// The first incarnation of a node of the cluster `conformance`, at any address.
+    /// The first incarnation of a node of [`CLUSTER`], at any address.
     async fn start(fixture: &dyn Fixture, node: &str) -> Self {
-        Self::start_as(fixture, node, 1, "conformance", None).await
+        Self::start_local(fixture, local(node, 1), None).await
     }
 
     async fn start_as(
@@ -175,15 +280,9 @@ impl Node {
         cluster: &str,
         addr: Option<SocketAddr>,
     ) -> Self {
-        let instance = Instance {
-            node: name(node),
-            boot: BootId(boot),
-        };
         let local = LocalNode {
-            versions: VersionRange::SPOKEN,
-            kind: crate::transport::PeerKind::Node,
             cluster: ClusterName::new(cluster).expect("a name of the suite"),
-            instance,
+            ..local(node, boot)
         };
         Self::start_local(fixture, local, addr).await
     }
@@ -192,12 +291,7 @@ impl Node {
     async fn start_speaking(fixture: &dyn Fixture, node: &str, oldest: u8, newest: u8) -> Self {
         let local = LocalNode {
             versions: VersionRange { oldest, newest },
-            kind: crate::transport::PeerKind::Node,
-            cluster: ClusterName::new("conformance").expect("a name of the suite"),
-            instance: Instance {
-                node: name(node),
-                boot: BootId(1),
-            },
+            ..local(node, 1)
         };
         Self::start_local(fixture, local, None).await
     }
@@ -207,8 +301,12 @@ impl Node {
         local: LocalNode,
         addr: Option<SocketAddr>,
     ) -> Self {
+        let transport = fixture.bind(&local.instance.node, addr).await;
+        Self::start_on(transport, local)
+    }
+
+    fn start_on(transport: Arc<dyn Transport>, local: LocalNode) -> Self {
         let instance = local.instance.clone();
-        let transport = fixture.bind(&instance.node, addr).await;
         let incoming = transport.start(local).expect("the transport starts");
         Self {
             transport,
@@ -237,7 +335,7 @@ impl Node {
         Peer {
             version: crate::types::versions::NEWEST,
             instance: self.instance.clone(),
-            kind: crate::transport::PeerKind::Node,
+            kind: PeerKind::Node,
             addr: self.transport.local_addr(),
         }
     }
@@ -326,6 +424,36 @@ async fn exchange(from: &dyn Transport, to: &PeerAddr, bytes: &[u8]) -> Peer {
     let echoed = read_all(&mut stream).await.expect("an answer comes");
     assert!(echoed == bytes, "the answer is of {} bytes", echoed.len());
     peer
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Checked {
+    holds.then_some(()).ok_or_else(|| otherwise.to_owned())
+}
+
+/// Checks that a stream from `from` is refused.
+async fn refusal(from: &Node, to: &PeerAddr) -> Checked {
+    match from.transport.open_stream(to).await {
+        Err(TransportError::Refused { .. }) => Ok(()),
+        Err(error) => Err(format!("{} was not refused, but {error}", from.instance)),
+        Ok((peer, _)) => Err(format!("{} admitted {}", peer.instance, from.instance)),
+    }
+}
+
+/// Checks that a new stream from `from` reaches `to`.
+async fn is_served(from: &Node, to: &mut Node) -> Checked {
+    let opened = from.transport.open_stream(&to.addr()).await;
+    let (_, mut ours) = opened.map_err(|error| format!("{}: {error}", from.instance))?;
+    let delivered = async {
+        write_all(&mut ours, b"hello").await?;
+        let (peer, mut theirs) = to.stream().await;
+        std::io::Result::Ok((peer, read_all(&mut theirs).await?))
+    };
+    let delivered = delivered.await.map_err(|error| error.to_string())?;
+    let expected = (from.as_peer(), b"hello".to_vec());
+    ensure(
+        delivered == expected,
+        "a stream has the wrong peer or bytes",
+    )
 }
 
 /// Whether the future is still pending after a while in which it could have finished.

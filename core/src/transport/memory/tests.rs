@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::transport::conformance::{self, Fixture};
+use crate::transport::conformance::{self, Fixture, Part};
 use crate::types::ids::ClusterName;
 
 struct Memory(MemoryNetwork);
@@ -23,19 +23,30 @@ impl Fixture for Memory {
         })
     }
 
+    fn bind_client<'a>(&'a self, client: &'a NodeId) -> BoxFuture<'a, Option<Arc<dyn Transport>>> {
+        Box::pin(async { Some(self.bind(client, None).await) })
+    }
+
     fn vacant_addr(&self) -> SocketAddr {
         ([10, 255, 255, 255], 1).into()
     }
 }
 
+async fn conforms() {
+    let missing = conformance::check_all(&Memory(MemoryNetwork::new())).await;
+    let parts: Vec<_> = missing.iter().map(|missing| missing.part).collect();
+    // Without credentials, every client is an operator.
+    assert_eq!(parts, [Part::Operators], "{missing:#?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn conforms_in_simulated_time() {
-    conformance::run_all(&Memory(MemoryNetwork::new())).await;
+    conforms().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn conforms_on_several_threads() {
-    conformance::run_all(&Memory(MemoryNetwork::new())).await;
+    conforms().await;
 }
 
 struct TestNode {
