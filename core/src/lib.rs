@@ -111,6 +111,7 @@
 //! | work on a shard outside a request | [`Cluster::guard`], [`ShardGuard`] |
 //! | call the cluster from another program | [`Client`] |
 //! | keep data | [`ReplicatedState`], [`FencedDir`] |
+//! | read the log, or probe other endpoints | [`log`], [`LivenessChecker`] |
 //! | route HTTP or gRPC requests to the owner | the crate `funk-http` |
 //! | test with partitions and packet loss | [`transport::memory`] |
 //!
@@ -139,7 +140,7 @@ pub mod wal;
 #[doc(hidden)]
 pub mod wire;
 
-pub use api::{builder, client, cluster, guard, service, typed};
+pub use api::{builder, client, cluster, guard, log, service, typed};
 pub use node::rpc::{cordon, orders, weights};
 pub use storage::{inspect, recover};
 pub use telemetry::{health, status};
@@ -160,6 +161,7 @@ pub use api::cluster::{Cluster, Events, MemberInfo, Notice, Route};
 pub use api::endpoints::{EndpointChange, Endpoints, OwnerEndpoint};
 pub use api::fenced_dir::{FencedDir, FencedError};
 pub use api::guard::ShardGuard;
+pub use api::liveness::{LivenessChange, LivenessChecker};
 pub use api::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 #[cfg(feature = "signal")]
 pub use api::signals::Signals;

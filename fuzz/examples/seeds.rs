@@ -168,6 +168,7 @@ fn put_log(world: &World, of: &str, put: Put<'_>) -> Result<(), Failure> {
             LogMessage::NodeCordoned { .. } => "cordoned",
             LogMessage::Ordered(_) => "ordered",
             LogMessage::EarlierLeasesLapsed { .. } => "lapsed",
+            _ => "other",
         };
         put("log_message", &format!("{of}-{kind}"), &message.encode())?;
     }

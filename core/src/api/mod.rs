@@ -10,6 +10,8 @@ pub(crate) mod handle;
 mod health;
 #[doc(hidden)]
 pub mod internal;
+pub(crate) mod liveness;
+pub mod log;
 pub mod service;
 pub(crate) mod shutdown;
 #[cfg(feature = "signal")]

@@ -417,6 +417,14 @@ impl RaftHandle {
         Ok(index)
     }
 
+    /// See [`Stores::committed_messages`].
+    pub(crate) fn committed_messages(
+        &self,
+        from: LogIndex,
+    ) -> (LogIndex, Vec<(LogIndex, Term, Bytes)>) {
+        self.0.stores.committed_messages(from)
+    }
+
     /// Returns once the application has applied the entry at `index` on this node.
     pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), Stopped> {
         self.0.application.wait_for(index).await

@@ -49,6 +49,10 @@ impl Entry {
         LogMessage::decode(&self.0, versions)
     }
 
+    pub(super) fn bytes(&self) -> Bytes {
+        self.0.clone()
+    }
+
     /// The encoded size, without frame and log id.
     pub(super) fn len(&self) -> usize {
         self.0.len()

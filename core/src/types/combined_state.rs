@@ -31,6 +31,15 @@ pub(crate) fn application_entry(bytes: Bytes) -> Bytes {
     }
 }
 
+/// The inverse of [`application_entry`]; `None` for an extension's entry.
+pub(crate) fn application_bytes(entry: &[u8]) -> Option<&[u8]> {
+    match entry.strip_prefix(MARK) {
+        Some([APPLICATION, bytes @ ..]) => Some(bytes),
+        Some([EXTENSION, ..]) => None,
+        _ => Some(entry),
+    }
+}
+
 pub(crate) fn extension_entry(bytes: &[u8]) -> Bytes {
     [MARK, &[EXTENSION], bytes].concat().into()
 }

@@ -119,6 +119,7 @@ pub struct Orders {
 
 /// A change of [`Orders`], as the log stores it. The order of variants is part of the format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum StandingOrder {
     /// The shard belongs on this node, or anywhere (`None`).
     Pin(ShardId, Option<NodeId>),

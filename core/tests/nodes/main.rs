@@ -18,6 +18,8 @@ mod late_services;
 mod layers;
 mod lease_expiry;
 mod leaving;
+mod liveness;
+mod log;
 mod orders;
 mod overload;
 mod panics;

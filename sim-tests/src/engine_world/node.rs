@@ -593,6 +593,7 @@ impl World {
             LogMessage::EarlierLeasesLapsed { .. } => {
                 ("that earlier leases lapsed".to_owned(), None)
             }
+            other => (format!("{other:?}"), None),
         };
         let is_map = matches!(message, LogMessage::ProposedShardMap { .. });
         let Some(process) = self.process(at) else {

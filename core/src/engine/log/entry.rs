@@ -17,8 +17,38 @@ use crate::types::versions::{FIRST, VersionRange};
 /// Maximum length of a proposal's reason, in bytes. A longer one is truncated.
 pub const MAX_REASON_BYTES: usize = 256;
 
-/// An entry of the replicated log.
+/// The content of an entry of the replicated log. Rule numbers refer to `docs/internals/protocol.md`.
+///
+/// # Encoding
+///
+/// The encoding is the same in every release. It is one byte for the [`version`](Self::version), one for the type, and then the
+/// fields in [postcard](https://postcard.jamesmunns.com/wire-format): numbers are LEB128, strings and bytes follow their length, and an
+/// option begins with 0 or 1.
+///
+/// | type | variant | fields |
+/// | --- | --- | --- |
+/// | 0 | `LeaderOpened` | the leader's name and boot id; `leader_bound` and `lease` in nanoseconds |
+/// | 1 | `ProposedShardMap` | `base`, `assignment`, `reason` |
+/// | 2 | `ShardMapCommitted` | `map`, `term` |
+/// | 3 | `App` | `shard`, `epoch`, `bytes` |
+/// | 4 | `VersionRaised` | none: the first byte is the version |
+/// | 5 | `NodeCordoned` | `node`; `cordon`, with 0 for cordoned and 1 for drained |
+/// | 6 | `EarlierLeasesLapsed` | `leader_bound` and `lease` in nanoseconds; `term` |
+/// | 7 | `EpochsBegin` | `after` |
+/// | 8 | `Ordered` | the position of the [`StandingOrder`]'s variant, from 0, and its fields |
+///
+/// ```
+/// use funk::ids::{LogIndex, Term};
+/// use funk::log::LogMessage;
+/// use funk::versions::VersionRange;
+///
+/// let message = LogMessage::ShardMapCommitted { map: LogIndex(300), term: Term(7) };
+/// let bytes = message.encode();
+/// assert_eq!(bytes, [1, 2, 0xac, 0x02, 7][..]);
+/// assert_eq!(LogMessage::decode(&bytes, VersionRange::SPOKEN), Ok(message));
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum LogMessage {
     /// Opens a term (rules P1, L4). Names the leader and its lease durations, so that the next leader knows which node may
     /// still be serving without a grant, and how long to wait.
@@ -32,7 +62,8 @@ pub enum LogMessage {
     ProposedShardMap {
         /// The committed map from which it was computed. The entry is void if another map is committed.
         base: LogIndex,
-        /// See [`encode_assignment`](crate::engine::map::encoding::encode_assignment).
+        /// The owners, in full or as the difference from `base`. The format is internal: [`Cluster::history`](crate::Cluster::history)
+        /// lists the moves.
         assignment: Bytes,
         /// A human-readable reason.
         reason: String,
@@ -44,7 +75,7 @@ pub enum LogMessage {
         /// Term of the leader that decided it; void if the entry's own term differs (rule P1).
         term: Term,
     },
-    /// An entry of the application.
+    /// An entry of the application or of the entities. [`LogEntry::proposed`](crate::log::LogEntry::proposed) tells them apart.
     App {
         /// The shard whose guard proposed it; `None`: not guarded.
         shard: Option<ShardId>,
@@ -86,6 +117,7 @@ pub enum LogMessage {
 
 /// Why a log message cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum LogMessageError {
     /// The input is empty.
     #[error("a log message is empty")]
@@ -189,6 +221,10 @@ impl LogMessage {
     }
 
     /// Decodes the output of [`encode`](Self::encode). Accepts every version up to `versions.newest`, even below the range.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are not exactly one message of such a version. No input causes a panic.
     pub fn decode(bytes: &[u8], versions: VersionRange) -> Result<Self, LogMessageError> {
         if bytes.len() > MAX_LOG_MESSAGE_BYTES {
             return Err(LogMessageError::TooLarge {

@@ -10,6 +10,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
 
@@ -345,6 +346,28 @@ impl Stores {
             Some(durable) => durable.journal.push(LogRecord::Origin(origin)),
             None => Ok(()),
         }
+    }
+
+    /// The first index that is not purged, and the committed messages from `from` on: as many as fit into one append.
+    pub(super) fn committed_messages(
+        &self,
+        from: LogIndex,
+    ) -> (LogIndex, Vec<(LogIndex, Term, Bytes)>) {
+        let contents = self.contents();
+        let first = contents.purged.map_or(0, |purged| purged.index + 1);
+        let end = contents.committed.map_or(0, |last| last.index + 1);
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        for (_, entry) in contents.entries.range(from.0.min(end)..end) {
+            if let EntryPayload::Normal(message) = &entry.payload {
+                bytes += size(entry);
+                if bytes > MAX_APPEND_BYTES && !messages.is_empty() {
+                    break;
+                }
+                let (index, term) = identify(&entry.log_id);
+                messages.push((index, term, message.bytes()));
+            }
+        }
+        (LogIndex(first), messages)
     }
 
     /// The last purged entry.

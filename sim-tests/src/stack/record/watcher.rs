@@ -204,13 +204,7 @@ impl Record {
             Output::Propose { message, .. } => match message {
                 LogMessage::ProposedShardMap { .. } => self.phase = Phase::Proposed,
                 LogMessage::ShardMapCommitted { .. } => self.phase = Phase::Deciding,
-                LogMessage::LeaderOpened { .. }
-                | LogMessage::App { .. }
-                | LogMessage::NodeCordoned { .. }
-                | LogMessage::Ordered(_)
-                | LogMessage::EarlierLeasesLapsed { .. }
-                | LogMessage::VersionRaised { .. }
-                | LogMessage::EpochsBegin { .. } => {}
+                _ => {}
             },
             Output::Event(event) => {
                 let verdict = run.states.event(event, engine.committed());
