@@ -105,6 +105,10 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     }
     writeln!(out, "shards    {}", status.shards)?;
     writeln!(out, "lease     {} ms left", status.lease_left_ms)?;
+    if let Some(failover) = &status.failover {
+        let (lease, cause) = (failover.lease_ms, &failover.cause);
+        writeln!(out, "failover  about {lease} ms, because {cause}")?;
+    }
     if let Some(waits_for) = &status.waits_for {
         writeln!(out, "waits     {waits_for}")?;
     }

@@ -57,7 +57,7 @@ pub struct Config {
     /// fixed. Can be changed in a rolling restart
     #[cfg_attr(feature = "clap", arg(long, value_name = "TIMING"))]
     pub timing: Option<String>,
-    /// Time until a dead node's shards are served again, in seconds from 0.2 to 60. A node that pauses for up to a sixth of it
+    /// Time until a dead node's shards are served again, in seconds from 0.2 to 60. A node that pauses for up to a quarter of it
     /// keeps its shards. Overrides the timeouts of --timing; use the same value on all nodes (default: about 0.35)
     #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
     pub failover: Option<f64>,

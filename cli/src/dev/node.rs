@@ -162,7 +162,7 @@ impl Node {
         if let Some(file) = self.state_url_file(launch) {
             command.arg("--state-url-file").arg(file);
         }
-        launch.settings.apply(&mut command, launch.dir.nodes);
+        launch.settings.apply(&mut command);
         let listens = Arc::new(AtomicBool::new(false));
         let log = self.proxy_log(listens.clone());
         lock(&self.processes).as_open()?.proxy =

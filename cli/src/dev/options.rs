@@ -19,8 +19,6 @@ const HTTP: &str = "127.0.0.1:8080";
 const DATA_DIR: &str = ".funk-dev";
 /// Warnings about the program and its state, but not about the nodes that are killed on purpose.
 const PROXY_LOG: &str = "error,openraft=off,funk_proxy=warn,funk_state=warn";
-/// A lone node has no other to fail over to. A longer lease rides out the stalls of a busy machine, but slows the start.
-const LONE_FAILOVER: &str = "--failover=2";
 /// Settings that place a node in a deployment. They are ignored in a file, so that the one for production can be used.
 const DEPLOYMENT: [&str; 15] = [
     "advertise",
@@ -109,7 +107,6 @@ pub(super) struct Shared {
     pub(super) data_dir: PathBuf,
     pub(super) cluster: Option<String>,
     pub(super) has_state: bool,
-    has_timing: bool,
     flags: Vec<OsString>,
     variables: Vec<(String, OsString)>,
 }
@@ -181,15 +178,13 @@ impl Shared {
             data_dir,
             cluster: settings.node.config.cluster,
             has_state,
-            has_timing: settings.node.config.timing.is_some()
-                || settings.node.config.failover.is_some(),
             flags,
             variables,
         })
     }
 
     /// Gives a proxy these settings, and no others.
-    pub(super) fn apply(&self, proxy: &mut Command, nodes: u8) {
+    pub(super) fn apply(&self, proxy: &mut Command) {
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"FUNK_") {
                 proxy.env_remove(name);
@@ -197,7 +192,6 @@ impl Shared {
         }
         proxy
             .args(&self.flags)
-            .args((nodes == 1 && !self.has_timing).then_some(LONE_FAILOVER))
             .envs(self.variables.iter().cloned())
             .env(
                 "FUNK_LOG",

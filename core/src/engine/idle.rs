@@ -47,7 +47,8 @@ impl Engine {
         let dead_after = self.config.settings.timing.dead_after;
         let leader = self.leader_state.as_ref().filter(|_| self.is_idle());
         leader.is_some_and(|leader| {
-            leader.latencies(self.now, dead_after).all(reports_idle)
+            let mut reports = leader.latencies(self.now, dead_after);
+            reports.all(|(latency, _)| reports_idle(latency))
                 || mutated(Mutant::IdleLeaderDecidesAlone)
         })
     }

@@ -352,7 +352,7 @@ pub enum Output {
     TimeoutScale {
         /// The timeout scale.
         scale: TimeoutScale,
-        /// The round-trip time to the slowest voter.
+        /// How much longer raft waits for a response: the round trip to the slowest voter, or a slow follower's latency.
         round_trip: Duration,
     },
     /// The routes changed.

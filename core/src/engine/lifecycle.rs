@@ -60,6 +60,7 @@ impl Engine {
             // An inactive leader sends no pings and may sleep for long. The followers' silence proves nothing then either.
             if leader.handle_suspension(now) {
                 self.counters.add("stalls while leading");
+                self.observe_own_gap(now);
             }
         }
     }

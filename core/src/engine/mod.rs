@@ -17,8 +17,9 @@
 //! - `owner`: this node's lease, and the shards that it serves.
 //! - `leader`: lease grants, hand-overs and the raft configuration. `admin`: operators' orders.
 //! - `map`: computing ([`placement`]) and encoding ([`map_encoding`]) shard maps.
-//! - `timeout_scale`: adaptive timeouts. `successor`: stopping a cluster that a recovery has replaced.
-//! - `stall` and `quorum`: diagnostics for operators. `invariants`: what holds after every input.
+//! - `timeout_scale`: adaptive timeouts, from `latency`, `pauses` and `idle`.
+//! - `successor`: stopping a cluster that a recovery has replaced.
+//! - `stall`, `quorum` and `failover`: diagnostics for operators. `invariants`: what holds after every input.
 //!
 //! `mutated(Mutant::..)` marks a deliberate fault. It is the constant `false` in ordinary builds, so skip those branches.
 //!
@@ -36,11 +37,13 @@ mod accessors;
 mod admin;
 pub mod bootstrap;
 mod counters;
+pub(crate) mod failover;
 mod idle;
 mod invariants;
 #[cfg(all(test, debug_assertions))]
 mod invariants_tests;
 pub mod io;
+mod latency;
 mod leader;
 mod lifecycle;
 pub(crate) mod log;
@@ -48,6 +51,7 @@ pub(crate) mod map;
 pub mod membership;
 pub mod message;
 mod owner;
+mod pauses;
 mod quorum;
 mod stall;
 mod successor;
@@ -184,6 +188,7 @@ pub struct Engine {
     published_lease: LeaseView,
     stall_detector: stall::StallDetector,
     scaler: TimeoutScaler,
+    pauses: pauses::Pauses,
     /// Since when the application has not used this node (rule L9).
     unused_since: Option<Time>,
     /// The addresses to which the seed hostnames resolve.
@@ -244,6 +249,7 @@ impl Engine {
             stall_detector: stall::StallDetector::new(now),
             unused_since: None,
             scaler: TimeoutScaler::new(&config.settings.timing, now),
+            pauses: pauses::Pauses::default(),
             resolved_seeds: Vec::new(),
             config,
         }

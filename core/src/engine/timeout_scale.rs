@@ -1,16 +1,20 @@
 //! Adaptive timing: all timeouts are scaled to what round trips and disks allow (rule L7).
 //!
 //! Each node measures its response latency: the round trip to the slowest voter, by gossip's probes, plus its own disk's
-//! latency. It reports that in its pongs. The leader chooses the scale, and the followers derive it from the leader's pings.
+//! latency. It reports that in its pongs. The leader chooses the scale from the reports that matter (`latency`) and from recent
+//! `pauses`. The followers derive it from the leader's pings.
 //!
 //! Without a leader, each node uses its own measurement. If a majority is present but elects no leader, something that the
 //! node cannot measure is slow, such as its peers' disks, and it raises the scale step by step.
 //!
 //! Nodes may disagree on the scale without risk, because lease durations are carried in grants and recorded in the log.
 
+use std::mem::discriminant;
 use std::time::Duration;
 
+use super::failover::{Cause, Failover};
 use super::idle::allows_idle_intervals;
+use super::latency::Latencies;
 use super::{Engine, Event, Output};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
@@ -29,6 +33,8 @@ const SPEED_UP_DELAY: Duration = Duration::from_secs(60);
 const SPEED_UP_DELAY_BELOW_ONE: Duration = Duration::from_secs(600);
 /// How many election timeouts may pass without a leader before a larger scale is tried.
 const MAX_LEADERLESS_TIMEOUTS: u32 = 4;
+/// The most by which a follower's report lengthens raft's timeouts.
+const MAX_FOLLOWER_LATENCY: Duration = Duration::from_secs(2);
 /// How long fixed timeouts must have been too short before the first warning, and the interval between warnings.
 const WARNING_DELAY: Duration = Duration::from_secs(8);
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -50,6 +56,11 @@ pub(super) struct TimeoutScaler {
     disk: Duration,
     /// The round-trip time to the slowest other voter at the last update.
     round_trip: Duration,
+    /// The highest latency that a follower reports, if this node leads with adaptive timing.
+    slowest_follower: Duration,
+    /// The length of the last lease that this node was granted.
+    granted: Option<Duration>,
+    failover: Failover,
     update_at: Time,
     /// Since when a smaller scale would have sufficed, and the largest one needed in that time.
     faster_since: Option<(Time, TimeoutScale)>,
@@ -76,6 +87,15 @@ impl TimeoutScaler {
             leaderless_since: None,
             disk: Duration::ZERO,
             round_trip: Duration::ZERO,
+            slowest_follower: Duration::ZERO,
+            granted: None,
+            failover: Failover {
+                time: configured.lease,
+                cause: match configured.adaptive {
+                    true => Cause::Quiet,
+                    false => Cause::Configured,
+                },
+            },
             update_at: now,
             faster_since: None,
             sped_up_at: None,
@@ -84,6 +104,19 @@ impl TimeoutScaler {
             published: ([TimeoutScale::GIVEN; 2], Duration::ZERO),
             warn_at: None,
         }
+    }
+
+    pub(super) fn configured(&self) -> &Timing {
+        &self.configured
+    }
+
+    /// Re-evaluates the scale after the current input.
+    pub(super) fn update_now(&mut self) {
+        self.update_at = Time::default();
+    }
+
+    pub(super) fn handle_grant(&mut self, lease: Duration) {
+        self.granted = Some(lease);
     }
 
     /// The scale to use now, given that `wanted` would suffice. A larger scale applies immediately, a smaller one after it
@@ -140,6 +173,10 @@ impl Engine {
         self.scaler.scale
     }
 
+    pub(crate) fn failover(&self) -> &Failover {
+        &self.scaler.failover
+    }
+
     /// The scale of this node's pings and heartbeats.
     pub(crate) fn interval_scale(&self) -> TimeoutScale {
         self.scaler.interval_scale
@@ -166,7 +203,7 @@ impl Engine {
         let leader_scale = heartbeat.map(|heartbeat| TimeoutScale::of(heartbeat, configured));
         if self.scaler.leader_scale != leader_scale {
             self.scaler.leader_scale = leader_scale;
-            self.scaler.update_at = self.now;
+            self.scaler.update_now();
         }
     }
 
@@ -191,17 +228,19 @@ impl Engine {
         let slowness = self.slowness();
         if !self.scaler.configured.adaptive {
             self.check_configured_timeouts(slowness);
+            self.record_failover(None);
             return self.publish_scale();
         }
         let own = TimeoutScale::holding(slowness, heartbeat);
-        let others = match &self.leader_state {
-            Some(leader) => {
-                let dead_after = self.config.settings.timing.dead_after;
-                let slowest = leader.latencies(self.now, dead_after).max();
-                TimeoutScale::holding(slowest.unwrap_or_default(), heartbeat)
+        let followers = self.measure_followers();
+        self.scaler.slowest_follower = followers.highest;
+        let (others, mut cause) = match &self.leader_state {
+            Some(_) => self.scale_of_leader(&followers),
+            None if self.leader.is_some() => {
+                let scale = self.scaler.leader_scale.unwrap_or(self.scaler.scale);
+                (scale, Cause::Leader)
             }
-            None if self.leader.is_some() => self.scaler.leader_scale.unwrap_or(self.scaler.scale),
-            None => self.scale_without_leader(),
+            None => (self.scale_without_leader(), Cause::NoLeader),
         };
         if self.leader.is_some() {
             self.scaler.leaderless_since = None;
@@ -210,8 +249,8 @@ impl Engine {
         let follows = self.leader_state.is_none() && self.leader.is_some();
         let mut wanted = own.max(others);
         let (leads_idle, is_fast) = (self.leads_idle_cluster(), wanted <= TimeoutScale::GIVEN);
-        if leads_idle {
-            wanted = wanted.max(TimeoutScale::IDLE);
+        if leads_idle && wanted < TimeoutScale::IDLE {
+            (wanted, cause) = (TimeoutScale::IDLE, Cause::Idle);
         }
         // Followers remember it too, in case they are elected.
         if self.is_idle() && wanted == TimeoutScale::IDLE && own < wanted {
@@ -223,9 +262,48 @@ impl Engine {
         }
         let wakes = self.scaler.was_idle && self.leader_state.is_some();
         let next = self.scaler.next(self.now, wanted, follows || wakes);
+        let has_grown = next > self.scaler.scale;
         self.apply_scale(next);
         self.scale_intervals(leads_idle && is_fast);
+        let decided = if follows { others } else { self.scaler.scale };
+        self.record_failover(match self.scaler.failover.cause {
+            _ if decided <= TimeoutScale::GIVEN => Some(Cause::Quiet),
+            // Without a leader the scale stays, unless elections keep failing.
+            _ if cause == Cause::NoLeader => has_grown.then_some(cause),
+            _ if follows || wanted == self.scaler.scale => Some(cause),
+            Cause::Leader => Some(Cause::EarlierLeader),
+            // The scale is about to change, and has its earlier cause until then.
+            _ => None,
+        });
         self.publish_scale();
+    }
+
+    /// The scale that a leader needs, and the reason.
+    fn scale_of_leader(&mut self, followers: &Latencies) -> (TimeoutScale, Cause) {
+        let holding = |latency| TimeoutScale::holding(latency, self.scaler.configured.heartbeat);
+        let round_trip = self.scaler.round_trip.max(followers.round_trip);
+        // The leader's own disk always counts: it decides only after it has applied its last decision.
+        let latency = self.slowness().max(followers.majority).max(round_trip);
+        let scale = holding(latency);
+        match self.pauses.current(self.now) {
+            Some(pause) if pause.scale > scale => {
+                (pause.scale, Cause::Pause(pause.node.clone(), pause.length))
+            }
+            _ if round_trip * 2 >= latency => (scale, Cause::Network(round_trip)),
+            _ => (scale, Cause::Disks(latency)),
+        }
+    }
+
+    /// Measurements vary, so a cause is replaced only by one of another kind, or with the time.
+    fn record_failover(&mut self, cause: Option<Cause>) {
+        let granted = self.scaler.granted.filter(|_| self.leader_state.is_none());
+        let time = granted.unwrap_or(self.config.settings.timing.lease);
+        let failover = &mut self.scaler.failover;
+        let has_changed = std::mem::replace(&mut failover.time, time) != time;
+        let is_new = |cause: &Cause| discriminant(cause) != discriminant(&failover.cause);
+        if let Some(cause) = cause.filter(|cause| has_changed || is_new(cause)) {
+            failover.cause = cause;
+        }
     }
 
     fn scale_intervals(&mut self, may_stretch: bool) {
@@ -267,6 +345,13 @@ impl Engine {
         {
             return;
         }
+        if let Some(leader) = self
+            .leader_state
+            .as_mut()
+            .filter(|_| scale > self.scaler.scale)
+        {
+            leader.keep_silence(self.now, self.config.settings.timing.dead_after);
+        }
         self.scaler.set(self.now, scale);
         self.membership.set_timeout_scale(scale);
         self.bootstrap.set_timing(timing.clone());
@@ -279,7 +364,11 @@ impl Engine {
     }
 
     fn publish_scale(&mut self) {
-        let (scale, round_trip) = (self.scaler.scale, self.scaler.round_trip);
+        let scale = self.scaler.scale;
+        // Raft must wait for a slow follower's acknowledgement, although that follower does not decide the scale.
+        let beyond_scale = (self.scaler.slowest_follower.min(MAX_FOLLOWER_LATENCY))
+            .saturating_sub(self.config.settings.timing.heartbeat);
+        let round_trip = self.scaler.round_trip.max(beyond_scale);
         let scales = [scale, self.scaler.interval_scale];
         let (published_scales, published) = self.scaler.published;
         if scales != published_scales || round_trip.abs_diff(published) > published / 4 {

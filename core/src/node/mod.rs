@@ -208,6 +208,7 @@ pub(crate) struct Status {
     /// The committed map, if the node serves all its shards in it.
     pub(crate) served: LogIndex,
     pub(crate) quorum: Option<Quorum>,
+    pub(crate) failover: crate::engine::failover::Failover,
 }
 
 /// Keeps the node running. Dropping it stops the node.

@@ -95,6 +95,19 @@ pub struct NodeStatus {
     /// Everything that is wrong with the node, the most severe first. Empty if it uses protocol version 4 or older.
     #[serde(default)]
     pub conditions: Vec<Condition>,
+    /// How long a failover would take now, and why. `None` if the node runs release 0.1.1 or an older one.
+    #[serde(default)]
+    pub failover: Option<Failover>,
+}
+
+/// How long the shards of a node that dies now would be unserved. With [`Timing::auto`](crate::Timing::auto) this changes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Failover {
+    /// The length of a lease, in milliseconds. A failover takes about that long.
+    pub lease_ms: u64,
+    /// Why the lease is that long.
+    pub cause: String,
 }
 
 /// Figures about the entities of one node, updated every second.
@@ -199,9 +212,16 @@ mod cluster_id {
     }
 }
 
-/// Encodes only the fields that protocol `version` knows. Later versions append fields, which encode as zero bytes when empty,
-/// so they are emptied and cut off.
-pub(crate) fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
+/// The request for a status by a reader that knows [`NodeStatus::failover`]. Older readers send an empty request, and older
+/// nodes ignore it, so that field needs no protocol version.
+pub(crate) const REQUEST: u8 = 1;
+
+/// Encodes only the fields that the sender of `request` and its protocol `version` know. Later versions append fields, which
+/// encode as zero bytes when empty, so they are emptied and cut off.
+pub(crate) fn encode_for(mut status: NodeStatus, version: u8, request: &[u8]) -> Bytes {
+    if version >= 5 && !request.is_empty() {
+        return encode(&status);
+    }
     let unknown = clear_fields_after(version, &mut status);
     let bytes = encode(&status);
     bytes.slice(..bytes.len() - unknown)
@@ -209,8 +229,9 @@ pub(crate) fn encode_for(mut status: NodeStatus, version: u8) -> Bytes {
 
 /// Empties the fields that `version` does not know, and returns their encoded size.
 fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
+    status.failover = None;
     if version >= 5 {
-        return 0;
+        return BYTES_OF_FAILOVER;
     }
     status.conditions.clear();
     if version >= 4 {
@@ -236,6 +257,7 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
 pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
     let padded = |missing| decode(&[response, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
     decode(response)
+        .or_else(|| padded(BYTES_OF_FAILOVER))
         .or_else(|| padded(BYTES_SINCE_VERSION_5))
         .or_else(|| padded(BYTES_SINCE_VERSION_4))
         .or_else(|| padded(BYTES_SINCE_VERSION_2))
@@ -245,7 +267,8 @@ pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
 /// [`NodeStatus::conditions`] on.
 const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
 const BYTES_SINCE_VERSION_4: usize = 5 + BYTES_SINCE_VERSION_5;
-const BYTES_SINCE_VERSION_5: usize = 1;
+const BYTES_SINCE_VERSION_5: usize = 1 + BYTES_OF_FAILOVER;
+const BYTES_OF_FAILOVER: usize = 1;
 
 #[cfg(test)]
 mod tests {
@@ -283,19 +306,28 @@ mod tests {
             unhealthy: Some("the program is down".to_owned()),
             app_versions: [(NodeId::new("n1").unwrap(), "v2".to_owned())].into(),
             conditions: vec![Condition::new("disk", Effect::NoVote, "it hangs")],
+            failover: Some(Failover::default()),
         };
         status.orders.frozen = true;
         status.traffic.local = 7;
-        assert_eq!(read(&encode_for(status.clone(), 5)).as_ref(), Some(&status));
-        let newest = encode_for(status.clone(), 4);
+        let whole = encode_for(status.clone(), 5, &encode(&REQUEST));
+        assert_eq!(read(&whole).as_ref(), Some(&status));
+        let released = encode_for(status.clone(), 5, &encode(&()));
+        assert!(
+            released.ends_with(b"it hangs"),
+            "nothing follows the conditions"
+        );
+        status.failover = None;
+        assert_eq!(read(&released).as_ref(), Some(&status));
+        let newest = encode_for(status.clone(), 4, &[REQUEST]);
         status.conditions.clear();
         assert_eq!(read(&newest).as_ref(), Some(&status));
-        let newer = encode_for(status.clone(), 3);
+        let newer = encode_for(status.clone(), 3, &[REQUEST]);
         (status.fault_tolerance, status.quorum_risk, status.entities) = (None, None, None);
         status.unhealthy = None;
         status.app_versions.clear();
         assert_eq!(read(&newer).as_ref(), Some(&status));
-        let older = encode_for(status.clone(), 1);
+        let older = encode_for(status.clone(), 1, &[REQUEST]);
         clear_fields_after(1, &mut status);
         assert_eq!(read(&older), Some(status));
         assert!(

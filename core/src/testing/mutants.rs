@@ -191,6 +191,12 @@ mutants! {
     EveryLoadMovesShards = "every-load-moves-shards",
     /// A promoted non-voter gets its next heartbeat only after a non-voter's longer interval (rule L8).
     NewVoterWaitsForHeartbeat = "new-voter-waits-for-heartbeat",
+    /// The slowest disk decides the timeout scale, although a majority is fast (rule L7).
+    SlowestDiskDecides = "slowest-disk-decides",
+    /// Pauses do not lengthen the timeouts (rule L7a).
+    PausesIgnored = "pauses-ignored",
+    /// The leader proposes to remove a silent owner although its lease is still valid (rule L5a).
+    RemovedBeforeLeaseExpiry = "removed-before-lease-expiry",
     /// A slow round trip counts until gossip happens to probe that node again (rule L7).
     SlowAnswersKept = "slow-answers-kept",
     /// A proposal encodes its members as a delta although some node cannot decode that (rule V1).

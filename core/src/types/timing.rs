@@ -94,7 +94,7 @@ impl Timing {
             election_min: ms(60),
             election_max: ms(120),
             quorum_loss_probe: ms(240),
-            leader_bound: ms(80),
+            leader_bound: ms(120),
             ping: ms(20),
             lease: ms(340),
             dead_after: ms(120),
@@ -113,8 +113,9 @@ impl Timing {
         }
     }
 
-    /// Adapts to the network and the disks. It starts with the durations of [`lan`](Self::lan); the leader lengthens them up to
-    /// 32 times if responses are slow, or halves them if the network is fast and steady.
+    /// Adapts to the network, the disks and pauses of nodes. It starts with the durations of [`lan`](Self::lan). The leader
+    /// lengthens them up to 32 times if responses are slow and up to 8 times after a pause, or halves them if all is fast and
+    /// steady.
     pub const fn auto() -> Self {
         Self {
             adaptive: true,
@@ -123,7 +124,7 @@ impl Timing {
     }
 
     /// Sets leases, elections and failure detection so that a dead node's shards are served again after about `failover`. In
-    /// return, a node that pauses for up to a sixth of `failover` keeps its lease.
+    /// return, a node that pauses for up to a quarter of `failover` keeps its lease.
     ///
     /// The result is not [`adaptive`](Self::adaptive). Give all nodes the same value.
     ///
@@ -236,7 +237,7 @@ impl Timing {
             election_min: ms(600),
             election_max: ms(1_200),
             quorum_loss_probe: ms(2_400),
-            leader_bound: ms(800),
+            leader_bound: ms(1_200),
             ping: ms(200),
             lease: ms(3_400),
             dead_after: ms(1_200),

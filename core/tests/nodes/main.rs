@@ -23,6 +23,7 @@ mod log;
 mod orders;
 mod overload;
 mod panics;
+mod pauses;
 mod placement;
 mod planned_moves;
 mod recovered;

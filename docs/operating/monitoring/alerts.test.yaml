@@ -136,6 +136,7 @@ tests:
     interval: 1m
     input_series:
       - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="leases"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="disk"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="store"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="commits"}', values: 0 1 0x7 1x10 0x9 }
@@ -157,6 +158,7 @@ tests:
       - expr: *conditions
         eval_time: 16m
         exp_samples:
+          - { labels: '{alertname="FunkLeasesExpire",condition="leases"}', value: 1 }
           - { labels: '{alertname="FunkDiskHangs",condition="disk"}', value: 1 }
           - { labels: '{alertname="FunkStoreUnavailable",condition="store"}', value: 1 }
           - { labels: '{alertname="FunkCommitsFail",condition="commits"}', value: 1 }

@@ -84,6 +84,14 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has seen more than five elections in ten minutes"
           description: "Look at funk_round_trip_seconds and funk_log_write_seconds, and whether processors are throttled. `--timing auto` adapts to slow networks and disks."
+      - alert: FunkLeasesExpire
+        expr: funk_condition{condition="leases"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The lease of {{ $labels.node }} keeps expiring"
+          description: "Its requests wait each time, and its shards may move. `funk status` gives the value of `--failover` that prevents this."
       - alert: FunkSlowDisk
         expr: funk_log_write_seconds > 0.1
         for: 10m

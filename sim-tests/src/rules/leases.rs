@@ -1,14 +1,10 @@
 //! Rules L0 to L7.
 
-use std::time::Duration;
-
 use funk::engine::message::{Grant, Ping};
 use funk::engine::{Input, Message, NodeState};
 use funk::ids::{BootId, LogIndex, Term};
 use funk::log_message::LogMessage;
 use funk::time::Time;
-use funk::timeout_scale::TimeoutScale;
-use funk::timing::Timing;
 use funk::transport::{Peer, PeerKind};
 
 use super::harness::{Harness, Options, ms, timing};
@@ -336,10 +332,11 @@ pub(super) fn l5_a_node_that_lags_is_excused_and_gets_no_grant_before_the_map_wi
 }
 
 pub(super) fn l5_a_node_that_answers_again_before_it_is_excused_keeps_its_lease() {
-    let mut harness = Harness::settled(4, 4);
-    harness.seats[1].busy = true;
+    let mut harness = Harness::settled(4, 3);
+    harness.seats[2].busy = true;
     let generation = harness.seats[2].lease.generation;
-    harness.kill(3);
+    harness.group.push(3);
+    harness.tell_group();
     assert!(harness.run_until(ms(1_000), Harness::pending));
     harness.isolate(2);
     harness.run(timing().dead_after + ms(20));
@@ -362,126 +359,19 @@ pub(super) fn l6_a_leader_without_a_quorum_stops_acting() {
     assert!(due.is_none_or(|due| due > harness.now), "and does not spin");
 }
 
-fn adaptive() -> Options {
-    let auto = Timing {
-        drain_timeout: timing().drain_timeout,
-        ..Timing::auto()
-    };
-    Options {
-        timings: vec![auto; 3],
-        ..Options::default()
-    }
-}
+pub(super) fn l5a_an_owner_that_responds_before_its_lease_expires_keeps_its_shards() {
+    let mut harness = Harness::settled(3, 3);
+    let proposals = harness.proposals().len();
+    harness.isolate(2);
+    harness.run(timing().lease - timing().ping * 2);
+    harness.cut.clear();
+    harness.run(ms(1_000));
+    assert_eq!(harness.proposals().len(), proposals);
 
-/// The longest lease that n0 has granted to n1 since then.
-fn longest_grant(harness: &Harness, since: Time) -> Duration {
-    let grants = harness.seats[0]
-        .sent
-        .iter()
-        .filter_map(|(at, _, message)| match message {
-            Message::Ping(ping) | Message::PacedPing(ping, _) if *at >= since => {
-                ping.grant.as_ref().map(|grant| grant.lease)
-            }
-            _ => None,
-        });
-    grants.max().unwrap_or_default()
-}
-
-pub(super) fn l7_longer_leases_stand_in_the_log_before_they_are_granted() {
-    let mut harness = Harness::settled_with(3, 3, adaptive());
-    harness.commits = false;
-    harness.input(1, Input::DiskLatency(ms(100)));
-    let since = harness.now;
-    harness.run(ms(800));
-    assert_eq!(
-        longest_grant(&harness, since),
-        timing().lease,
-        "the log does not say more"
-    );
-    harness.commits = true;
-    harness.run(ms(1_500));
-    assert!(longest_grant(&harness, since) > timing().lease * 4);
-    let said = harness.seats[2].replica.spans.lease;
+    harness.kill(2);
+    let failover = timing().starred(timing().lease) + ms(10);
     assert!(
-        longest_grant(&harness, since) <= said,
-        "a later leader waits for as long"
+        harness.run_until(failover, |harness| harness.owned(2) == 0),
+        "a dead owner is replaced when its lease has expired"
     );
-}
-
-pub(super) fn l7_once_long_leases_have_lapsed_the_log_says_less() {
-    let mut harness = Harness::settled_with(3, 3, adaptive());
-    harness.input(1, Input::DiskLatency(ms(100)));
-    harness.run(ms(2_000));
-    let long = harness.seats[2].replica.spans;
-    assert!(long.lease > timing().lease * 4);
-    harness.input(1, Input::DiskLatency(ms(5)));
-    let is_faster =
-        |harness: &Harness| harness.seats[0].engine.timeout_scale() == TimeoutScale::GIVEN;
-    assert!(harness.run_until(ms(200_000), is_faster));
-    let since = harness.now;
-    let says_less = |harness: &Harness| harness.seats[2].replica.spans.lease == timing().lease;
-    assert!(harness.run_until(ms(60_000), says_less));
-    let lapsed = since + timing().starred(long.lease + long.leader_bound);
-    assert!(
-        harness.now >= lapsed,
-        "the last long lease stood until then"
-    );
-    assert_eq!(longest_grant(&harness, since), timing().lease);
-    // Longer ones can be promised again.
-    harness.input(1, Input::DiskLatency(ms(100)));
-    harness.run(ms(2_000));
-    assert!(harness.seats[2].replica.spans.lease >= longest_grant(&harness, since));
-    assert!(longest_grant(&harness, since) > timing().lease * 4);
-}
-
-pub(super) fn l7_a_leader_with_very_short_leases_can_slow_down() {
-    let short = Timing {
-        heartbeat: ms(4),
-        ping: ms(4),
-        election_min: ms(8),
-        election_max: ms(12),
-        leader_bound: ms(24),
-        lease: ms(48),
-        ..Timing::auto()
-    };
-    assert_eq!(short.check(), Ok(()));
-    let options = Options {
-        timings: vec![short; 3],
-        ..Options::default()
-    };
-    let mut harness = Harness::settled_with(3, 3, options);
-    harness.input(0, Input::DiskLatency(ms(5)));
-    let is_slower =
-        |harness: &Harness| harness.seats[0].engine.timeout_scale() > TimeoutScale::GIVEN;
-    assert!(harness.run_until(ms(2_000), is_slower));
-}
-
-pub(super) fn l7_all_follow_the_slowest_and_become_faster_again() {
-    let mut harness = Harness::settled_with(3, 3, adaptive());
-    harness.input(2, Input::DiskLatency(ms(60)));
-    harness.run(ms(2_000));
-    let paces = |harness: &Harness| [0, 1, 2].map(|at| harness.seats[at].engine.timeout_scale());
-    let slower = paces(&harness);
-    assert!(
-        slower[0] > TimeoutScale::GIVEN && slower == [slower[0]; 3],
-        "{slower:?}"
-    );
-    harness.input(2, Input::DiskLatency(ms(5)));
-    harness.run(ms(4_500));
-    assert_eq!(paces(&harness), slower, "five quiet seconds are waited for");
-    assert!(harness.run_until(ms(2_000), |harness| paces(harness) != slower));
-    assert!(
-        paces(&harness)[0] > TimeoutScale::GIVEN,
-        "times are halved at most"
-    );
-    harness.run(ms(2_000));
-    assert_eq!(paces(&harness), [TimeoutScale::GIVEN; 3]);
-
-    harness.input(2, Input::DiskLatency(ms(60)));
-    harness.run(ms(3_000));
-    harness.input(2, Input::DiskLatency(ms(5)));
-    harness.run(ms(50_000));
-    assert_eq!(paces(&harness), slower, "the second time it is a minute");
-    harness.run(ms(15_000));
-    assert_eq!(paces(&harness), [TimeoutScale::GIVEN; 3]);
 }

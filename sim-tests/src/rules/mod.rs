@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::invariants::{Verdict, Violation};
 
+mod adaptive;
 mod bootstrap;
 mod durable;
 mod eligible;
@@ -98,11 +99,17 @@ rules! {
         l5_a_run_is_gone_when_a_newer_one_of_its_node_answers,
         l5_a_node_that_lags_is_excused_and_gets_no_grant_before_the_map_without_it_is_in_force,
         l5_a_node_that_answers_again_before_it_is_excused_keeps_its_lease,
-        l6_a_leader_without_a_quorum_stops_acting,
-        l7_longer_leases_stand_in_the_log_before_they_are_granted,
+        l5a_an_owner_that_responds_before_its_lease_expires_keeps_its_shards,
+        l6_a_leader_without_a_quorum_stops_acting;
+    adaptive: l7_longer_leases_stand_in_the_log_before_they_are_granted,
         l7_once_long_leases_have_lapsed_the_log_says_less,
         l7_a_leader_with_very_short_leases_can_slow_down,
-        l7_all_follow_the_slowest_and_become_faster_again;
+        l7_all_follow_the_leader_and_become_faster_again,
+        l7_a_slow_disk_counts_only_if_a_majority_needs_it,
+        l7_a_node_with_a_slow_disk_has_longer_to_apply_a_proposal,
+        l7a_after_one_pause_the_next_ones_expire_no_lease,
+        l7a_a_successor_learns_from_the_pause_of_its_predecessor,
+        l7a_the_scale_returns_slowly_and_ignores_an_outage;
     leaving: m13_when_all_leave_each_puts_its_shards_down_and_the_leader_goes_last,
         m13_nobody_goes_before_all_have_put_their_shards_down,
         m13_nodes_that_are_told_one_after_the_other_go_together,

@@ -105,10 +105,7 @@ fn the_address_carries_http2_events_and_websockets() {
     let Some(project) = Project::new("dev-protocols") else {
         return;
     };
-    let dev = project.start(
-        &["--nodes", "1", "--failover", "3", "--access-log", "-"],
-        SERVER,
-    );
+    let dev = project.start(&["--nodes", "1", "--access-log", "-"], SERVER);
     let events = send(&dev.address, "GET /follow/ann HTTP/1.1\r\nhost: a\r\n\r\n");
     let mut events = BufReader::new(events).lines().map(Result::unwrap);
     assert_eq!(events.next().unwrap(), "HTTP/1.1 200 OK");

@@ -101,7 +101,8 @@ struct Shared {
 
 impl Shared {
     async fn status(&self, addr: SocketAddr) -> Result<NodeStatus, CallError> {
-        self.ask(addr, StreamKind::Status, &(), status::read).await
+        self.ask(addr, StreamKind::Status, &status::REQUEST, status::read)
+            .await
     }
 
     /// Sends a read-only query to a node.

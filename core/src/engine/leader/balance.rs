@@ -193,9 +193,7 @@ impl LeaderState {
         };
         let alive = self.is_alive(cx, owner) && !self.excused.contains(owner);
         if alive && owner != cx.me {
-            let heard = self.followers.get(owner).and_then(|f| f.heard);
-            let since = heard.unwrap_or_default().max(self.awake_since);
-            let silent_at = since + cx.settings.timing.dead_after;
+            let silent_at = self.silent_at(cx, owner);
             cx.alarm.set(silent_at, Timer::LivenessTimeout);
         }
         alive

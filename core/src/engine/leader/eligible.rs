@@ -13,6 +13,7 @@ use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, NodeId};
 use crate::types::limits::MAX_CAPACITY;
 use crate::types::tags::CONDITION_TAG;
+use crate::types::time::Time;
 
 /// The eligible nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -129,13 +130,21 @@ impl LeaderState {
             member.kind == MemberKind::NonMember || (going && member.instance == *instance)
         });
         let fit = kept || (heard.is_some() && caught_up);
-        let alive = fit && self.is_alive(cx, instance);
-        if alive {
-            let since = heard.unwrap_or_default().max(self.awake_since);
-            let silent_at = since + cx.settings.timing.dead_after;
-            cx.alarm.set(silent_at, Timer::LivenessTimeout);
+        let until = self.eligible_until(cx, instance, kept);
+        let until = until.filter(|&until| fit && cx.now < until);
+        cx.alarm.set(until, Timer::LivenessTimeout);
+        until.is_some() && !is_leaving && !self.excused.contains(instance)
+    }
+
+    /// Rule L5a: a silent owner stays eligible for as long as its shards could not move anyway. The delay of rule M4 follows,
+    /// and ends with its lease.
+    fn eligible_until(&self, cx: &Context<'_>, instance: &Instance, owns: bool) -> Option<Time> {
+        let silent_at = self.silent_at(cx, instance)?;
+        if !owns || mutated(Mutant::RemovedBeforeLeaseExpiry) {
+            return Some(silent_at);
         }
-        alive && !is_leaving && !self.excused.contains(instance)
+        let expires_at = self.lease_expires_at(cx, instance);
+        Some(silent_at.max(expires_at - cx.settings.timing.settle_deaths))
     }
 }
 

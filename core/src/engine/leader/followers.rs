@@ -19,6 +19,8 @@ const MAX_URGENT_NODE_VISITS: usize = 1_024;
 pub(super) struct Follower {
     /// When its last pong arrived.
     pub(super) heard: Option<Time>,
+    /// It was silent when `dead_after` grew, and has not responded since (rule L7).
+    pub(super) stays_silent: bool,
     /// Its newest stamp, on its own clock, and when that pong arrived, on the leader's.
     pub(super) stamp: Option<(Time, Time)>,
     /// When all its grants have certainly expired (rule L2): the arrival of an echoed pong plus `L*`.
@@ -47,6 +49,11 @@ impl LeaderState {
         incarnations.filter_map(|(instance, follower)| Some((instance.boot, follower.heard?)))
     }
 
+    /// When this incarnation last responded in this term.
+    pub(in crate::engine) fn heard(&self, instance: &Instance) -> Option<Time> {
+        self.followers.get(instance)?.heard
+    }
+
     /// When any incarnation of the node last responded.
     pub(super) fn last_heard(&self, node: &NodeId) -> Option<Time> {
         self.heard_incarnations(node).map(|(_, heard)| heard).max()
@@ -63,11 +70,21 @@ impl LeaderState {
         &self,
         now: Time,
         dead_after: Duration,
-    ) -> impl Iterator<Item = Duration> {
-        let answers =
-            move |follower: &&Follower| follower.heard.is_some_and(|at| now < at + dead_after);
-        let followers = self.followers.values().filter(answers);
-        followers.map(|follower| follower.slowness)
+    ) -> impl Iterator<Item = (Duration, &NodeId)> {
+        self.followers
+            .iter()
+            .filter_map(move |(instance, follower)| {
+                let responds = follower.heard.is_some_and(|at| now < at + dead_after);
+                (responds && !follower.stays_silent).then_some((follower.slowness, &instance.node))
+            })
+    }
+
+    /// Rule L7: `dead_after` is about to grow. That must not revive a dead node, which would then get a longer lease.
+    pub(in crate::engine) fn keep_silence(&mut self, now: Time, dead_after: Duration) {
+        for follower in self.followers.values_mut() {
+            let since = follower.heard.unwrap_or_default().max(self.awake_since);
+            follower.stays_silent |= now >= since + dead_after;
+        }
     }
 
     pub(in crate::engine) fn handle_pong(
@@ -80,9 +97,10 @@ impl LeaderState {
         let follower = self.followers.entry(from.clone()).or_default();
         let progress = |f: &Follower| (f.applied.0, f.acked, f.served);
         let before = progress(follower);
-        let was_silent = follower
-            .heard
-            .is_none_or(|heard| cx.now >= heard + cx.settings.timing.dead_after);
+        let was_silent = std::mem::take(&mut follower.stays_silent)
+            || follower
+                .heard
+                .is_none_or(|heard| cx.now >= heard + cx.settings.timing.dead_after);
         follower.heard = Some(cx.now);
         if follower.stamp.is_none_or(|(stamp, _)| stamp < pong.stamp) {
             follower.stamp = Some((pong.stamp, cx.now));

@@ -117,21 +117,23 @@ impl LeaderState {
     /// Whether this incarnation responds to pings and no newer one has. One that has not responded in this term counts as
     /// alive for the first `dead_after`.
     pub(super) fn is_alive(&self, cx: &Context<'_>, instance: &Instance) -> bool {
-        if instance == cx.me {
-            return true;
-        }
+        instance == cx.me || self.silent_at(cx, instance).is_some_and(|at| cx.now < at)
+    }
+
+    /// When this incarnation counts as silent unless it responds again; `None` if a newer one has responded.
+    pub(super) fn silent_at(&self, cx: &Context<'_>, instance: &Instance) -> Option<Time> {
         let mut is_superseded = self
             .heard_incarnations(&instance.node)
             .any(|(boot, _)| boot > instance.boot);
         if mutated(Mutant::OlderRunAlive) {
             is_superseded = false;
         }
-        let heard = self
-            .followers
-            .get(instance)
-            .and_then(|follower| follower.heard);
-        let since = heard.unwrap_or_default().max(self.awake_since);
-        !is_superseded && cx.now < since + cx.settings.timing.dead_after
+        let since = self.heard(instance).unwrap_or_default();
+        let silent_at = match self.followers.get(instance) {
+            Some(follower) if follower.stays_silent => since,
+            _ => since.max(self.awake_since) + cx.settings.timing.dead_after,
+        };
+        (!is_superseded).then_some(silent_at)
     }
 
     /// Rules L2 and L4: when every lease of this incarnation has certainly expired, so that it may be excused.

@@ -13,6 +13,7 @@ use crate::engine::timer::Timer;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{Instance, LogIndex, ShardId};
 use crate::types::time::Time;
+use crate::types::timeout_scale::TimeoutScale;
 
 /// Longest backoff for a shard whose owner does not drain (rule P4).
 const DRAIN_BACKOFF_MAX: Duration = Duration::from_secs(300);
@@ -125,21 +126,27 @@ impl LeaderState {
             .followers
             .get(instance)
             .map_or(LogIndex(0), |follower| follower.applied.0);
-        let deadline = self.pending_since.max(self.awake_since) + cx.settings.timing.ack_timeout;
+        let deadline = self.pending_since.max(self.awake_since) + self.apply_timeout(cx, instance);
         if !self.is_alive(cx, instance) || (applied < index && cx.now >= deadline) {
             return true;
         }
-        let heard = self
-            .followers
-            .get(instance)
-            .and_then(|follower| follower.heard)
-            .unwrap_or_default();
-        let silent_at = heard.max(self.awake_since) + cx.settings.timing.dead_after;
+        let silent_at = self.silent_at(cx, instance);
         cx.alarm.set(silent_at, Timer::LivenessTimeout);
         if applied < index {
             cx.alarm.set(deadline, Timer::ApplyTimeout);
         }
         false
+    }
+
+    /// Rule L7: a slow disk that does not lengthen the timeouts of all nodes still lengthens `ack_timeout` for its own. Otherwise
+    /// that node would be excused from every proposal.
+    fn apply_timeout(&self, cx: &Context<'_>, instance: &Instance) -> Duration {
+        let timing = &cx.settings.timing;
+        let follower = self.followers.get(instance).filter(|_| timing.adaptive);
+        let latency = follower.map_or(Duration::ZERO, |follower| follower.slowness);
+        let scale = TimeoutScale::of(latency, timing.heartbeat);
+        let stretched = scale.stretch(timing.ack_timeout).min(timing.drain_timeout);
+        stretched.max(timing.ack_timeout)
     }
 
     /// Rule P4: until when a live node may drain; `None` while it has not applied the proposal.

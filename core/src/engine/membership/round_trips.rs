@@ -67,6 +67,11 @@ impl Membership {
         })
     }
 
+    /// The round-trip time of a member, if it is known.
+    pub(in crate::engine) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
+        self.round_trips.0.get(node)?.minimum()
+    }
+
     /// The round-trip time of the slowest live voter.
     pub fn slowest_round_trip(&self) -> Duration {
         self.round_trips()

@@ -25,6 +25,7 @@ impl Engine {
         self.observe_term(ping.term);
         if !old_term {
             self.follow_heartbeat(heartbeat);
+            self.observe_ping(&from.instance);
         }
         let own_clock = |stamp: Time| stamp <= self.now && stamp >= self.min_valid_stamp;
         match ping.grant.filter(|grant| own_clock(grant.stamp)) {
@@ -34,6 +35,7 @@ impl Engine {
                     .faulty_grant_expiry(&grant)
                     .unwrap_or(grant.stamp + grant.lease);
                 self.lease.grant(self.now, until, grant.map, self.latest());
+                self.scaler.handle_grant(grant.lease);
             }
             None => {}
         }
@@ -63,6 +65,7 @@ impl Engine {
         if from.instance.boot != pong.boot {
             return self.counters.add("pongs of another run");
         }
+        self.observe_pong(&from.instance);
         self.with_leader_state(|leader, cx, out, _| {
             leader.handle_pong(cx, &from.instance, (pong, slowness), out);
         });

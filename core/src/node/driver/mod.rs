@@ -452,10 +452,12 @@ impl Driver {
             && published.cluster_version == self.engine.cluster_version()
             && published.served == self.engine.served()
             && published.quorum == quorum
+            && published.failover == *self.engine.failover()
             && published.standstill.as_ref() == self.engine.standstill();
         if same && !self.members_changed {
             return;
         }
+        lease_expiry::log_failover(&self.node, &published.failover, self.engine.failover());
         let members = if std::mem::take(&mut self.members_changed) {
             Arc::new(self.engine.members().clone())
         } else {
@@ -480,6 +482,7 @@ impl Driver {
             standstill: self.engine.standstill().cloned(),
             served: self.engine.served(),
             quorum,
+            failover: self.engine.failover().clone(),
         }));
         // Wakes tasks that wait for a status change.
         self.node.notify_change();

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use super::send::query_with;
 use crate::engine::zone_risk;
 use crate::node::{Node, Status};
-use crate::telemetry::status::{MemberStatus, NodeStatus, encode_for, read};
+use crate::telemetry::status::{Failover, MemberStatus, NodeStatus, REQUEST, encode_for, read};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::collect::CollectMap;
 use crate::types::conditions::{Condition, Effect};
@@ -113,6 +113,10 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         fault_tolerance: status.quorum.as_ref().map(|quorum| quorum.fault_tolerance),
         quorum_risk: quorum_risk(node, &status),
         conditions,
+        failover: Some(Failover {
+            lease_ms: u64::try_from(status.failover.time.as_millis()).unwrap_or(u64::MAX),
+            cause: status.failover.cause.to_string(),
+        }),
     }
 }
 
@@ -159,6 +163,9 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
     }
     if let Some(reason) = zone_risk(&status.members, &status.voters) {
         all.push(Condition::new("zones", Effect::Warning, reason));
+    }
+    if let Some(reason) = status.failover.warning() {
+        all.push(Condition::new("failover", Effect::Warning, reason));
     }
     if let Some(rival) = &status.outranked_by {
         all.push(Condition::new(
@@ -215,7 +222,7 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
             &node.rpc,
             &to,
             StreamKind::Status,
-            &(),
+            &REQUEST,
             RESPONSE_TIMEOUT,
             read,
         );
@@ -227,6 +234,6 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
 }
 
 /// Responds with the status, encoded for the requester's protocol version.
-pub(crate) fn serve(node: &Node, version: u8) -> Bytes {
-    encode_for(of(node), version)
+pub(crate) fn serve(node: &Node, request: &[u8], version: u8) -> Bytes {
+    encode_for(of(node), version, request)
 }

@@ -238,6 +238,10 @@ impl Metrics {
             "funk_lease_left_seconds",
             status.lease_left_ms as f64 / 1_000.0,
         );
+        set(
+            "funk_failover_seconds",
+            sample.engine.failover().time.as_secs_f64(),
+        );
         set("funk_warnings", status.warnings.len() as f64);
         set("funk_connections", sample.connections as f64);
         let (round_trip, disk) = sample.engine.latencies();
@@ -314,6 +318,10 @@ fn describe() {
     }
     let seconds = [
         ("funk_lease_left_seconds", "Time left on the node's lease"),
+        (
+            "funk_failover_seconds",
+            "About how long the shards of a node that dies now would be unserved",
+        ),
         (
             "funk_round_trip_seconds",
             "Typical time until the slowest other node responds",
