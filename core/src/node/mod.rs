@@ -8,6 +8,7 @@ pub(crate) mod config;
 mod counters;
 pub(crate) mod driver;
 pub mod extension;
+mod failed_hooks;
 pub(crate) mod moves;
 pub(crate) mod routing;
 pub(crate) mod rpc;
@@ -117,6 +118,7 @@ pub(crate) struct Node {
     pub(crate) is_durable: bool,
     /// The shards that this node owns but failed to acquire.
     pub(crate) unacquired: Unacquired,
+    pub(crate) failed_hooks: failed_hooks::FailedHooks,
     pub(crate) stopped: AtomicBool,
     /// The error that stops the node, if any.
     pub(crate) failure: OnceLock<String>,

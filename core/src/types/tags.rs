@@ -20,6 +20,8 @@ pub(crate) const VERSION_TAG: &str = "funk.version";
 pub(crate) const PREPARES_TAG: &str = "funk.prepares";
 /// Name of the tag of a node that cannot do its work (rule M19).
 pub(crate) const CONDITION_TAG: &str = "funk.condition";
+/// Name of the tag of a node whose hooks stall a rollout (rule M22).
+pub(crate) const HOOKS_TAG: &str = "funk.hooks";
 
 /// Why a tag was rejected. The node's tags are unchanged then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

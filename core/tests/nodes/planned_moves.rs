@@ -609,3 +609,67 @@ fn s7_a_leaving_node_keeps_its_state_through_a_brief_expiry() {
         }
     });
 }
+
+/// A release whose state has another type.
+struct Incompatible;
+
+impl Keeper for Incompatible {
+    type State = u64;
+
+    async fn open(&self, _: OwnedShard) -> Result<u64, AcquireError> {
+        Ok(0)
+    }
+}
+
+/// Starts the node `n` with this version. Returns why it does not report the cluster as settled, once the moves have ended.
+async fn join(world: &mut World, n: u16, memory: &Memory, version: &str) -> Result<(), String> {
+    start(world, n, memory, |builder| {
+        builder.app_version(version).bootstrap_expect(0)
+    })
+    .await;
+    sleep(5 * SECOND).await;
+    world.node(n).cluster.health().settled
+}
+
+#[test]
+fn m22_a_failing_hook_stalls_the_rollout_on_all_new_nodes() {
+    simulate(async {
+        let (good, bad) = (Memory::default(), Memory::with(Preparing::Fails));
+        let mut world = cluster_of(3, &good, |builder| builder.app_version("v1")).await;
+        let reason = join(&mut world, 4, &bad, "v2").await.unwrap_err();
+        assert!(
+            reason.contains("prepare hook of n4") && reason.contains("no luck"),
+            "{reason}"
+        );
+        assert_eq!(world.node(4).cluster.status().warnings, [reason]);
+        let reason = join(&mut world, 5, &good, "v2").await.unwrap_err();
+        assert!(reason.contains("a hook of n4"), "{reason}");
+        // Neither a rollback nor a repaired release is held up.
+        assert_eq!(world.node(1).cluster.health().settled, Ok(()));
+        assert_eq!(join(&mut world, 6, &good, "v3").await, Ok(()));
+        // The operator goes on regardless.
+        for n in [1, 2, 3, 6] {
+            leave(&mut world, n).await;
+            world.settled().await;
+        }
+        for n in [4, 5] {
+            let node = &world.node(n).cluster;
+            until(|| node.health().settled.is_ok() && node.status().warnings.is_empty()).await;
+        }
+    });
+}
+
+#[test]
+fn m22_state_that_cannot_be_decoded_stalls_the_rollout() {
+    simulate(async {
+        let mut world = cluster_of(3, &Memory::default(), |b| b.app_version("v1")).await;
+        let describe = |builder: Builder| {
+            let builder = builder.shards(SHARDS).app_version("v2").bootstrap_expect(0);
+            builder.named_service("memory", Typed::new(Incompatible).transfers_state())
+        };
+        world.start_with(4, Storage::memory(), describe).await;
+        sleep(5 * SECOND).await;
+        let reason = world.node(4).cluster.health().settled.unwrap_err();
+        assert!(reason.contains("cannot be decoded"), "{reason}");
+    });
+}

@@ -39,6 +39,16 @@ impl Hooks {
     }
 }
 
+/// Tells the node of an outcome that `Service` cannot return, so that a failure stalls a rollout.
+fn report(
+    cluster: &Cluster,
+    hook: &'static str,
+    outcome: Result<(), String>,
+) -> Result<(), String> {
+    cluster.report_hook(hook, outcome.as_ref().map_err(String::as_str).copied());
+    outcome
+}
+
 impl Service for Hooks {
     async fn call(&self, _: ServiceRequest) -> Result<Bytes, ServiceError> {
         Err("the nodes of this cluster take requests over HTTP only".into())
@@ -56,8 +66,8 @@ impl Service for Hooks {
         Ok(self.moves.prepare(shards).await?)
     }
 
-    async fn cancel_prepare(&self, _: Cluster, shards: Vec<ShardId>) {
-        if let Err(error) = self.moves.cancel(&shards).await
+    async fn cancel_prepare(&self, cluster: Cluster, shards: Vec<ShardId>) {
+        if let Err(error) = report(&cluster, "cancellation", self.moves.cancel(&shards).await)
             && !self.upstream.health.is_gone()
         {
             tracing::warn!(error, "cannot notify the program that shards will not come");
@@ -68,8 +78,12 @@ impl Service for Hooks {
         Ok(self.moves.export(request).await?)
     }
 
-    async fn acquire_with(&self, _: Cluster, shards: Vec<GainedShard>) -> Result<(), AcquireError> {
-        let current = self.moves.import_final(&shards).await;
+    async fn acquire_with(
+        &self,
+        cluster: Cluster,
+        shards: Vec<GainedShard>,
+    ) -> Result<(), AcquireError> {
+        let current = self.moves.import_final(&cluster, &shards).await;
         let shards: Vec<OwnedShard> = shards.iter().map(|gained| gained.owned).collect();
         let program = &self.upstream;
         program.acquired.acquire(program, &shards, current).await?;
@@ -77,12 +91,12 @@ impl Service for Hooks {
         Ok(())
     }
 
-    async fn release(&self, _: Cluster, shards: Vec<OwnedShard>) {
+    async fn release(&self, cluster: Cluster, shards: Vec<OwnedShard>) {
         let released = self
             .upstream
             .acquired
             .release(&shards, self.post_release(&shards));
-        if let Err(error) = released.await
+        if let Err(error) = report(&cluster, "release", released.await)
             && !self.upstream.health.is_gone()
         {
             tracing::warn!(

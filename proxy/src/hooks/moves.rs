@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes};
 use clap::Args;
 use funk::limits::MAX_EXPORT_BYTES;
 use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
-use funk::{Epoch, OwnedShard, ShardId};
+use funk::{Cluster, Epoch, OwnedShard, ShardId};
 use funk_http::{EPOCH, SHARD};
 use futures_util::{StreamExt, stream};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
@@ -207,6 +207,7 @@ impl Moves {
     /// Imports the final states. Returns the running process, and the shards whose current state it has.
     pub(crate) async fn import_final(
         &self,
+        cluster: &Cluster,
         shards: &[GainedShard],
     ) -> (Option<u64>, BTreeSet<ShardId>) {
         let imports = stream::iter(shards.to_vec()).map(|gained| self.import_once(gained));
@@ -215,6 +216,15 @@ impl Moves {
             .collect()
             .await;
         let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+        if shards
+            .iter()
+            .any(|gained| gained.state != Transferred::Missing)
+        {
+            cluster.report_hook(
+                "import",
+                failures.first().map_or(Ok(()), |error| Err(error.as_str())),
+            );
+        }
         if let Some(error) = failures.first() {
             tracing::warn!(
                 error,

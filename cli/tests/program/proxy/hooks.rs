@@ -116,3 +116,36 @@ fn state_is_not_current_while_an_abandoned_import_could_overwrite_it() {
         assert_eq!(acquired.contains("current"), is_current, "{acquired}");
     }
 }
+
+#[test]
+fn m22_a_failing_import_stalls_the_rollout() {
+    for (name, hook) in [
+        ("fails funk-part: bulk", "prepare hook"),
+        ("fails funk-part: whole", "import hook"),
+    ] {
+        let scratch = Scratch::new("proxy-rollout");
+        let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
+        let [_old, (_new, probes)] = [0, 1].map(|at| {
+            let arguments = format!(
+                "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --failover 3 --http 127.0.0.1:0 --app-version {at} \
+                 --node-http 127.0.0.1:0 --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import",
+                addrs[at],
+                addrs[0],
+                1 - at,
+                programs[at].addr
+            );
+            let mut node = scratch.proxy(&arguments.split_whitespace().collect::<Vec<_>>());
+            let probes = node.event("serves_health")["addr"].clone();
+            node.event("shards_gained");
+            (node, probes)
+        });
+        let settled = || {
+            let mut stream = TcpStream::connect(probes.as_str().unwrap()).unwrap();
+            write!(stream, "GET /settledz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+            let (head, body) = message(&mut stream).unwrap();
+            assert!(head.starts_with("HTTP/1.1 503"), "{name}: {head}");
+            body
+        };
+        crate::common::until(settled, |body| body.contains(hook) && body.contains("500"));
+    }
+}

@@ -104,6 +104,7 @@ impl Drop for Program {
 
 /// Answers one request; whether the connection is kept for more. `p2` keeps none, and `refuses` takes no shards. Once `p5` has
 /// its shards it answers no further empty list, as if it ended right after taking them. `slow` never finishes the import of a bulk.
+/// `fails TEXT` responds with 500 to requests with that text in their head.
 fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> bool {
     let Some((head, body)) = message(stream) else {
         return false;
@@ -135,6 +136,12 @@ fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> boo
     }
     let (status, connection) = match name {
         "refuses" if is_hook => ("409 Conflict", "keep-alive"),
+        _ if name
+            .strip_prefix("fails ")
+            .is_some_and(|part| head.contains(part)) =>
+        {
+            ("500 Broken", "keep-alive")
+        }
         "p2" => ("200 OK", "close"),
         _ => ("200 OK", "keep-alive"),
     };

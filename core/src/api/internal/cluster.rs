@@ -146,6 +146,11 @@ impl Cluster {
         self.node().set_condition(name, effect, reason)
     }
 
+    /// Records how a hook has ended whose failure a service cannot return, so that a rollout stalls (rule M22).
+    pub fn report_hook(&self, hook: &'static str, outcome: Result<(), &str>) {
+        self.node().report_hook("", hook, outcome);
+    }
+
     /// Returns a weak reference to the node.
     pub fn watch(&self) -> Watched {
         Watched(Arc::downgrade(self.node()))

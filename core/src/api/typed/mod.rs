@@ -275,11 +275,11 @@ impl<K: Keeper> Typed<K> {
         self
     }
 
-    async fn open(&self, gained: GainedShard) -> Result<(), AcquireError> {
+    async fn open(&self, cluster: &Cluster, gained: GainedShard) -> Result<(), AcquireError> {
         let owned = gained.owned;
         // The hook runs again for shards that it has made ready, if others failed.
         if self.state(owned.shard, owned.epoch).is_none() {
-            let arrival = self.arrival(gained).await;
+            let arrival = self.arrival(cluster, gained).await;
             let state = Arc::new(self.keeper.open_with(owned, arrival).await?);
             self.states().insert(owned.shard, (owned.epoch, state));
             self.prepared().remove(&owned.shard);
@@ -327,9 +327,15 @@ impl<K: Keeper> Service for Typed<K> {
         self.acquire_with(cluster, shards).await
     }
 
-    async fn acquire_with(&self, _: Cluster, shards: Vec<GainedShard>) -> Result<(), AcquireError> {
-        let open =
-            |gained: GainedShard| async move { (gained.owned.shard, self.open(gained).await) };
+    async fn acquire_with(
+        &self,
+        cluster: Cluster,
+        shards: Vec<GainedShard>,
+    ) -> Result<(), AcquireError> {
+        let cluster = &cluster;
+        let open = |gained: GainedShard| async move {
+            (gained.owned.shard, self.open(cluster, gained).await)
+        };
         for_all(shards.into_iter().map(open)).await
     }
 

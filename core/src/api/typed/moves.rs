@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Keeper, Typed};
+use crate::api::handle::Cluster;
 use crate::api::service::{AcquireError, ServiceError};
 use crate::runtime::Environment;
 use crate::types::chunks;
@@ -120,7 +121,11 @@ impl<K: Keeper> Typed<K> {
     }
 
     /// The bulk stays, in case the opening fails and is repeated.
-    pub(super) async fn arrival(&self, gained: GainedShard) -> Arrival<K::State> {
+    pub(super) async fn arrival(
+        &self,
+        cluster: &Cluster,
+        gained: GainedShard,
+    ) -> Arrival<K::State> {
         let shard = gained.owned.shard;
         let (bulk, prepared) = match self.prepared().get_mut(&shard) {
             Some(prepared) => (prepared.bulk.clone(), prepared.state.take()),
@@ -132,6 +137,13 @@ impl<K: Keeper> Typed<K> {
         }
         let decode = |bytes: &[u8]| {
             let state = (self.codec.as_ref()?.decode)(bytes);
+            let failure = state.as_ref().err();
+            let failure =
+                failure.map(|error| format!("a shard's state cannot be decoded: {error}"));
+            let outcome = failure.as_deref().map_or(Ok(()), Err);
+            cluster
+                .node()
+                .report_hook(std::any::type_name::<K>(), "import", outcome);
             let log = |error| tracing::warn!(%shard, %error, "the transferred state of a shard cannot be decoded");
             state.map_err(log).ok()
         };

@@ -1,4 +1,4 @@
-//! Checks the disk and the `acquire` hooks, and passes the effects of all conditions to the engine (rules M19 to M21).
+//! Checks the disk and the hooks, and passes the effects of all conditions to the engine (rules M19 to M22).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::engine::Input;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::conditions::Effect;
 use crate::types::settings::Settings;
-use crate::types::tags::{CONDITION_TAG, Tags};
+use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, Tags};
 use crate::types::time::Time;
 
 /// The name of the condition of a node that can acquire none of its shards.
@@ -64,18 +64,18 @@ impl Driver {
         }
         // A node that is starting gossips that it is not ready, so all others need not pull its tags twice.
         let announced = worst.filter(|&worst| self.checks.has_started || worst == Effect::NoVote);
-        self.announce(announced.and_then(Effect::tag));
+        self.announce(CONDITION_TAG, announced.and_then(Effect::tag));
     }
 
-    fn announce(&mut self, value: Option<&str>) {
+    fn announce(&mut self, tag: &'static str, value: Option<&str>) {
         let status = self.node.status.load_full();
-        if status.tags.get(CONDITION_TAG) == value {
+        if status.tags.get(tag) == value {
             return;
         }
         let mut tags = Tags::clone(&status.tags);
-        tags.remove(CONDITION_TAG);
-        if let Some(Err(error)) = value.map(|value| tags.insert(CONDITION_TAG, value)) {
-            tracing::warn!(node = %self.node.instance, %error, "other nodes learn only that this one is not ready, and later");
+        tags.remove(tag);
+        if let Some(Err(error)) = value.map(|value| tags.insert(tag, value)) {
+            tracing::warn!(node = %self.node.instance, %error, tag, "other nodes learn of this node's condition late, or not at all");
         }
         self.engine.set_tags(self.now(), tags);
         self.members_changed = true;
@@ -100,6 +100,20 @@ impl Driver {
                 Some(reason) => tracing::warn!(node = %self.node.instance, "{reason}"),
                 None => tracing::info!(node = %self.node.instance, "the disk responds again"),
             }
+        }
+    }
+
+    /// Rule M22.
+    pub(super) fn check_hooks(&mut self) {
+        let reason = self.node.hook_failure(&self.node.status.load());
+        if self
+            .node
+            .set_condition("hooks", Effect::Warning, reason.clone())
+        {
+            if let Some(reason) = &reason {
+                tracing::warn!(node = %self.node.instance, "{reason}");
+            }
+            self.announce(HOOKS_TAG, reason.map(|_| "failed"));
         }
     }
 

@@ -287,7 +287,12 @@ async fn release(node: Arc<Node>, shards: Vec<(ShardId, Epoch)>) -> HookOutcome 
         let hook = service
             .clone()
             .release(Cluster::for_service(&node), owned(&shards));
-        if AssertUnwindSafe(hook).catch_unwind().await.is_err() {
+        let outcome = AssertUnwindSafe(hook)
+            .catch_unwind()
+            .await
+            .map_err(|_| "it panicked");
+        node.report_hook(name, "release", outcome);
+        if outcome.is_err() {
             node.counters.add("release hooks failed");
             tracing::error!(node = %node.instance, service = %name, "a release hook panicked");
         }

@@ -200,6 +200,7 @@ impl Driver {
                     self.handle(Input::Tick);
                     self.node.counters.set_all(self.engine.counters().iter());
                     self.check_disk();
+                    self.check_hooks();
                     self.check_acquire();
                     self.sample();
                 }

@@ -179,6 +179,7 @@ async fn start_node(
         event_log: EventLog::default(),
         traffic: Traffic::default(),
         unacquired: Unacquired::default(),
+        failed_hooks: Default::default(),
         stopped: AtomicBool::new(false),
         failure: OnceLock::new(),
         environment,

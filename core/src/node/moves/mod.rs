@@ -179,7 +179,10 @@ async fn export(node: &Node, service: &str, request: ExportRequest) -> Option<Ex
     tokio::task::yield_now().await;
     let hook = AssertUnwindSafe(mover.hooks.export(request)).catch_unwind();
     let reason = match hook.await {
-        Ok(Ok(None)) => return None,
+        Ok(Ok(None)) => {
+            node.report_hook(service, "export", Ok(()));
+            return None;
+        }
         Ok(Ok(Some(exported))) if exported.bytes.len() > MAX_EXPORT_BYTES => {
             let len = exported.bytes.len();
             format!(
@@ -191,11 +194,13 @@ async fn export(node: &Node, service: &str, request: ExportRequest) -> Option<Ex
         }
         Ok(Ok(Some(mut exported))) => {
             exported.mark.take_if(|mark| mark.len() > MAX_MARK_BYTES);
+            node.report_hook(service, "export", Ok(()));
             return Some(exported);
         }
         Ok(Err(error)) => String::from_utf8_lossy(&error.0).into_owned(),
         Err(_) => "the hook panicked".to_owned(),
     };
+    node.report_hook(service, "export", Err(&reason));
     // One cause usually affects all shards.
     if node.counters.add("exports failed").is_power_of_two() {
         tracing::warn!(node = %node.instance, %service, %shard, %reason, "the state of a shard could not be exported");

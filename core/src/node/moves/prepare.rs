@@ -140,6 +140,7 @@ async fn prepare(
     let hook = mover.hooks.prepare(Cluster::for_service(node), incoming);
     let reason = match AssertUnwindSafe(hook).catch_unwind().await {
         Ok(Ok(())) => {
+            node.report_hook(service, "prepare", Ok(()));
             let mut ledger = node.moves.ledger();
             for (shard, bulk) in bulks {
                 if let Some(mark) = bulk.mark {
@@ -152,6 +153,7 @@ async fn prepare(
         Err(_) => "it panicked".to_owned(),
     };
     node.counters.add("prepare hooks failed");
+    node.report_hook(service, "prepare", Err(&reason));
     tracing::warn!(node = %node.instance, %service, %reason, "a prepare hook failed; the shards move anyway");
 }
 
@@ -164,7 +166,9 @@ async fn cancel(node: &Arc<Node>, service: &str, mover: &Mover, shards: &[ShardI
     let hook = AssertUnwindSafe(mover.hooks.cancel_prepare(cluster, shards.to_vec()));
     let timeout = node.moves.timing.acquire_timeout;
     let ended = node.environment.timeout(timeout, hook.catch_unwind()).await;
-    if !matches!(ended, Some(Ok(()))) {
+    let outcome = ended.and_then(Result::ok).ok_or("it panicked or timed out");
+    node.report_hook(service, "cancel_prepare", outcome);
+    if outcome.is_err() {
         tracing::warn!(node = %node.instance, %service, "a cancel_prepare hook panicked or timed out");
     }
 }

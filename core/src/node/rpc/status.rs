@@ -161,6 +161,9 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
         let reason = format!("{} is not ready", member.instance.node);
         all.push(Condition::new("peers", Effect::Unsettled, reason));
     }
+    if let Some(reason) = node.rollout_obstacle(status) {
+        all.push(Condition::new("rollout", Effect::Unsettled, reason));
+    }
     if let Some(reason) = zone_risk(&status.members, &status.voters) {
         all.push(Condition::new("zones", Effect::Warning, reason));
     }
