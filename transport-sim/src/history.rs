@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use funk::CallError;
-use funk::typed::AskError;
+use funk::internal::CallOutcome;
 use funk_history::linearizability::{Timed, Verdict, check};
 use funk_history::models::Model;
 
@@ -27,18 +26,14 @@ impl<O> Default for History<O> {
 }
 
 /// An error of a call, which may have taken effect all the same.
+///
+/// It is implemented for [`CallError`](funk::CallError), [`AskError`](funk::typed::AskError) and the `Error` of entities.
 pub trait CallFailure {
     /// Whether it may have.
     fn may_have_taken_effect(&self) -> bool;
 }
 
-impl CallFailure for CallError {
-    fn may_have_taken_effect(&self) -> bool {
-        self.may_be_executed()
-    }
-}
-
-impl CallFailure for AskError {
+impl<E: CallOutcome> CallFailure for E {
     fn may_have_taken_effect(&self) -> bool {
         self.may_be_executed()
     }

@@ -12,12 +12,20 @@ use axum::{Router, http::HeaderValue};
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::models::{Counter, CounterOperation::Increment};
 use funk_cluster::sim::{Check, History, Report, TestCluster};
-use funk_cluster::{App, BoxError, Entity, Kind, Log, Snapshot, key};
+use funk_cluster::{App, BoxError, Entity, Kind, Log, Message, Snapshot, key};
 use futures_util::stream::{self, StreamExt};
 
 const POSTS: Log<u64> = Log::new("posts");
 const LATENCY: Duration = Duration::from_millis(100);
 const KILL_ALL: &str = "kill n1,n2,n3 at 350ms for 300ms";
+
+/// Adds a post, and returns its number.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Post;
+
+impl Message for Post {
+    type Reply = u64;
+}
 
 fn append(room: &mut Entity<u64>) -> u64 {
     let number = **room + 1;
@@ -56,7 +64,7 @@ fn rooms(_: &()) -> App {
         .route("/endless", get(endless))
         .layer(map_response(stamp));
     let kind = Kind::new("room").on_timer(on_timer);
-    App::new(key::path_segment(1), routes).kind(kind)
+    App::new(key::path_segment(1), routes).kind(kind.on(async |room, Post| slow_append(room).await))
 }
 
 fn run(
@@ -186,4 +194,27 @@ fn a_run_that_does_not_repeat_fails() {
         async |cluster, _| drop(cluster.http().post("/", "").await),
     );
     assert!(report.unwrap_err().failure.reason.contains("HashMap"));
+}
+
+#[test]
+fn a_history_records_calls_of_entities() {
+    run(KILL_ALL, async |cluster, _| {
+        let history = History::default();
+        let before_the_kill = Environment::current().sleep(Duration::from_millis(300));
+        let post = async |deadline| {
+            let call = cluster.client().ask("a", Post).deadline(deadline);
+            let call = history.record("a", call, |number| Increment(number.copied()));
+            call.await.map_err(|error| error.may_be_executed())
+        };
+        assert_eq!(post(LATENCY * 10).await, Ok(1));
+        assert_eq!(post(Duration::ZERO).await, Err(false));
+        assert_eq!(history.len(), 1, "a call without effect is left out");
+        before_the_kill.await;
+        assert_eq!(post(LATENCY * 2).await, Err(true));
+        assert_eq!(history.len(), 2, "a call in doubt is recorded");
+        cluster.heal().await;
+        post(LATENCY * 50).await.unwrap();
+        history.check(&Counter).unwrap();
+    })
+    .unwrap();
 }

@@ -56,6 +56,12 @@ pub enum ErrorKind {
     Cancelled,
 }
 
+impl funk::internal::CallOutcome for Error {
+    fn may_be_executed(&self) -> bool {
+        Self::may_be_executed(self)
+    }
+}
+
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         let message = message.into();

@@ -15,6 +15,27 @@
 mod builder;
 mod cluster;
 
+use crate::api::typed::AskError;
 pub use crate::node::extension;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
+use crate::types::call::CallError;
+
+/// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of
+/// `funk-state`, although neither crate depends on the other.
+pub trait CallOutcome {
+    /// Whether the call was executed, or may have been.
+    fn may_be_executed(&self) -> bool;
+}
+
+impl CallOutcome for CallError {
+    fn may_be_executed(&self) -> bool {
+        Self::may_be_executed(self)
+    }
+}
+
+impl CallOutcome for AskError {
+    fn may_be_executed(&self) -> bool {
+        Self::may_be_executed(self)
+    }
+}
