@@ -343,6 +343,14 @@ mutants! {
     ServesPartialRestore = "serves-partial-restore",
     /// Timers fire during an import (rule O7).
     TimersIgnorePause = "timers-ignore-pause",
+    /// A full store rejects every row and message, whatever its transaction frees (rule E26).
+    FullStoreIgnoresFreed = "full-store-ignores-freed",
+    /// An import adds its messages to those that wait (rule O8).
+    ImportKeepsMessages = "import-keeps-messages",
+    /// A running job continues on its imported entity (rule O8).
+    ImportKeepsJobs = "import-keeps-jobs",
+    /// An import with messages does not wait for other imports (rule O8).
+    ImportsOverlap = "imports-overlap",
     /// Shards are placed without regard to the application's versions (rule D4).
     RolloutIgnored = "rollout-ignored",
     /// The nodes of the incoming version get any number of shards (rule D4).

@@ -115,6 +115,9 @@ impl Shard {
             let balance = self.balance(hold, new, &write.edits, write.duty)?;
             let slot = self.held(hold)?;
             growth = balance.added.cmp(&balance.freed);
+            if write.edits.adds() && mutated(Mutant::FullStoreIgnoresFreed) {
+                growth = std::cmp::Ordering::Greater;
+            }
             if !write.edits.adds() && new.head != slot.record.content.head {
                 // Rows were deleted, or the expiry has changed.
                 growth = growth.then(std::cmp::Ordering::Less);

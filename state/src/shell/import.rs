@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
 use funk::{OwnedShard, ShardId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -211,7 +212,12 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             }
             // New ids, because a running attempt would continue from the replaced state (rule E19).
             for name in named.jobs.into_keys() {
-                new.jobs.insert(name, shell.new_id());
+                let kept = old
+                    .jobs
+                    .get(&name)
+                    .filter(|_| mutated(Mutant::ImportKeepsJobs));
+                let id = kept.copied().unwrap_or_else(|| shell.new_id());
+                new.jobs.insert(name, id);
             }
             content.edit_head(|head| *head = new);
             *writer.content = content;

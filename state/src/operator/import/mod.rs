@@ -15,6 +15,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use futures_util::future::try_join_all;
 use serde::Serialize;
@@ -228,7 +229,7 @@ impl EntityClient {
         };
         run.check(options).await?;
         // Two imports at once could both discard the old messages before either adds its own.
-        let is_alone = run.plan.has_messages();
+        let is_alone = run.plan.has_messages() && !mutated(Mutant::ImportsOverlap);
         let result = match self.paused(is_alone, run.apply()).await {
             // A custom store, or nodes of an older release.
             Err(error) if error.kind() == ErrorKind::Invalid && !run.has_begun => {
@@ -461,7 +462,7 @@ impl Requests<'_> {
             };
             self.import(entity, Import::Entity(content, head)).await?;
         }
-        if !plan.replaces_messages() {
+        if !plan.replaces_messages() || mutated(Mutant::ImportKeepsMessages) {
             return Ok(0);
         }
         match retry(|| self.client.discard_messages(kind, key.clone())).await {
