@@ -1,14 +1,17 @@
 //! [`ShardGuard`], the proof that this node owns a shard.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::node::Node;
-use crate::node::routing::{Entry, Handle};
+use crate::node::routing::{Entry, Handle, Resumption, TableRef};
 use crate::node::rpc::proposals;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{ProposeError, Proposed};
@@ -59,43 +62,85 @@ pub struct ShardGuard {
     entry: Entry<Handle>,
 }
 
+impl Drop for ShardGuard {
+    #[inline]
+    fn drop(&mut self) {
+        // Its watches do not keep the shard from being released.
+        if let LeaseHold::Resumable(resumption) = &self.lease {
+            resumption.make_final();
+        }
+    }
+}
+
 /// The lease under a guard.
-struct LeaseHold {
-    generation: u64,
+enum LeaseHold {
     /// Rule S6: expiry is final.
-    expired: AtomicBool,
+    Fixed {
+        generation: u64,
+        expired: AtomicBool,
+    },
+    /// Rule S6b: the guard is held while the lease is out.
+    Resumable(Arc<Resumption>),
 }
 
 impl LeaseHold {
     fn new(generation: u64) -> Self {
-        Self {
+        Self::Fixed {
             generation,
             expired: AtomicBool::new(false),
         }
     }
 
-    fn valid_until(&self, node: &Node) -> Option<Time> {
-        if self.expired.load(Ordering::Relaxed) {
+    fn generation(&self) -> u64 {
+        match self {
+            Self::Fixed { generation, .. } => *generation,
+            Self::Resumable(resumption) => resumption.generation(),
+        }
+    }
+
+    fn valid_until(&self, table: &Handle) -> Option<Time> {
+        let (generation, expired) = match self {
+            Self::Fixed {
+                generation,
+                expired,
+            } => (*generation, expired),
+            Self::Resumable(resumption) => return resumption.valid_until(table),
+        };
+        if expired.load(Ordering::Relaxed) {
             return None;
         }
-        let until = node.lease.until(self.generation);
+        let node = table.node();
+        let until = node.lease.until(generation);
         let until = until.filter(|&until| node.environment.now() < until);
         if until.is_none() {
-            self.expired.store(true, Ordering::Relaxed);
+            expired.store(true, Ordering::Relaxed);
         }
         until
     }
 
-    /// Waits until the lease expires or `ended` returns `true`. Checks again at each change: an election or a suspension of the
+    /// To be called after an expiry. Waits until the guard is valid again, and returns `false` if it never will be.
+    async fn resumed(&self, table: &Handle) -> bool {
+        match self {
+            Self::Fixed { .. } => false,
+            // Boxed, to keep the future of every request small.
+            Self::Resumable(resumption) => Box::pin(resumption.resumed(table)).await,
+        }
+    }
+
+    /// Waits until the guard has expired or `ended` returns `true`. Checks again at each change: an election or a suspension of the
     /// machine can make the lease expire earlier than planned.
-    async fn expired_or(&self, node: &Node, ended: impl Fn() -> bool) {
+    async fn expired_or(&self, table: &Handle, ended: impl Fn() -> bool) {
+        let node = table.node();
         let mut changes = node.changes.subscribe();
         while !ended() {
             let environment = &node.environment;
             let outlived = mutated(Mutant::FutureOutlivesLease)
                 .then(|| environment.now() + Duration::from_secs(1));
-            let Some(until) = self.valid_until(node).or(outlived) else {
-                return;
+            let Some(until) = self.valid_until(table).or(outlived) else {
+                match self.resumed(table).await {
+                    true => continue,
+                    false => return,
+                }
             };
             tokio::select! {
                 biased;
@@ -114,9 +159,10 @@ pub(crate) struct GuardWatch {
 }
 
 impl GuardWatch {
-    /// Whether the lease is still valid.
-    pub(crate) fn is_valid(&self) -> bool {
-        self.lease.valid_until(self.table.node()).is_some()
+    /// Whether the lease is valid.
+    fn is_valid(&self) -> bool {
+        self.lease.valid_until(&self.table).is_some()
+            || (mutated(Mutant::HeldWorkRuns) && matches!(self.lease, LeaseHold::Resumable(_)))
             || mutated(Mutant::LeaseUnchecked)
             || mutated(Mutant::FutureOutlivesLease)
     }
@@ -129,7 +175,26 @@ impl GuardWatch {
     /// Waits until the lease expires or a drain takes too long.
     pub(crate) async fn ended(&self) {
         let cancelled = || self.table.is_cancelled(self.shard);
-        self.lease.expired_or(self.table.node(), cancelled).await;
+        self.lease.expired_or(&self.table, cancelled).await;
+    }
+
+    /// Polls a future only while the lease is valid. Returns `None` once the guard has [ended](Self::ended).
+    pub(crate) async fn run<F: Future>(&self, mut future: Pin<&mut F>) -> Option<F::Output> {
+        loop {
+            // Checked before every poll: a suspended process may resume long after the expiry, and before its timers fire.
+            let poll = |cx: &mut Context<'_>| match self.is_valid() {
+                true => future.as_mut().poll(cx).map(Some),
+                false => Poll::Ready(None),
+            };
+            let output = tokio::select! {
+                biased;
+                output = poll_fn(poll) => output,
+                () = self.ended() => return None,
+            };
+            if output.is_some() || !self.lease.resumed(&self.table).await {
+                return output;
+            }
+        }
     }
 
     async fn ended_owned(self) {
@@ -172,13 +237,13 @@ impl ShardGuard {
     /// Generation of the lease that this guard depends on. It increases whenever the lease expires, and guards of an earlier
     /// generation never become valid again.
     pub fn lease_generation(&self) -> u64 {
-        self.lease.generation
+        self.lease.generation()
     }
 
     /// When the guard expires, on this node's lease clock. Lease renewals extend it. `None` if the guard has expired, which is
     /// final.
     pub fn valid_until(&self) -> Option<Time> {
-        self.lease.valid_until(self.node())
+        self.lease.valid_until(&self.entry.table)
     }
 
     /// Whether the guard is valid at this moment.
@@ -195,7 +260,7 @@ impl ShardGuard {
     pub async fn lapsed(&self) {
         let environment = self.node().environment.clone();
         environment
-            .scope(self.lease.expired_or(self.node(), || false))
+            .scope(self.lease.expired_or(&self.entry.table, || false))
             .await;
     }
 
@@ -209,7 +274,7 @@ impl ShardGuard {
         let environment = self.node().environment.clone();
         let is_closed = || !self.entry.table.is_open(self.shard());
         environment
-            .scope(self.lease.expired_or(self.node(), is_closed))
+            .scope(self.lease.expired_or(&self.entry.table, is_closed))
             .await;
     }
 
@@ -248,7 +313,10 @@ impl ShardGuard {
 
     pub(crate) fn watch(&self) -> GuardWatch {
         GuardWatch {
-            lease: LeaseHold::new(self.lease.generation),
+            lease: match &self.lease {
+                LeaseHold::Fixed { generation, .. } => LeaseHold::new(*generation),
+                LeaseHold::Resumable(resumption) => LeaseHold::Resumable(resumption.clone()),
+            },
             table: self.entry.table.clone(),
             shard: self.shard(),
         }
@@ -280,5 +348,74 @@ impl ShardGuard {
         let node = self.node();
         let propose = proposals::propose(node, guard, bytes.into());
         node.environment.scope(propose).await
+    }
+}
+
+/// Rule S6b: guards that the library holds for work that it can pause.
+///
+/// While the lease is out, a resumable guard is *held*: it is not valid, and has not expired. [`draining`](Self::draining),
+/// [`ended`](Self::ended) and [`lapsed`](Self::lapsed) count it as expired only once it cannot become valid again.
+#[doc(hidden)]
+impl ShardGuard {
+    /// A resumable guard for a shard that is open. It is held if the node has no lease.
+    pub(crate) fn take_resumable(
+        node: &Arc<Node>,
+        shard: ShardId,
+        max_hold: Duration,
+    ) -> Option<Self> {
+        let held = || {
+            let entry = node.handles.with(|handle| handle.enter(shard))?;
+            // There is no lease of this generation.
+            let lease = LeaseHold::new(0);
+            Some(Self { lease, entry })
+        };
+        Some(Self::take(node, shard).or_else(held)?.resumable(max_hold))
+    }
+
+    /// Makes a new guard resumable. It expires if the lease stays out for `max_hold`.
+    pub fn resumable(mut self, max_hold: Duration) -> Self {
+        if let LeaseHold::Fixed { generation, .. } = self.lease
+            && !mutated(Mutant::LapseCancelsWork)
+        {
+            let resumption = Resumption::new(self.shard(), generation, max_hold);
+            self.lease = LeaseHold::Resumable(Arc::new(resumption));
+        }
+        self
+    }
+
+    /// Subjects the guard, and the work under it, to rule S6. To be called before an application gets it.
+    pub fn make_final(&self) {
+        if let LeaseHold::Resumable(resumption) = &self.lease
+            && !resumption.is_final()
+            && !mutated(Mutant::LentGuardResumes)
+        {
+            // It may not have noticed the present lease yet.
+            resumption.valid_until(&self.entry.table);
+            resumption.make_final();
+        }
+    }
+
+    /// Another guard for the shard, even if that is draining. Its expiry is final, and it has expired if this one is not valid.
+    pub fn fixed(&self) -> Self {
+        let expired = AtomicBool::new(!self.is_valid());
+        let generation = self.lease.generation();
+        Self {
+            lease: LeaseHold::Fixed {
+                generation,
+                expired,
+            },
+            entry: self.entry.share(),
+        }
+    }
+
+    /// Waits until the guard is valid. Returns `false` if it has expired. Cancel safe.
+    pub async fn resumed(&self) -> bool {
+        self.is_valid() || self.lease.resumed(&self.entry.table).await
+    }
+
+    /// Polls a future only while the guard is valid. Returns `None` once the guard has [ended](Self::ended).
+    pub async fn run<F: Future>(&self, future: F) -> Option<F::Output> {
+        let (watch, future) = (self.watch(), pin!(future));
+        watch.run(future).await
     }
 }

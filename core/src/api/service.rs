@@ -312,6 +312,12 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), AcquireError>> + Send {
         self.acquire(cluster, shards.iter().map(|gained| gained.owned).collect())
     }
+
+    /// Whether calls get a resumable guard (rule S6b). Only for services of the library, which pass no guard on.
+    #[doc(hidden)]
+    fn is_resumable(&self) -> bool {
+        false
+    }
 }
 
 /// [`Service`] as a trait object.
@@ -331,6 +337,7 @@ pub(crate) trait ErasedService: Send + Sync {
         shards: Vec<OwnedShard>,
     ) -> BoxFuture<'static, ()>;
     fn ready(self: Arc<Self>) -> BoxFuture<'static, bool>;
+    fn resumes(&self) -> bool;
 }
 
 impl<S: Service> ErasedService for S {
@@ -359,6 +366,10 @@ impl<S: Service> ErasedService for S {
 
     fn ready(self: Arc<Self>) -> BoxFuture<'static, bool> {
         Box::pin(async move { Service::ready(&*self).await })
+    }
+
+    fn resumes(&self) -> bool {
+        self.is_resumable()
     }
 }
 

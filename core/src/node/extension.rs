@@ -28,6 +28,11 @@ pub trait Extension: Send + Sync + 'static {
 
     /// Accepts a stream that a node has opened with [`Cluster::open_stream`].
     fn stream(self: Arc<Self>, head: Bytes, stream: Stream) -> BoxFuture<'static, ()>;
+
+    /// Whether calls get a resumable guard (rule S6b).
+    fn is_resumable(&self) -> bool {
+        false
+    }
 }
 
 /// A node's extensions, by service name.
@@ -99,5 +104,9 @@ impl ErasedService for AsService {
 
     fn ready(self: Arc<Self>) -> BoxFuture<'static, bool> {
         Box::pin(async { true })
+    }
+
+    fn resumes(&self) -> bool {
+        self.0.is_resumable()
     }
 }

@@ -375,6 +375,22 @@ mutants! {
     SettledBeforeAcquire = "settled-before-acquire",
     /// The first node of a new version gets no shard (rule D4).
     RolloutWithoutTrial = "rollout-without-trial",
+    /// Work under a resumable guard is polled while the lease is out (rule S6b).
+    HeldWorkRuns = "held-work-runs",
+    /// A resumable guard takes the next lease although its shard is closed (rule S6b).
+    ResumesClosedShard = "resumes-closed-shard",
+    /// No guard is resumable, so each expiry cancels all work (rule S6b).
+    LapseCancelsWork = "lapse-cancels-work",
+    /// A guard that a handler has taken becomes valid again (rule S6b).
+    LentGuardResumes = "lent-guard-resumes",
+    /// A batch whose commit has failed is not sent again (rule E5a).
+    DoubtNotSettled = "doubt-not-settled",
+    /// A batch counts as applied because its second copy is rejected (rule E5a).
+    RejectedCopyCounts = "rejected-copy-counts",
+    /// A request with an idempotency key fails when its change is discarded (rule E6a).
+    LostChangeFails = "lost-change-fails",
+    /// An expiry takes the lock away from a program (rule E15a).
+    ExpiryInterruptsProgram = "expiry-interrupts-program",
     /// Entities follow the node's own wall clock, whatever the others show (rule E20).
     OwnClockTrusted = "own-clock-trusted",
     /// A node counts as idle although it is used (rule L9).

@@ -11,6 +11,6 @@ pub enum Worked<T> {
     NotBegun,
     /// It was cancelled at its deadline.
     TimeUp,
-    /// It was cancelled because the lease expired or the shard's drain timed out.
+    /// It was cancelled because its guard expired or the shard's drain timed out.
     ShardLost,
 }

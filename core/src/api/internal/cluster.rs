@@ -20,7 +20,7 @@ use crate::types::call::{ProposeError, Proposed};
 use crate::types::combined_state::extension_entry;
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
-use crate::types::ids::{Epoch, MemberKind, NodeId, PeerAddr};
+use crate::types::ids::{Epoch, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
 use crate::wire::encode;
@@ -231,8 +231,13 @@ impl Cluster {
         }
     }
 
+    /// A [resumable](ShardGuard::resumable) guard if the shard is open, even if the lease is out.
+    pub fn resumable_guard(&self, shard: ShardId, max_hold: Duration) -> Option<ShardGuard> {
+        ShardGuard::take_resumable(self.node(), shard, max_hold)
+    }
+
     /// Runs a future under a guard, as the library does for a [`Service`](crate::Service). It starts once the shard's open
-    /// writes are settled, and is cancelled when the lease expires, the shard's drain times out, or `timeout` has passed.
+    /// writes are settled, and is cancelled when the guard expires, the shard's drain times out, or `timeout` has passed.
     pub async fn work<F: Future>(
         &self,
         guard: ShardGuard,

@@ -205,6 +205,10 @@ pub(super) async fn execute(
         return CallResponse::NoSuchService;
     };
     let (shard, epoch, until) = (guard.shard(), guard.epoch(), call.until);
+    let guard = match service.resumes() {
+        true => guard.resumable(until.since(node.environment.now())),
+        false => guard,
+    };
     let span = spans::serve(&node.instance.node, shard, epoch, &call.context);
     let serve = |guard| {
         service.call(ServiceRequest {
@@ -261,20 +265,21 @@ pub(crate) async fn work<F: Future>(
     // Checked before every poll: a suspended process may resume long after the deadline, and before its timers fire (rule C4).
     let is_expired = |now| now >= until && !mutated(Mutant::CallsWithoutEnd);
     let mut busy = Duration::ZERO;
-    let work = poll_fn(|cx| {
-        let now = environment.now();
-        if is_expired(now) || !watch.is_valid() {
-            return Poll::Ready(None);
+    let ended = {
+        let work = pin!(poll_fn(|cx| {
+            let now = environment.now();
+            if is_expired(now) {
+                return Poll::Ready(None);
+            }
+            let polled = work.as_mut().poll(cx).map(Some);
+            busy += environment.now().since(now);
+            polled
+        }));
+        tokio::select! {
+            biased;
+            done = watch.run(work) => done.flatten(),
+            () = environment.sleep_until(until), if !mutated(Mutant::CallsWithoutEnd) => None,
         }
-        let polled = work.as_mut().poll(cx).map(Some);
-        busy += environment.now().since(now);
-        polled
-    });
-    let ended = tokio::select! {
-        biased;
-        done = work => done,
-        () = watch.ended() => None,
-        () = environment.sleep_until(until), if !mutated(Mutant::CallsWithoutEnd) => None,
     };
     let worked = match ended {
         Some(Ok(done)) => Worked::Done(done),

@@ -2,6 +2,7 @@
 //!
 //! - `serving_table` and `lease_cell` hold the state that the driver publishes and every request reads, without locks. They are
 //!   generic over `atomic`, so that `loom_tests` can check their thread interleavings. Guards reach both through `handles`.
+//!   `resumption` lets the library's own guards outlast an expiry of the lease.
 //! - `outgoing` sends a call to the owner, `incoming` executes it there, and `messages` defines their wire format. `clients`
 //!   forwards the calls of clients, which are not cluster members, if `access` allows them.
 //! - Calls are *exact*: a call that has returned can no longer execute. Each call has an id (`call_ids`), the owner
@@ -29,6 +30,7 @@ mod loom_tests;
 mod messages;
 mod outgoing;
 pub(crate) mod relay;
+mod resumption;
 mod serving_table;
 mod timeouts;
 
@@ -42,5 +44,6 @@ pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;
 pub(crate) use messages::EXACT_CALLS_VERSION;
 pub(crate) use outgoing::call;
-pub(crate) use serving_table::{Entry, ServingTable};
+pub(crate) use resumption::Resumption;
+pub(crate) use serving_table::{Entry, ServingTable, TableRef};
 pub(crate) use timeouts::{FINAL_RESPONSE_TIMEOUT, SERVICE_REGISTRATION_TIMEOUT};

@@ -184,6 +184,20 @@ pub(crate) struct Entry<T: TableRef> {
     pub(crate) epoch: Epoch,
 }
 
+impl<T: TableRef> Entry<T> {
+    /// Another entry, even if the shard is closed: this one keeps it from having drained.
+    pub(crate) fn share(&self) -> Self {
+        if let Some(cell) = self.table.cell(self.shard) {
+            cell.word.fetch_add(1, Ordering::AcqRel);
+        }
+        Self {
+            table: self.table.clone(),
+            shard: self.shard,
+            epoch: self.epoch,
+        }
+    }
+}
+
 impl<T: TableRef> Drop for Entry<T> {
     #[inline]
     fn drop(&mut self) {
