@@ -33,7 +33,7 @@ use crate::origin::lasting::Lasting;
 use crate::overload::Limiter;
 use crate::owner::application::{Application, Erased, Lent};
 use crate::owner::running::Running;
-use crate::owner::shard::Shard;
+use crate::owner::shard::{Holding, Shard};
 use crate::owner::{Owner, handle};
 use crate::streams::Streams;
 use crate::wire::head::remove_hops;
@@ -72,6 +72,7 @@ pub struct ShardLayer {
     follow: Option<Arc<Follow>>,
     tries_next_owner: bool,
     manages_streams: bool,
+    holding: Holding,
 }
 
 impl fmt::Debug for ShardLayer {
@@ -93,6 +94,7 @@ impl ShardLayer {
             follow: None,
             tries_next_owner: false,
             manages_streams: false,
+            holding: Holding::Never,
         }
     }
 
@@ -178,6 +180,12 @@ impl ShardLayer {
         self
     }
 
+    /// Holds requests through an expiry of the lease.
+    pub fn hold_requests(mut self, holding: Holding) -> Self {
+        self.holding = holding;
+        self
+    }
+
     /// Like [`layer`](Layer::layer), for an application that does not need to own the heads of its requests.
     pub fn around(&self, application: Arc<dyn Application>) -> Sharded {
         let environment = self.cluster.environment();
@@ -189,6 +197,7 @@ impl ShardLayer {
             name: self.name.clone(),
             exchanges: exchanges.clone(),
             running: Running::new(environment.clone()),
+            holding: self.holding,
         };
         assert!(
             self.cluster.extend(&self.name, Arc::new(owner)),
@@ -210,6 +219,7 @@ impl ShardLayer {
             tries_next_owner: self.tries_next_owner,
             buffers: Buffers::new(environment.clone()),
             lasting: Lasting::default(),
+            holding: self.holding,
         }))
     }
 }
@@ -261,6 +271,7 @@ pub(crate) struct Shared {
     pub(crate) tries_next_owner: bool,
     pub(crate) buffers: Buffers,
     pub(crate) lasting: Lasting,
+    holding: Holding,
 }
 
 impl fmt::Debug for Sharded {
@@ -400,6 +411,7 @@ impl Shared {
         let Some(guard) = guard() else {
             return Ok(Here::NotBegun(request.body));
         };
+        let guard = self.holding.guard(guard, expiry.timeout);
         request.is_kept = kept.is_some();
         let (shard, epoch) = (guard.shard(), guard.epoch());
         let trace = || trace_of(&request.head.headers);
@@ -413,7 +425,7 @@ impl Shared {
         let worked = {
             let begin = |guard| {
                 let request = request.take().expect("it is begun once");
-                let shard = Shard::new(guard, key.clone());
+                let shard = Shard::new(guard, key.clone(), self.holding);
                 handle(&*self.application, &self.streams, request, shard)
             };
             let work = pin!(self.cluster.work(guard, timeout, begin).instrument(span));

@@ -9,7 +9,7 @@ use funk::runtime::Task;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
 use funk_http::ShardLayer;
-use funk_http::internal::proxy::Limiter;
+use funk_http::internal::proxy::{Holding, Limiter};
 use tokio::net::TcpListener;
 
 use crate::error::StartError;
@@ -162,6 +162,7 @@ impl Proxy {
         health::monitor(cluster, self.upstream, self.health, self.deadline);
         let layer = ShardLayer::new(cluster.clone(), no_key)
             .try_next_owner()
+            .hold_requests(Holding::Always)
             .manage_streams();
         let layer = self.state.start(cluster, self.state_listener, layer);
         let routed = self.routing.around(

@@ -18,6 +18,7 @@ pub use crate::message::grpc::Flavor;
 pub use crate::message::outcome::{Failure, error_response, is_grpc};
 pub use crate::overload::{Limiter, Probe, Ticket};
 pub use crate::owner::application::{Application, Lent};
+pub use crate::owner::shard::Holding;
 pub use crate::wire::head::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, remove_hops};
 
 /// What is decided in front of the layer, for `Sharded::serve`.
@@ -55,7 +56,12 @@ pub struct HasKind;
 
 /// The extension for a request that does not come through the layer, such as a timer.
 pub fn shard(guard: ShardGuard, key: Bytes) -> Shard {
-    Shard::new(guard, key)
+    Shard::new(guard, key, Holding::Always)
+}
+
+/// The guard of a request, without counting as a [use](Holding::UnlessGuardIsUsed).
+pub fn guard(shard: &Shard) -> &ShardGuard {
+    shard.guard()
 }
 
 /// The body, and the same once more if its request may be executed twice and it is small and here already.

@@ -26,7 +26,7 @@ use crate::wire::signal::{self, Signal, StreamHead};
 use crate::wire::tunnel::{Bodies, Origin};
 use application::{Application, Lent};
 use running::{Handler, Running};
-use shard::Shard;
+use shard::{Holding, Shard};
 
 /// Most interim responses that are passed on for one request.
 const MAX_INTERIM_RESPONSES: usize = 16;
@@ -38,6 +38,7 @@ pub(crate) struct Owner {
     pub(crate) exchanges: Arc<Exchanges>,
     pub(crate) running: Arc<Running>,
     pub(crate) streams: Arc<Streams>,
+    pub(crate) holding: Holding,
 }
 
 impl Extension for Owner {
@@ -46,6 +47,10 @@ impl Extension for Owner {
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
         Box::pin(self.answer(request))
+    }
+
+    fn is_resumable(&self) -> bool {
+        self.holding != Holding::Never
     }
 
     fn stream(self: Arc<Self>, head: Bytes, stream: Stream) -> BoxFuture<'static, ()> {
@@ -125,10 +130,10 @@ impl Owner {
                 name: self.name.clone(),
                 exchange,
             };
-            let shard = Shard::new(call.guard, call.key);
+            let shard = Shard::new(call.guard, call.key, self.holding);
             let (owner, held) = (self.clone(), shard.clone());
             let future = Box::pin(owner.serve(received, origin, held, accepts, time_left));
-            Handler { future, shard }
+            Handler::new(future, shard)
         };
         let suspend_after = accepts.suspension.then_some(time_left / 2);
         self.running.run(exchange, handler, suspend_after).await
@@ -272,7 +277,7 @@ async fn respond(
     origin.environment().spawn(async move {
         let wanted = tokio::select! {
             wanted = bodies.wanted => wanted.is_ok(),
-            () = shard.ended() => false,
+            () = shard.guard().ended() => false,
             () = environment.sleep(within) => false,
         };
         if wanted {

@@ -24,8 +24,23 @@ const CANCEL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A request's handler, up to its encoded response.
 pub(crate) struct Handler {
-    pub(crate) future: BoxFuture<'static, Result<Bytes, ServiceError>>,
-    pub(crate) shard: Shard,
+    future: BoxFuture<'static, Result<Bytes, ServiceError>>,
+    shard: Shard,
+    /// Whether its guard is that of an earlier call, which the present call does not watch.
+    was_suspended: bool,
+}
+
+impl Handler {
+    pub(crate) fn new(
+        future: BoxFuture<'static, Result<Bytes, ServiceError>>,
+        shard: Shard,
+    ) -> Self {
+        Self {
+            future,
+            shard,
+            was_suspended: false,
+        }
+    }
 }
 
 /// Dropping an entry cancels its request, or ends the task that watches it.
@@ -111,24 +126,32 @@ impl Running {
             };
             // No call enters a shard that is draining, so the request could not be resumed.
             self.environment
-                .timeout(delay, shard.draining())
+                .timeout(delay, shard.guard().draining())
                 .await
                 .is_none()
         };
+        let handled = async {
+            match handler.was_suspended {
+                true => Box::pin(shard.guard().run(&mut handler.future)).await,
+                false => Some((&mut handler.future).await),
+            }
+        };
+        let gone = || Ok(write_notice(ResponseContent::Gone));
         tokio::select! {
             biased;
-            _ = &mut registration.removed => return Ok(write_notice(ResponseContent::Gone)),
-            response = &mut handler.future => return response,
+            _ = &mut registration.removed => return gone(),
+            response = handled => return response.unwrap_or_else(gone),
             true = is_due => {}
         }
         let (shard, environment) = (shard.clone(), self.environment.clone());
+        handler.was_suspended = true;
         let mut registration = self.register(exchange, Some(handler));
         self.environment.spawn(async move {
             tokio::select! {
                 biased;
                 _ = &mut registration.removed => {}
-                () = shard.draining() => {}
-                () = shard.ended() => {}
+                () = shard.guard().draining() => {}
+                () = shard.guard().ended() => {}
                 () = environment.sleep(RESUME_TIMEOUT) => {}
             }
             drop(registration);
@@ -141,7 +164,10 @@ impl Running {
         let handler = self
             .remove(exchange, |entry| entry.suspended.is_some())?
             .suspended;
-        handler.filter(|handler| handler.shard.is_valid() && handler.shard.epoch() == epoch)
+        handler.filter(|handler| {
+            let guard = handler.shard.guard();
+            guard.is_valid() && guard.epoch() == epoch
+        })
     }
 
     pub(crate) async fn cancel(&self, exchange: u64) {

@@ -1,4 +1,4 @@
-//! Holds the body of a request while the lease is out, and cuts it with its response (rule S6a).
+//! Holds the body of a request while the lease is out, and cuts it with its response (rules S6a and S6b).
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use funk::runtime::Task;
+use funk::transport::BoxFuture;
 use http_body::{Body as _, Frame, SizeHint};
 
 use super::Streams;
@@ -24,6 +25,8 @@ struct State {
     reader: Option<Waker>,
     /// Closes the passage once the response has ended.
     watch: Option<Task<()>>,
+    /// Wakes the reader of a request that is held. Once the response has begun, that is done by [`Gate::resume`].
+    resumed: Option<BoxFuture<'static, bool>>,
 }
 
 enum Passage {
@@ -44,7 +47,7 @@ fn change(state: &Mutex<State>, next: Passage) {
     if !matches!(state.passage, Passage::Guarded(_)) {
         return;
     }
-    state.passage = next;
+    (state.passage, state.resumed) = (next, None);
     let (reader, watch) = (state.reader.take(), state.watch.take());
     drop(state);
     watch.iter().for_each(Task::abort);
@@ -61,6 +64,7 @@ impl Gate {
             passage: Passage::Guarded(shard.clone()),
             reader: None,
             watch: None,
+            resumed: None,
         }));
         *body = boxed(Gated(std::mem::take(body), state.clone()));
         let streams = streams.clone();
@@ -79,7 +83,7 @@ impl Gate {
 impl Drop for Gate {
     fn drop(&mut self) {
         let shard = match &lock(&self.state).passage {
-            Passage::Guarded(shard) => shard.clone(),
+            Passage::Guarded(shard) => shard.fixed(),
             Passage::Complete | Passage::Closed => return,
         };
         if !shard.is_valid() || tokio::runtime::Handle::try_current().is_err() {
@@ -119,9 +123,19 @@ impl http_body::Body for Gated {
         match &state.passage {
             Passage::Closed => return Poll::Ready(Some(Err(super::response::CUT.into()))),
             Passage::Complete => return Poll::Ready(None),
-            Passage::Guarded(shard) if !shard.is_valid() => return Poll::Pending,
-            Passage::Guarded(_) => drop(state),
+            Passage::Guarded(shard) if shard.guard().is_valid() => {}
+            Passage::Guarded(shard) => {
+                let shard = shard.clone();
+                let wait = || Box::pin(async move { shard.guard().resumed().await }) as _;
+                let is_valid = ready!(state.resumed.get_or_insert_with(wait).as_mut().poll(cx));
+                if !is_valid {
+                    state.resumed = None;
+                    return Poll::Pending;
+                }
+            }
         }
+        state.resumed = None;
+        drop(state);
         let frame = ready!(Pin::new(&mut self.0).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) if frame.is_data() && !self.0.is_end_stream() => {}

@@ -135,6 +135,7 @@ async fn manage<T: Work>(shared: &Weak<Shared<T>>, mut shard: Shard) -> Option<(
 impl<T: Work> GuardedWork<T> {
     /// `upload` is held, resumed and cut together with the work.
     pub(super) fn new(work: T, upload: Option<Gate>, shard: Shard, streams: &Arc<Streams>) -> Self {
+        let shard = shard.fixed();
         let running = Running {
             work,
             upload,

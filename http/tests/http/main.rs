@@ -8,6 +8,7 @@ mod example;
 mod failures;
 #[cfg(feature = "health")]
 mod health;
+mod held;
 mod hostile;
 mod managed;
 mod moving;

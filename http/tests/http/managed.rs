@@ -76,7 +76,7 @@ async fn accept(state: State<Received>, request: AxumRequest) -> StatusCode {
     StatusCode::ACCEPTED
 }
 
-fn open_body() -> (mpsc::UnboundedSender<Frame<Bytes>>, Body) {
+pub(crate) fn open_body() -> (mpsc::UnboundedSender<Frame<Bytes>>, Body) {
     let (sender, mut frames) = mpsc::unbounded_channel();
     let frames = stream::poll_fn(move |cx| frames.poll_recv(cx)).map(Ok::<_, BoxError>);
     (sender, StreamBody::new(frames).boxed_unsync())
@@ -162,7 +162,7 @@ impl Echoed {
 }
 
 /// Pauses the other nodes, so that the owner's lease expires and no other node can take its shards.
-async fn without_quorum(world: &World, meanwhile: impl Future<Output = ()>) {
+pub(crate) async fn without_quorum(world: &World, meanwhile: impl Future<Output = ()>) {
     let others = || {
         world.nodes[1..]
             .iter()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::response::Response as AxumResponse;
 use bytes::Bytes;
 use funk_http::internal::identity::boxed;
-use funk_http::internal::proxy::{HasKind, Lent, error_response};
+use funk_http::internal::proxy::{HasKind, error_response};
 use funk_http::{Body, Shard};
 use funk_state::Entities;
 use funk_state::internal::blob::{BlobRef, KindName};
@@ -105,9 +105,8 @@ impl Program {
         self: Arc<Self>,
         entities: &Entities,
         shard: Shard,
-        request: Lent<'_>,
+        mut request: Request<Body>,
     ) -> Response<Body> {
-        let mut request = request.into_request();
         let kind = request.headers().get(KIND);
         let kind = kind.map_or(Some(KindName::default()), |kind| {
             kind.to_str().ok()?.parse().ok()

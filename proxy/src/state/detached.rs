@@ -29,11 +29,10 @@ pub(super) async fn detached<T: Send + 'static>(
         };
         let output = tokio::select! {
             biased;
-            () = shard.ended() => return,
-            output = work => output,
+            output = shard.run(work) => output,
             () = abandoned => return,
         };
-        let _ = sender.send(output);
+        let _ = output.map(|output| sender.send(output));
     };
     Environment::current().spawn(task.in_current_span());
     output.await.ok()

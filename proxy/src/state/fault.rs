@@ -2,6 +2,7 @@
 
 use funk_http::Body;
 use funk_http::internal::identity::error_response;
+use funk_state::internal::rerun::Discarded;
 use http::{Response, StatusCode};
 
 #[derive(Clone, Debug)]
@@ -10,19 +11,34 @@ pub(super) struct Fault {
     pub(super) status: StatusCode,
     grpc: u16,
     pub(super) text: String,
+    discarded: Option<Discarded>,
 }
 
 impl From<funk_state::Error> for Fault {
     fn from(error: funk_state::Error) -> Self {
         let (status, grpc) = funk_state::internal::blob::statuses(&error);
-        Self::new(status, grpc, error.to_string())
+        Self {
+            discarded: Discarded::of(&error),
+            ..Self::new(status, grpc, error.to_string())
+        }
     }
 }
 
 impl Fault {
     fn new(status: StatusCode, grpc: u16, text: impl Into<String>) -> Self {
         let text = text.into();
-        Self { status, grpc, text }
+        Self {
+            status,
+            grpc,
+            text,
+            discarded: None,
+        }
+    }
+
+    /// Keeps a request with an idempotency key from failing before its guard has ended, after which it goes to the next owner.
+    fn after_guard(mut self, is_in_doubt: bool) -> Self {
+        self.discarded = Some(Discarded { is_in_doubt });
+        self
     }
 
     pub(super) fn invalid(text: &str) -> Self {
@@ -82,7 +98,7 @@ impl Fault {
 
     pub(super) fn not_owner() -> Self {
         let text = "this node does not serve the key's shard now; the changes were discarded";
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, 14, text)
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, 14, text).after_guard(false)
     }
 
     pub(super) fn other_epoch() -> Self {
@@ -111,7 +127,7 @@ impl Fault {
 
     pub(super) fn interrupted() -> Self {
         let text = "this node lost the key's shard; a commit that was in flight may have succeeded";
-        Self::lost(text)
+        Self::lost(text).after_guard(true)
     }
 
     pub(super) fn incomplete() -> Self {
@@ -137,6 +153,11 @@ impl Fault {
         };
         // Only a reused idempotency key proves that no program has executed this request.
         let may_be_executed = status != StatusCode::UNPROCESSABLE_ENTITY;
-        error_response(status, is_grpc.then_some(grpc), may_be_executed, self.text)
+        let mut response =
+            error_response(status, is_grpc.then_some(grpc), may_be_executed, self.text);
+        if let Some(discarded) = self.discarded {
+            response.extensions_mut().insert(discarded);
+        }
+        response
     }
 }

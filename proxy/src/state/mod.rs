@@ -49,6 +49,7 @@ use funk_http::internal::proxy::{Application, Lent, Limiter};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::internal::blob::Uploads;
+use funk_state::internal::rerun::with_reruns;
 use funk_state::limits::{MAX_LOG_LIMIT_BYTES, MAX_RUNNING_JOBS};
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
@@ -344,8 +345,9 @@ impl Application for State {
         if let (Mode::Durable(durable), Some(shard)) = (&self.mode, request.shard)
             && calls::is_call(request.head)
         {
-            let program = durable.program.clone();
-            return Box::pin(program.serve_call(&durable.entities, shard.clone(), request));
+            let (program, entities) = (&durable.program, &durable.entities);
+            let run = move |request| program.clone().serve_call(entities, shard.clone(), request);
+            return Box::pin(with_reruns(entities, request.into_request(), run));
         }
         let kind = request
             .shard
@@ -359,8 +361,13 @@ impl Application for State {
         kinds::add_header(&mut request.head.headers, &kind);
         match (&self.mode, request.shard) {
             (Mode::Durable(durable), Some(shard)) => {
-                let (program, entities) = (durable.program.clone(), &durable.entities);
-                Box::pin(program.forward(entities, shard.clone(), kind, request.into_request()))
+                let (program, entities) = (&durable.program, &durable.entities);
+                let run = move |request| {
+                    program
+                        .clone()
+                        .forward(entities, shard.clone(), kind.clone(), request)
+                };
+                Box::pin(with_reruns(entities, request.into_request(), run))
             }
             (Mode::Serial(serial), Some(shard)) => {
                 let (serial, upstream) = (serial.clone(), self.upstream.clone());

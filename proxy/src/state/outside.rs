@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use funk::Cluster;
 use funk_http::EPOCH;
-use funk_state::internal::blob::{Admitted, BlobRef};
+use funk_state::internal::blob::{Admitted, BlobRef, resumable_guard};
 use funk_state::{Entities, EntityClient};
 use http::StatusCode;
 use http::header::LOCATION;
@@ -76,7 +76,7 @@ impl Outside {
             self.cluster.shard_map(),
         );
         let (borrowed, socket_guard) = self.program.socket_guards.borrow(shard).unzip();
-        let guard = self.cluster.guard(shard);
+        let guard = resumable_guard(&self.cluster, shard);
         let guard = guard.map(|guard| funk_http::internal::proxy::shard(guard, key.clone()));
         let guard = guard.or(borrowed);
         let epoch = guard
@@ -92,7 +92,8 @@ impl Outside {
         };
         let entity = BlobRef::guarded(&self.entities, &guard, key).with_kind(kind);
         let has_timers = self.program.has_timers(entity.kind());
-        let Admitted::New(admission) = entity.admit(None, has_timers).await? else {
+        let admitted = guard.run(entity.admit(None, has_timers)).await;
+        let Admitted::New(admission) = admitted.ok_or_else(Fault::not_owner)?? else {
             unreachable!("there is no idempotency key");
         };
         let session = self.program.session(admission, guard);

@@ -57,10 +57,8 @@ impl Serial {
             let weak = Arc::downgrade(&shard);
             let response = upstream.forward_under(Guard::Weak(&weak), request);
             let mut response = pin!(environment.timeout(self.lock_timeout, response));
-            tokio::select! {
-                biased;
-                () = shard.ended() => {}
-                response = &mut response => return drop(sender.send(response)),
+            if let Some(response) = shard.run(&mut response).await {
+                return drop(sender.send(response));
             }
             // It outlasts the guard too, because the lease may return under the same epoch.
             drop((shard, sender));

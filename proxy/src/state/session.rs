@@ -315,7 +315,7 @@ impl Session {
         Some(result)
     }
 
-    /// A stream can outlast its guard: the lease may return under the same epoch.
+    /// Waits while the lease is out. A stream can outlast its guard: the lease may return late, under the same epoch.
     async fn guarded(&mut self, operation: Operation) -> Result<Reply, Fault> {
         match operation {
             Operation::Rollback if self.phase == Phase::Stream => {
@@ -336,14 +336,17 @@ impl Session {
                 self.admission.entity.key().clone(),
             ))
         };
-        let shard = self.shard.clone().filter(|shard| shard.is_valid());
-        let shard = shard.or_else(renewed).ok_or_else(Fault::not_owner)?;
-        self.shard = Some(shard.clone());
-        tokio::select! {
-            biased;
-            () = shard.ended() => Err(Fault::interrupted()),
-            result = self.apply(operation) => result,
+        let shard = self.shard.clone().or_else(renewed);
+        let shard = shard.ok_or_else(Fault::not_owner)?;
+        self.shard = shard.resumed().await.then(|| shard.clone());
+        if self.shard.is_none() {
+            return Err(Fault::not_owner());
         }
+        let result = shard.run(self.apply(operation)).await;
+        if let (Some(Err(_)), Transaction::Open(blob, _)) = (&result, &self.transaction) {
+            blob.check_expiry()?;
+        }
+        result.ok_or_else(Fault::interrupted)?
     }
 
     async fn apply(&mut self, operation: Operation) -> Result<Reply, Fault> {

@@ -16,7 +16,9 @@ use crate::types::error::Error;
 
 /// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
 ///
-/// Its future is dropped when the job is cancelled, its shard moves, or a commit of its shard fails. From then on it can commit nothing.
+/// Its future is dropped when the job is cancelled, its shard moves, its node has no lease for 5 s, or the store stays down. From then on it
+/// can commit nothing. During a shorter expiry of the lease it is not polled.
+///
 /// Unless it was cancelled, a new attempt starts from the beginning, so read the saved progress first.
 ///
 /// ```

@@ -177,6 +177,30 @@ impl Shard {
             .add_content(batch, &hold.key, old, Notice::Deleted);
     }
 
+    /// Rule E15a: the holder of this lock is a program, which cannot simply run again.
+    #[cfg(feature = "http")]
+    pub(crate) fn delay_expiry(&mut self, lock: &Hold) {
+        if let Ok(slot) = self.held(lock)
+            && !mutated(Mutant::ExpiryInterruptsProgram)
+        {
+            slot.program_lock = Some(lock.ticket);
+        }
+    }
+
+    /// Whether the entity has expired under such a lock.
+    pub(crate) fn is_expiry_delayed(&self, key: &RecordKey, now: Now) -> bool {
+        self.slots.get(key).is_some_and(|slot| {
+            slot.is_locked_by_program() && slot.record.content.is_expired(now.wall_ms)
+        })
+    }
+
+    /// Whether the entity was deleted under this lock, because it had expired.
+    #[cfg(feature = "http")]
+    pub(crate) fn has_expired_under(&self, lock: &Hold) -> bool {
+        let slot = self.slots.get(&lock.key);
+        slot.is_some_and(|slot| slot.is_revoked(lock.ticket))
+    }
+
     /// A suspended store cannot make the deletion durable, and the failed commit would reset the whole shard.
     pub(super) fn expire_for_read(
         &mut self,

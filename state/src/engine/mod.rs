@@ -9,6 +9,7 @@
 //! | [`invariants`] | what holds after every step |
 //! | [`slot`] | one record and its queue: E1, E10 |
 //! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
+//! | [`resend`] | whether a batch is sent again after a failure: E5a |
 //! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
 //! | [`space`] | what a full store still accepts: E26 |
 //! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
@@ -34,6 +35,7 @@ pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod inbox;
 mod invariants;
+pub(crate) mod resend;
 pub(crate) mod rows;
 pub(crate) mod schedule;
 mod shard;

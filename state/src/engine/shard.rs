@@ -30,6 +30,8 @@ pub(crate) struct Shard {
     /// Who waits for which batch.
     pub(super) syncs: Vec<(u64, Ticket)>,
     pub(super) sampler: Sampler,
+    /// A batch that was [set aside](Self::set_aside), and who waits for it. A claim would erase the fence that tells its outcome.
+    aside: Option<(Fence, Vec<Ticket>)>,
     pub(super) batches: Batches,
     pub(super) slots: BTreeMap<RecordKey, Box<Slot>>,
     /// Invariant: the sum of the slots' sizes.
@@ -58,6 +60,7 @@ impl Shard {
             follows_rejection: false,
             syncs: Vec::new(),
             sampler: Sampler::default(),
+            aside: None,
             batches: Batches::default(),
             slots: BTreeMap::new(),
             bytes: 0,
@@ -104,6 +107,7 @@ impl Shard {
 
     /// Rule E5: discards everything, and claims the shard again if there is an epoch.
     fn reset(&mut self, epoch: Option<Epoch>, may_be_applied: bool) {
+        self.end_aside(false);
         let in_doubt = self.batches.in_flight().filter(|_| may_be_applied);
         for (batch, ticket) in std::mem::take(&mut self.syncs) {
             let is_in_doubt = in_doubt.is_some_and(|fence| fence.next().sequence == batch);
@@ -123,12 +127,20 @@ impl Shard {
             self.outputs.push(Output::Claim);
         }
     }
+
+    fn end_aside(&mut self, is_applied: bool) {
+        let in_doubt = Denied::Reset(Reset { is_in_doubt: true });
+        let result = is_applied.then_some(()).ok_or(in_doubt);
+        for ticket in self.aside.take().into_iter().flat_map(|aside| aside.1) {
+            self.outputs.push(Output::Wake(ticket, result));
+        }
+    }
 }
 
 /// Requests to the store, and their results. A result from before a reset is ignored.
 impl Shard {
     pub(crate) fn pending_claim(&self) -> Option<Fence> {
-        (self.is_owned && !self.is_claimed()).then_some(self.batches.claim)
+        (self.is_owned && !self.is_claimed() && self.aside.is_none()).then_some(self.batches.claim)
     }
 
     pub(crate) fn claimed(&mut self, claim: Fence) {
@@ -153,8 +165,35 @@ impl Shard {
         self.batches.take(self.id, capacity)
     }
 
+    /// Whether the shard still waits for the outcome of the batch with this fence.
+    pub(crate) fn is_in_flight(&self, fence: Fence) -> bool {
+        self.batches.in_flight() == Some(fence) || self.waiters_aside(fence).is_some()
+    }
+
+    /// Rule E5a: discards everything as after a failed commit, except the waits for the batch in flight. Returns those.
+    pub(crate) fn set_aside(&mut self, fence: Fence) -> Vec<Ticket> {
+        if self.batches.in_flight() == Some(fence) {
+            let waits = self
+                .syncs
+                .extract_if(.., |(batch, _)| *batch == fence.next().sequence);
+            let tickets = waits.map(|(_, ticket)| ticket).collect();
+            self.reset(Some(fence.epoch), true);
+            self.aside = Some((fence, tickets));
+        }
+        self.waiters_aside(fence).unwrap_or_default().to_vec()
+    }
+
+    fn waiters_aside(&self, fence: Fence) -> Option<&[Ticket]> {
+        let (own, tickets) = self.aside.as_ref()?;
+        (*own == fence).then_some(tickets.as_slice())
+    }
+
     /// `fence` is that of the batch.
     pub(crate) fn committed(&mut self, fence: Fence, outcome: Committed) {
+        if self.waiters_aside(fence).is_some() {
+            self.end_aside(outcome == Committed::Applied);
+            return self.outputs.push(Output::Claim);
+        }
         if self.batches.in_flight() != Some(fence) {
             return;
         }

@@ -96,6 +96,8 @@ pub(super) struct Slot {
     locked_by: Option<Ticket>,
     /// The entity has expired under the lock's holder (rule E15).
     is_revoked: bool,
+    /// The lock whose holder cannot run again, so that the timers' deletion waits for it (rule E15a).
+    pub(super) program_lock: Option<Ticket>,
     fired_by: Option<Ticket>,
 }
 
@@ -167,6 +169,15 @@ impl Slot {
 
     pub(super) fn revoke_unless(&mut self, ticket: Ticket) {
         self.is_revoked = self.locked_by.is_some_and(|holder| holder != ticket);
+    }
+
+    #[cfg(feature = "http")]
+    pub(super) fn is_revoked(&self, ticket: Ticket) -> bool {
+        self.is_revoked && self.locked_by == Some(ticket)
+    }
+
+    pub(super) fn is_locked_by_program(&self) -> bool {
+        self.locked_by.is_some() && self.locked_by == self.program_lock
     }
 
     /// Brings the shard's `total` up to date with this slot's size.

@@ -19,7 +19,7 @@ use crate::wire::Identity;
 /// How long a request waits for the end of a body without a length. It may be a two-way stream, which begins this much later.
 const BODY_END_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn key(parts: &Parts) -> Option<&HeaderValue> {
+pub(crate) fn key(parts: &Parts) -> Option<&HeaderValue> {
     let key = parts.headers.get(IDEMPOTENCY_KEY);
     key.filter(|key| !key.is_empty() && !parts.method.is_safe())
 }

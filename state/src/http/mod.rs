@@ -18,7 +18,7 @@ use funk::transport::BoxFuture;
 use funk_http::internal::identity::{
     Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
 };
-use funk_http::internal::proxy::TryNextOwner;
+use funk_http::internal::proxy::{Holding, TryNextOwner, guard};
 use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -79,6 +79,9 @@ impl Entities {
     /// A request whose owner dies is repeated on the next owner, and changes its entity once;
     /// with an `Idempotency-Key` header, so does a client's own retry. **Other effects of a handler may happen twice.**
     ///
+    /// While the node's lease is out, a handler is not polled. It continues if the lease returns and its shard has stayed, unless it has
+    /// taken its [`Shard`].
+    ///
     /// Put middleware that adds request extensions, such as authentication, around `application`: see the
     /// [order of layers](ShardLayer#order-of-layers).
     ///
@@ -136,6 +139,7 @@ impl Entities {
         }));
         self.serve_logs(layer)
             .try_next_owner()
+            .hold_requests(Holding::UnlessGuardIsUsed)
             .layer(Transactional(Arc::new((self.clone(), application))))
     }
 }
@@ -214,8 +218,8 @@ async fn serve(
         parts.extensions.insert(upload);
     }
     let owned = OwnedShard {
-        shard: shard.shard(),
-        epoch: shard.epoch(),
+        shard: guard(&shard).shard(),
+        epoch: guard(&shard).epoch(),
     };
     let request = transaction::Request {
         owned,

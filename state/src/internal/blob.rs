@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk::transport::BoxFuture;
-use funk::{OwnedShard, ShardGuard, ShardId};
+use funk::{Cluster, OwnedShard, ShardGuard, ShardId};
 use funk_http::internal::identity::Buffered;
 use funk_http::{Body, Shard};
 use http::Response;
@@ -31,7 +31,6 @@ use crate::http::following::grant;
 pub use crate::http::read_ahead::{Upload, Uploads};
 use crate::http::replay::{Caller, record, replay};
 pub use crate::http::{is_success, respond, statuses};
-use crate::shell::Shell;
 use crate::shell::access::{self, Reader, Write as _, Writer};
 use crate::shell::changes::Changes;
 pub use crate::shell::cycles::Calling;
@@ -39,6 +38,7 @@ use crate::shell::locking::{Held, Outcome};
 pub use crate::shell::registry::{Background, Pace};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::shell::transaction::Transaction;
+use crate::shell::{MAX_HOLD, Shell};
 use crate::types::error::Context;
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
@@ -105,6 +105,11 @@ fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
 /// The time since 1970 that timers follow. The node must have started.
 pub fn now(entities: &Entities) -> Duration {
     Duration::from_millis(entities.0.now_ms())
+}
+
+/// A guard for work without a deadline, if the shard is open. It is held while the lease is out (rule S6b).
+pub fn resumable_guard(cluster: &Cluster, shard: ShardId) -> Option<ShardGuard> {
+    cluster.resumable_guard(shard, MAX_HOLD)
 }
 
 impl EntitiesBuilder {
@@ -333,9 +338,9 @@ impl BlobRef {
         self.owned.shard
     }
 
-    /// A new guard, if this node still serves the shard under the same epoch.
+    /// A new resumable guard, if the shard is still open under the same epoch.
     pub fn guard(&self) -> Option<ShardGuard> {
-        let guard = self.shell.cluster().ok()?.guard(self.owned.shard)?;
+        let guard = resumable_guard(&self.shell.cluster().ok()?, self.owned.shard)?;
         (guard.epoch() == self.owned.epoch).then_some(guard)
     }
 
@@ -435,6 +440,7 @@ impl Admission {
         let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
         let (held, view) = loop {
             let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
+            held.delay_expiry();
             // What another process reads has left the node, so it must be durable (rule E2).
             if let Ok(view) = held.read(shell)
                 && (is_early || held.sync().await.is_ok())
@@ -489,7 +495,7 @@ impl Admission {
         result
     }
 
-    /// Unlike a handler, the program is not run again after a failed commit (rule E5): its other effects are unknown.
+    /// Unlike a handler, the program runs again after a failed commit only for an idempotency key (rule E6a).
     async fn write(
         &self,
         blob: Option<Blob>,
@@ -503,6 +509,7 @@ impl Admission {
         });
         let (mut entity, mut content, mut edits) = (None, None, Default::default());
         if let Some(mut blob) = changed {
+            blob.check_expiry()?;
             if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
             {
                 edits = Box::pin(blob.changes.settle(
@@ -564,6 +571,15 @@ impl Blob {
         Some(Box::pin(async move {
             durable.await.map_err(|_| shell.unavailable())
         }))
+    }
+
+    /// Fails if the entity has expired under this lock, and a snapshot has seen that (rule E15a).
+    pub fn check_expiry(&self) -> Result<(), Error> {
+        if !self.held.has_expired() {
+            return Ok(());
+        }
+        let message = "the key's state expired during the transaction, and the changes were discarded; run it again";
+        Err(Error::new(ErrorKind::Cancelled, message).discarded())
     }
 
     /// The value, with this transaction's changes.

@@ -5,3 +5,5 @@
 #[cfg(feature = "http")]
 pub mod blob;
 pub mod fuzzing;
+#[cfg(feature = "http")]
+pub mod rerun;

@@ -46,6 +46,18 @@ impl Held {
         self.step(|shard, _| shard.check_duty(duty).is_ok())
     }
 
+    /// Makes the entity's expiry wait for this lock (rule E15a).
+    #[cfg(feature = "http")]
+    pub(crate) fn delay_expiry(&self) {
+        self.step(|shard, hold| shard.delay_expiry(hold));
+    }
+
+    /// Whether the entity was deleted under this lock nevertheless.
+    #[cfg(feature = "http")]
+    pub(crate) fn has_expired(&self) -> bool {
+        self.step(|shard, hold| shard.has_expired_under(hold))
+    }
+
     /// Waits until all changes that its shard has accepted are durable.
     pub(crate) fn sync_shard(&self) -> impl Future<Output = Result<(), Reset>> + use<> {
         let woken =

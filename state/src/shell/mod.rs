@@ -5,7 +5,7 @@
 //! | [`shards`] | each shard behind a mutex of its own; carries out its outputs |
 //! | [`locking`] | the engine's waits as futures |
 //! | [`transaction`] | one request: lock, run the handler, write, wait for the commit |
-//! | [`pipeline`] | the tasks that claim, commit and load for all shards together |
+//! | [`pipeline`], [`commits`] | the tasks that claim, commit and load for all shards together |
 //! | [`timers`], [`memory`], [`metrics`](self::metrics) | the tasks that fire timers, evict and report |
 //! | [`survey`] | measures the timers, messages and jobs that wait or fail |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
@@ -19,6 +19,7 @@
 pub(crate) mod access;
 pub(crate) mod changes;
 mod clock;
+mod commits;
 pub(crate) mod custody;
 pub(crate) mod cycles;
 mod import;
@@ -60,6 +61,10 @@ use memory::Memory;
 use metrics::Metrics;
 use registry::Registry;
 use shards::{Shards, Tasks};
+
+/// How long timers, messages and jobs are held for the lease to return (rule S6b). A node that is cut off never learns that its shards
+/// have moved, and its program should not go on with a job for long that another has started again.
+pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {

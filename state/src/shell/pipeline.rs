@@ -11,22 +11,21 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::Shell;
 use super::shards::SharedShard;
+use crate::engine::Load;
 use crate::engine::health::Report;
 use crate::engine::schedule::Input;
-use crate::engine::{Committed, Load};
 use crate::lock;
-use crate::store::{Batch, Fence, Pending, StoreError, control};
+use crate::store::{Fence, Pending, StoreError, control};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::limits::MAX_COMMIT_BYTES;
 
 /// How long a request to the store may take.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-const SHARDS_PER_REQUEST: usize = 4_096;
+pub(super) const SHARDS_PER_REQUEST: usize = 4_096;
 const LOADS_IN_FLIGHT: usize = 3;
 const KEYS_PER_LOAD: usize = 128;
 const LOAD_BACKOFF: Duration = Duration::from_millis(20);
-const MIN_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(5);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// A former owner's claims are rejected until it learns that it has lost the shards. So many in a row mean something else.
 const REJECTIONS_BEFORE_WARNING: u32 = 40;
 
@@ -118,10 +117,14 @@ impl Shell {
             // A database's messages name hosts, roles and rows.
             None => "see the log of the key's owner",
         };
-        Error::new(
-            ErrorKind::Unavailable,
-            format!("the store is unavailable, retry later: {reason}"),
-        )
+        let message = format!("the store is unavailable, retry later: {reason}");
+        Error::new(ErrorKind::Unavailable, message).discarded()
+    }
+
+    /// Whether a change has a chance to be committed now.
+    #[cfg(feature = "http")]
+    pub(crate) fn is_available(&self) -> bool {
+        self.outage().is_none() && self.check_writable().is_ok()
     }
 
     pub(super) async fn claim_shards(
@@ -201,83 +204,8 @@ impl Shell {
         Ok(vec![false; claims.len()])
     }
 
-    fn has_database(&self) -> bool {
+    pub(super) fn has_database(&self) -> bool {
         self.log.is_none() && self.store.control().is_some()
-    }
-
-    async fn send_commit(&self, batches: &mut [Batch]) -> Result<Vec<bool>, StoreError> {
-        let _committing = self.custody.committing.lock().await;
-        if self.custody.is_suspended() {
-            return Err(StoreError::NotApplied(Error::suspended().to_string()));
-        }
-        let offset = self.custody.epoch_offset();
-        batches
-            .iter_mut()
-            .for_each(|batch| batch.fence = batch.fence.offset(offset));
-        let applied = self
-            .request(each(batches.len(), self.store.commit(batches)))
-            .await;
-        // The log fails briefly in each election.
-        let error = applied.as_ref().err().filter(|_| self.log.is_none());
-        *lock(&self.custody.commit_failure) =
-            error.map(|error| (self.node().environment.now(), error.to_string()));
-        if let (true, Ok(applied)) = (self.has_database(), &applied) {
-            let applied = batches
-                .iter()
-                .zip(applied)
-                .filter(|(_, is_applied)| **is_applied);
-            lock(&self.custody.committed)
-                .extend(applied.map(|(batch, _)| (batch.shard, batch.fence.next())));
-        }
-        batches
-            .iter_mut()
-            .for_each(|batch| batch.fence.epoch.0 -= offset);
-        applied
-    }
-
-    /// One commit is in flight at a time. A second would halve the batches, and each has a fixed cost in the store.
-    pub(super) async fn commit_batches(
-        self: Arc<Self>,
-        mut queue: UnboundedReceiver<Arc<SharedShard>>,
-    ) {
-        let (node, mut left) = (self.node(), Vec::new());
-        loop {
-            let (mut shards, mut batches, mut capacity) =
-                (Vec::new(), Vec::new(), MAX_COMMIT_BYTES);
-            for shard in fill(std::mem::take(&mut left), &mut queue, SHARDS_PER_REQUEST).await {
-                match shard.step(|shard| (shard.take_batch(&mut capacity), shard.has_batch())) {
-                    (Some(batch), _) => {
-                        batches.push(batch);
-                        shards.push(shard);
-                    }
-                    (None, true) => left.push(shard),
-                    (None, false) => {}
-                }
-            }
-            if batches.is_empty() {
-                continue;
-            }
-            let begun = node.environment.now();
-            let applied = self.send_commit(&mut batches).await;
-            self.wake_receivers(&batches);
-            if applied.is_ok() {
-                let changes = || batches.iter().flat_map(|batch| &batch.changes);
-                node.metrics
-                    .committed(node.environment.now().since(begun), changes().count());
-                if let Some(due_ms) = changes().filter_map(|change| change.due_ms).min() {
-                    self.schedule(Input::DueAt(due_ms));
-                }
-            }
-            for (index, (shard, batch)) in shards.iter().zip(&batches).enumerate() {
-                let outcome = match &applied {
-                    Ok(applied) if applied[index] => Committed::Applied,
-                    Ok(_) => Committed::Rejected,
-                    Err(StoreError::NotApplied(_)) => Committed::NotApplied,
-                    Err(StoreError::Unknown(_)) => Committed::Unknown,
-                };
-                shard.step(|shard| shard.committed(batch.fence, outcome));
-            }
-        }
     }
 
     pub(super) async fn load_records(

@@ -37,6 +37,10 @@ impl Service for EntityService {
         })))
     }
 
+    fn is_resumable(&self) -> bool {
+        true
+    }
+
     fn transfers(&self) -> bool {
         true
     }

@@ -15,7 +15,7 @@ use crate::engine::durable::Seen;
 use crate::engine::schedule::Input;
 use crate::engine::{Denied, Hold, Load, Output, Shard, Ticket};
 use crate::lock;
-use crate::store::{Scan, Scanned};
+use crate::store::{Fence, Scan, Scanned};
 use crate::types::error::Error;
 
 const SHARDS_PER_PAGE: usize = 1 << 10;
@@ -146,6 +146,15 @@ impl SharedShard {
         self.tasks.memory.change(before, state.memory());
         self.drain(&mut state);
         result
+    }
+
+    /// [Sets a batch aside](Shard::set_aside). Returns whether a caller still waits for it.
+    pub(super) fn set_aside(self: &Arc<Self>, fence: Fence) -> bool {
+        self.step(|state| {
+            let tickets = state.set_aside(fence);
+            let mut callers = tickets.iter().filter_map(|own| state.waiting.get(own));
+            callers.any(|caller| !caller.is_closed())
+        })
     }
 
     /// See [`Shard::seen`].

@@ -10,14 +10,14 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::Shell;
 use super::custody::Standing;
 use super::locking::{Held, Outcome};
 use super::registry::Background;
 use super::shards::TimerEvent;
 use super::transaction::Request;
+use super::{MAX_HOLD, Shell};
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
-use crate::engine::{Access, Due, MIN_BACKOFF, Schedule, Shard};
+use crate::engine::{Access, Due, MIN_BACKOFF, Now, Schedule, Shard};
 use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
@@ -155,7 +155,8 @@ impl Shell {
                 () = grace => None,
             }
         };
-        match cluster.work(cluster.guard(shard)?, timeout, begin).await {
+        let guard = cluster.resumable_guard(shard, MAX_HOLD)?;
+        match cluster.work(guard, timeout, begin).await {
             Worked::Done(ended) => ended,
             _ => None,
         }
@@ -175,11 +176,9 @@ impl Shell {
                 (&taken, step)
             }
         };
-        let (node, now, tag) = (self.node(), self.now(), held.hold.key.tag());
-        match (
-            held.step(|shard, hold| shard.due_timer(hold, now)).ok()?,
-            step,
-        ) {
+        let (node, tag) = (self.node(), held.hold.key.tag());
+        let (due, now) = self.due_timer(owned(guard), held).await?;
+        match (due, step) {
             // These two take no place of a timer.
             (Some(due), _) if tag == Some(JOB) => Box::pin(self.run_job(guard, held, due)).await?,
             (Some(_), _) if tag == Some(GARBAGE) => {
@@ -212,6 +211,21 @@ impl Shell {
             }
         }
         held.sync().await.ok().map(|()| Ended::Done)
+    }
+
+    /// Deletes the entity first if it has expired, but not under a program that has its lock (rule E15a).
+    async fn due_timer(&self, owned: OwnedShard, held: &Held) -> Option<(Option<Due>, Now)> {
+        loop {
+            let now = self.now();
+            let due = held.step(|shard, hold| {
+                (!shard.is_expiry_delayed(&hold.key, now)).then(|| shard.due_timer(hold, now))
+            });
+            if let Some(due) = due {
+                return Some((due.ok()?, now));
+            }
+            let lock = Box::pin(self.hold(owned, &held.hold.key, Access::Lock));
+            drop(lock.await.ok()?);
+        }
     }
 
     async fn fire(self: &Arc<Self>, guard: &ShardGuard, held: &Held, due: Due) -> Option<Ended> {

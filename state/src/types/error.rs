@@ -21,6 +21,8 @@ pub(crate) enum Context {
     Moving,
     /// The handler has called another entity, which may have committed.
     AfterCall,
+    /// The change was discarded through no fault of its request, which may succeed if it runs again.
+    Discarded,
 }
 
 /// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.
@@ -77,6 +79,13 @@ impl Error {
         Self {
             context: Context::Moving,
             ..error
+        }
+    }
+
+    pub(crate) fn discarded(self) -> Self {
+        Self {
+            context: Context::Discarded,
+            ..self
         }
     }
 

@@ -10,7 +10,7 @@ use crate::counter::Step::*;
 use crate::counter::{Run, ms, sleep};
 use crate::world::{Mishap, TIMEOUT, Tap, World, counters, simulate};
 
-fn same_shard_as(key: &str) -> String {
+pub(crate) fn same_shard_as(key: &str) -> String {
     let shard = |key: &str| shard_of(key.as_bytes(), World::SHARDS);
     (0..)
         .map(|n| format!("{key}{n}"))
@@ -216,9 +216,12 @@ fn e4_a_former_owners_late_write_is_rejected() {
 fn e5_a_commit_in_doubt_cannot_land_after_a_later_read() {
     simulate(async {
         let (world, tap) = World::tapped().await;
+        // The owner sends it again, and then gives up, because nobody waits for it any more.
+        tap.plan(Mishap::Delayed);
         tap.plan(Mishap::Delayed);
         let write = world.spawn("k", &[Add], ms(1_000)).await.unwrap();
         assert_eq!(write.unwrap_err().kind(), ErrorKind::Ambiguous);
+        sleep(10_000).await;
         assert_eq!(world.get("k").await.value, 0);
         assert!(!tap.deliver().await);
     });
@@ -231,8 +234,8 @@ fn e5_handlers_on_discarded_state_make_no_calls() {
         let steps = [Sleep(6_000), Ask("other".to_owned(), vec![Add])];
         let [running, waiting] = [(); 2].map(|()| world.spawn("k", &steps, TIMEOUT));
         sleep(100).await;
-        // The commit of another key times out, which discards the whole shard.
-        tap.plan(Mishap::Delayed);
+        // The commit of another key cannot be settled, which discards the whole shard.
+        tap.plan(Mishap::Overtaken { is_applied: false });
         world.run(&same_shard_as("k"), &[Add]).await;
         let mut errors = [running.await, waiting.await].map(|reply| reply.unwrap().unwrap().err());
         errors.sort_by_key(Option::is_some);
@@ -245,7 +248,7 @@ fn e5_handlers_on_discarded_state_make_no_calls() {
 fn e5_a_lost_acknowledgement_is_settled_by_the_receipt() {
     simulate(async {
         let (world, tap) = World::tapped().await;
-        tap.plan(Mishap::Unacknowledged);
+        tap.plan(Mishap::Overtaken { is_applied: true });
         assert_eq!(world.run("k", &[Add]).await.value, 1);
         assert_eq!(world.get("k").await.value, 1);
     });

@@ -44,12 +44,15 @@ pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// What happens to one commit. In both cases the store never responds.
+/// What happens to one commit. The store never responds to it.
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Mishap {
     /// It is applied.
     Unacknowledged,
     /// It is kept for [`Tap::deliver`].
     Delayed,
+    /// A later claim erases the fence that would tell whether it was applied, so its shard is reset.
+    Overtaken { is_applied: bool },
 }
 
 #[derive(Clone, Default)]
@@ -107,6 +110,14 @@ impl Store for Tap {
                 None => return self.store.commit(batches).await,
                 Some(Mishap::Unacknowledged) => drop(self.store.commit(batches).await),
                 Some(Mishap::Delayed) => self.delayed.lock().unwrap().extend_from_slice(batches),
+                Some(Mishap::Overtaken { is_applied }) => {
+                    if is_applied {
+                        self.store.commit(batches).await?;
+                    }
+                    let claim = |batch: &Batch| (batch.shard, batch.fence.next().next());
+                    let claims = Vec::from_iter(batches.iter().map(claim));
+                    self.store.claim(&claims).await?;
+                }
             }
             pending().await
         })

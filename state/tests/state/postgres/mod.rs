@@ -2,6 +2,7 @@
 
 mod certificates;
 mod connecting;
+mod doubts;
 mod sessions;
 mod tables;
 

@@ -118,7 +118,7 @@ fn e19_an_earlier_or_cancelled_attempt_commits_nothing() {
             .change("a", async |mut room| room.start_job("60000"))
             .await;
         let first = attempt(0).await;
-        tap.plan(Mishap::Unacknowledged);
+        tap.plan(Mishap::Overtaken { is_applied: true });
         world.post("a", 0..1).await;
         let second = attempt(1).await;
         check_ended(first).await;

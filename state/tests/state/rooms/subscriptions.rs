@@ -62,7 +62,9 @@ fn e18_an_entry_in_doubt_is_published_once_it_is_settled() {
         let (world, tap) = tapped().await;
         let mut posts = world.client.subscribe("room", "a", &POSTS, Start::First);
         assert!(is_quiet(&mut posts).await);
-        for (number, mishap) in (0..).zip([Mishap::Delayed, Mishap::Unacknowledged]) {
+        let overtaken = [false, true].map(|is_applied| Mishap::Overtaken { is_applied });
+        let mishaps = [Mishap::Delayed, Mishap::Unacknowledged];
+        for (number, mishap) in (0..).zip([mishaps, overtaken].concat()) {
             tap.plan(mishap);
             assert!(tokio::join!(is_quiet(&mut posts), world.post("a", number..number + 1)).0);
             assert_eq!(take(&mut posts, 1).await, [number]);

@@ -7,6 +7,7 @@ mod examples;
 mod following;
 mod handlers;
 mod kinds;
+mod lapses;
 mod leaving;
 mod log;
 mod operations;
@@ -390,15 +391,13 @@ fn one_at_a_time_waits_for_the_program_even_if_the_client_has_left_and_the_lease
     first.respond(200, "");
     let mut second = proxy.next("POST /c/ann/2");
 
-    proxy.node.signal("STOP");
-    std::thread::sleep(funk::Timing::wan().lease * 11 / 10);
-    proxy.node.signal("CONT");
-    waiting.read().is(502, "");
-    let mut waiting = send(&proxy.http, "POST /c/ann/3", "", b"");
+    lapses::pause(&proxy);
+    let mut third = send(&proxy.http, "POST /c/ann/3", "", b"");
     only_other_keys_pass();
-    second.respond(200, "");
+    second.respond(200, "second");
+    waiting.read().is(200, "second");
     proxy.next("POST /c/ann/3").respond(200, "third");
-    waiting.read().is(200, "third");
+    third.read().is(200, "third");
 
     let proxy = Puppet::alone(&scratch, "--one-at-a-time --lock-timeout 2 --deadline 3600");
     let (mut client, _hanging) = proxy.call("POST /c/ann/1", "");
