@@ -70,6 +70,8 @@ pub const WITH_ENTITIES: &[&str] = &[
     "entity replies withheld from other callers",
     "entity requests left in doubt",
     "entity timers fired",
+    "proxied requests served",
+    "proxied requests that outlasted a lease",
     "drills at the limit of timers",
     "drills with an interrupted restore",
     "drills with hanging timers",

@@ -61,6 +61,15 @@ fn a_seed_with_entities_repeats_on_each_store() {
     }
 }
 
+#[test]
+fn i14_requests_behind_the_proxy_outlast_short_pauses() {
+    let plan = Plan::with_entities(8, None);
+    assert!(plan.entities.unwrap().has_only_pauses);
+    let tally = stack::run(&plan).unwrap().tally;
+    let outlasted = tally.count("proxied requests that outlasted a lease");
+    assert!(outlasted > 0, "{tally}");
+}
+
 /// After the faults both keys have timers queued for longer than a nested call waits.
 #[test]
 fn a_backlog_of_timers_belongs_to_the_recovery() {

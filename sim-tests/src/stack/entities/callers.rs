@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Empty};
 use tower::ServiceExt;
 
 use super::handlers::{EXECUTION, Handlers, Run};
+use super::proxied::Proxy;
 use super::rooms::Checks;
 use super::{Workload, now};
 use crate::invariants::entities::{Action, Attempt, Outcome, Request, RequestId, Route};
@@ -41,6 +42,14 @@ impl Workload {
             .clone()
             .expect("the node has started");
         let application = Handlers::new(&self, node).application(cluster.clone(), &entities);
+        if self.plan.has_proxy {
+            let proxy = Proxy {
+                plan: self.plan,
+                entities,
+                shared: self.shared.clone(),
+            };
+            Environment::current().spawn(proxy.run(cluster.clone(), history.clone()));
+        }
         self.call(cluster.into(), Some((node, application)), history)
             .await;
     }

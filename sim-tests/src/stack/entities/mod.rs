@@ -6,6 +6,7 @@ mod drills;
 mod handlers;
 mod plan;
 mod probes;
+mod proxied;
 mod repairs;
 mod rooms;
 mod settled;
@@ -52,6 +53,7 @@ pub(super) struct EntityRecord {
     /// By how much each node corrected its wall clock at its last execution.
     clock_corrections: BTreeMap<usize, Duration>,
     probe_timers: probes::Timers,
+    proxied: proxied::Observations,
     rooms: rooms::Observations,
     /// The export that was imported under load.
     imported_file: String,
@@ -160,6 +162,7 @@ impl World {
             self.expect("I8", self.sim.elapsed() - since <= bound, || {
                 format!("not within {bound:?}: the entities clear their backlog")
             })?;
+            self.shared.lock().entities.proxied.is_over = true;
             self.restore_under_load()?;
             self.import_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());

@@ -95,6 +95,12 @@ pub struct EntityPlan {
     /// Whether further entities use collections, messages, subscriptions and jobs.
     #[serde(default)]
     pub has_rooms: bool,
+    /// Whether further requests use the transactions of `funk proxy`.
+    #[serde(default)]
+    pub has_proxy: bool,
+    /// Whether the only faults are short pauses, one at a time. The store then works throughout, so invariant I14 applies.
+    #[serde(default)]
+    pub has_only_pauses: bool,
     /// What ends the run.
     pub drill: Option<Drill>,
 }
@@ -136,6 +142,8 @@ impl EntityPlan {
             },
             // Their scans for due records would hide a missing scan for timers, so some runs have none.
             has_rooms: store != Store::SmallLog && !seed.is_multiple_of(8),
+            has_proxy: store != Store::SmallLog && seed % 5 >= 2,
+            has_only_pauses: seed % 5 == 3,
             drill,
         }
     }
@@ -196,6 +204,12 @@ impl Plan {
             timing,
             ..Self::quiet(seed, count)
         };
+        let pauses = short_pauses(&plan);
+        if plan.entities.is_some_and(|plan| plan.has_only_pauses) {
+            // The simulated TCP never retransmits, so a loss is a fault of its own.
+            (plan.strikes, plan.loss_permille) = (pauses, 0);
+            return plan;
+        }
         plan.strikes = strikes(&plan, spread, random);
         plan.strikes
             .extend(plan_swarm::restarts_and_cut_links(&plan));
@@ -205,6 +219,9 @@ impl Plan {
         }
         if random.chance(0.2) {
             add_rollout(&mut plan, random);
+        }
+        if seed % 5 == 4 {
+            plan.strikes.extend(pauses);
         }
         plan.strikes.sort_by_key(|strike| strike.at);
         if drill.is_none() && random.chance(0.6) {
@@ -260,6 +277,31 @@ fn strikes(plan: &Plan, spread: Duration, random: &mut Random) -> Vec<Strike> {
         }
     });
     strikes.collect()
+}
+
+/// Pauses of the leader, of a follower and of all nodes, around the length of a lease. The cluster has time to recover after each.
+fn short_pauses(plan: &Plan) -> Vec<Strike> {
+    let random = &mut Random::new(plan.seed ^ 0x9a05e5);
+    let (mut at, mut strikes) = (Duration::ZERO, Vec::new());
+    loop {
+        let longest = plan.timing.lease * random.pick(&[1, 1, 3]);
+        let span = random.span(ms(50), longest);
+        at += random.span(ms(800), ms(1_200));
+        if at + span >= plan.calm_at {
+            return strikes;
+        }
+        let targets = match random.below(4) {
+            0 => vec![Target::Leader],
+            1 => vec![Target::Follower(random.below(2) as usize)],
+            _ => (0..plan.nodes.len()).map(Target::Node).collect(),
+        };
+        strikes.extend(targets.into_iter().map(|target| Strike {
+            at,
+            moment: Moment::Now,
+            fault: Fault::Pause { target, span },
+        }));
+        at += span;
+    }
 }
 
 /// Each node in turn restarts with a new version. Other faults can prevent a step, and the versions then stay mixed.

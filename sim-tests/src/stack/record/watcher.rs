@@ -186,6 +186,7 @@ impl Record {
                     }
                 }
                 self.note(verdict);
+                self.shards_closed(shards);
                 self.mark_serving(node, || {
                     Mark::Closed(shards.iter().map(|(shard, _)| *shard).collect())
                 });
