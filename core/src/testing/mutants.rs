@@ -391,6 +391,12 @@ mutants! {
     LostChangeFails = "lost-change-fails",
     /// An expiry takes the lock away from a program (rule E15a).
     ExpiryInterruptsProgram = "expiry-interrupts-program",
+    /// The owner serves a request although the receiving proxy has found another kind for it (rule E21).
+    KindUnchecked = "kind-unchecked",
+    /// A success commits although further changes are due (rule E22).
+    PendingIgnored = "pending-ignored",
+    /// A value of an earlier version replaces one of a later version (rule E23).
+    VersionFalls = "version-falls",
     /// Entities follow the node's own wall clock, whatever the others show (rule E20).
     OwnClockTrusted = "own-clock-trusted",
     /// A node counts as idle although it is used (rule L9).
