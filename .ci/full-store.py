@@ -130,7 +130,6 @@ def main() -> None:
     parser.add_argument("funk", help="an optimised build of the program")
     parser.add_argument("--megabytes", type=int, default=250)
     parser.add_argument("--value-bytes", type=int, default=20_000)
-    parser.add_argument("--failover", help="passed to the proxies; for a machine that is busy otherwise")
     options = parser.parse_args()
     keys = options.megabytes * 10**6 // options.value_bytes
     program = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Program)
@@ -139,7 +138,6 @@ def main() -> None:
     addresses = [free_address(socket.SOCK_DGRAM) for _ in range(3)]
     command = [options.funk, "proxy", "--join", ",".join(addresses), "--bootstrap-expect", "3", "--state", "log"]
     command += ["--key", "path:0", "--upstream", f"http://127.0.0.1:{program.server_port}"]
-    command += ["--failover", options.failover] if options.failover else []
     with tempfile.TemporaryDirectory() as folder:
         nodes = [Node(command, f"n{at}", address, Path(folder)) for at, address in enumerate(addresses)]
         try:

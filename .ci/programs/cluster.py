@@ -119,10 +119,9 @@ class Cluster:
         seeds = ",".join(f"127.0.0.1:{node.peer_port}" for node in self.all[:3])
         for node in nodes:
             until(f"the program of {node.name}", lambda: accepts(node.program_port))
-            # Long leases, so that a busy machine moves no shard. They also make a leader take longer to leave.
             arguments = (
                 f"proxy --name {node.name} --listen 127.0.0.1:{node.peer_port} --join {seeds} --bootstrap-expect 3 "
-                f"--failover 8 --shutdown-timeout {TIMEOUT // 2} "
+                f"--shutdown-timeout {TIMEOUT // 2} "
                 f"--http 127.0.0.1:{node.port} --node-http {node.probe_port} --upstream http://127.0.0.1:{node.program_port}"
             )
             command = [self.funk, *arguments.split(), "--data-dir", str(self.folder / node.name), *self.flags]

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from funk_cluster.testing import Cluster, start
 
-# The tests do not retry, so a loaded machine must not cost the node its lease.
-PATIENT = "--failover 10 --hang-timeout 60"
+# A loaded machine must not get a server declared hung.
+PATIENT = "--hang-timeout 60"
 ROUTES = ["/inline state=inline", "/table state=inline", "/carts/{key} kind=cart state=inline", "/misplaced/*/{key} kind=cart"]
 FLAGS = "--key path:1 --shards 16 " + " ".join(f"--route '{route}'" for route in ROUTES)
 COMMANDS = {

@@ -156,7 +156,7 @@ def test_a_cancelled_job_on_a_route_stops(key: str) -> None:
     ],
 )
 def test_a_job_does_not_hold_up_a_reload(monkeypatch: pytest.MonkeyPatch, key: str, command: str) -> None:
-    with start(f"--key path:1 --shards 1 --failover 10 --hang-timeout 600 -- {command}", cwd=Path(__file__).parent / "apps") as funk:
+    with start(f"--key path:1 --shards 1 --hang-timeout 600 -- {command}", cwd=Path(__file__).parent / "apps") as funk:
         monkeypatch.setenv("FUNK_STATE_URL_FILE", funk.get("/url/any/url_file").json())
         with transaction(key, kind=carts) as cart:
             cart.start_job("idle")

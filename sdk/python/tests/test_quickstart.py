@@ -18,8 +18,6 @@ PAGE = (ROOT / "docs/learning/python.md").read_text().partition("## Getting the 
 BUILD, INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 FILES = dict(re.findall(r"```(?:python|toml)\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 ACTIVATE = ". .venv/bin/activate\n"
-# For what cannot retry safely: a loaded machine must not cost a node its lease.
-PATIENT = "export FUNK_TIMING=wan\n"
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -82,7 +80,7 @@ def test_the_wheel_has_a_true_tag_and_the_licences(installed: Path) -> None:
 def test_a_count_survives_a_restart(project: Path) -> None:
     assert len(FILES["counter.py"].splitlines()) <= 15
     for count in ("1", "2"):
-        with shell(ACTIVATE + PATIENT + DEV, project) as dev:
+        with shell(ACTIVATE + DEV, project) as dev:
             try:
                 output = ""
                 while not (ready := re.search(r'"url":"(.*?)"', output)):
@@ -108,5 +106,5 @@ def test_the_counter_passes_its_test_under_chaos(project: Path) -> None:
 def test_only_chaos_catches_a_counter_in_memory(project: Path) -> None:
     source = FILES["counter.py"].replace("await counter.get(int)", "counts.get(counter.key, 0)")
     (project / "counter.py").write_text(source.replace("counter.set(count)", "counts[counter.key] = count") + "counts = {}\n")
-    assert "1 passed" in run(ACTIVATE + PATIENT + TEST, project)
+    assert "1 passed" in run(ACTIVATE + TEST, project)
     assert re.search(r"assert \d+ == \d+", run(ACTIVATE + CHAOS, project, status=1))

@@ -8,8 +8,7 @@ export async function startCluster(program, flags) {
     command: [process.execPath, program],
     cwd: new URL('.', import.meta.url),
     flags,
-    // On a busy machine the default lease can expire, and the retries would change the counts of calls.
-    env: { FUNK_TIMING: 'wan', FUNK_SHARDS: '16' },
+    env: { FUNK_SHARDS: '16' },
   });
   after(() => cluster.stop());
   afterEach((t) => t.passed === false && t.diagnostic(cluster.logs()));

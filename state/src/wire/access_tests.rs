@@ -10,7 +10,7 @@ use funk::transport::{
     BoxFuture, Incoming, LocalNode, Peer, Stream, Transport, TransportCounters, TransportError,
 };
 use funk::wire::{PROTOCOL_VERSION, StreamKind};
-use funk::{CallError, Client, Cluster, NodeId, Order, OrderError, Request, Timing};
+use funk::{CallError, Client, Cluster, NodeId, Order, OrderError, Request};
 use funk_http::{ShardLayer, key};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -191,12 +191,7 @@ fn check_forwarded_http(certificate: Certificate, error: CallError) {
 #[tokio::test]
 async fn c9_each_request_needs_its_certificate() {
     let authority = Authority::new().unwrap();
-    // Long leases, which do not expire on a busy machine.
-    let node = |name| {
-        Cluster::builder("test", name)
-            .shards(1)
-            .timing(Timing::wan())
-    };
+    let node = |name| Cluster::builder("test", name).shards(1);
     let counters = Kind::new("counter").on(async |counter: Entity<u64>, Read| *counter);
     let entities = Entities::builder().kind(counters).build();
     let owner = node("owner").transport(bind(&authority, Certificate::Node, "owner"));

@@ -93,9 +93,8 @@ impl Proxy {
             let upstream =
                 TcpListener::bind("127.0.0.33:0").or_else(|_| TcpListener::bind("127.0.0.1:0"));
             let upstream = upstream.unwrap().local_addr().unwrap();
-            // Long leases: one that expires on a busy machine cuts requests off.
             let arguments = format!(
-                "--name n{} --listen {} {join} --shards 24 --timing wan --http 127.0.0.1:0 --node-http 127.0.0.1:0 \
+                "--name n{} --listen {} {join} --shards 24 --http 127.0.0.1:0 --node-http 127.0.0.1:0 \
                  --upstream http://{upstream} --key path:1 {flags}",
                 index + 1,
                 addrs[index],

@@ -96,7 +96,7 @@ fn state_is_not_current_while_an_abandoned_import_could_overwrite_it() {
         let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
         let start = |at: usize| {
             let arguments = format!(
-                "proxy --json --name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --failover 3 --http 127.0.0.1:0 \
+                "proxy --json --name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --http 127.0.0.1:0 \
                  --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import --prepare-timeout 1",
                 addrs[at],
                 addrs[0],
@@ -127,7 +127,7 @@ fn m22_a_failing_import_stalls_the_rollout() {
         let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
         let [_old, (_new, probes)] = [0, 1].map(|at| {
             let arguments = format!(
-                "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --failover 3 --http 127.0.0.1:0 --app-version {at} \
+                "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --http 127.0.0.1:0 --app-version {at} \
                  --node-http 127.0.0.1:0 --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import",
                 addrs[at],
                 addrs[0],

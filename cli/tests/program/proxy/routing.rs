@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::message;
 use crate::common::{HANG, Node, Scratch, free};
 
-const ARGUMENTS: [&str; 17] = [
+const ARGUMENTS: [&str; 16] = [
     "--key=cookie:session",
     "--route=/carts key=path:1",
     "--route=/search key=query:id,/users key=header:x-user",
@@ -29,7 +29,6 @@ const ARGUMENTS: [&str; 17] = [
     "--wrap-id=query:sid",
     "--shards=32",
     "--bootstrap-expect=3",
-    "--failover=8",
     "--deadline=600",
     "--http",
     "127.0.0.1:0",

@@ -160,9 +160,8 @@ impl World {
         let programs = Vec::from([(); N].map(|()| Echo::start()));
         let (mut nodes, mut http) = (Vec::new(), Vec::new());
         for (index, (program, listen)) in programs.iter().zip(&addrs).enumerate() {
-            // Long leases: one that lapses on a busy machine cuts requests off.
             let arguments = format!(
-                "--name n{} --listen {listen} {join} --shards {N} --timing wan \
+                "--name n{} --listen {listen} {join} --shards {N} \
                  --http 127.0.0.1:0 --upstream http://{} --key path:1 \
                  --acquire /acquire?all=1 --release /release --ready /ready",
                 index + 1,

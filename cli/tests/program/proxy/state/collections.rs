@@ -227,16 +227,15 @@ fn a_job_holds_no_lock_and_continues_after_a_crash() {
 #[test]
 fn a_followed_log_stays_open_when_its_owner_leaves() {
     let (scratch, [address]) = (Scratch::new("state-follow"), free());
-    // Long leases: one that expires on a busy machine cuts requests off.
     let mut owner = Puppet::start(
         &scratch,
-        &format!("--state log --name n1 --listen {address} --shards 1 --timing wan"),
+        &format!("--state log --name n1 --listen {address} --shards 1"),
     );
     request(&owner, "k", &["POST /logs/l one\nid: forged"], 200);
     let mut other = Puppet::start(
         &scratch,
         &format!(
-            "--state log --name n2 --listen 127.0.0.1:0 --shards 1 --timing wan --join {address} --bootstrap-expect 0"
+            "--state log --name n2 --listen 127.0.0.1:0 --shards 1 --join {address} --bootstrap-expect 0"
         ),
     );
     other.node.operational();

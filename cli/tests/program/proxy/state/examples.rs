@@ -96,7 +96,7 @@ fn the_python_example_keeps_its_memory_through_a_rollout() {
     let start = |at: usize, version: &str| {
         let example = Example::start("python3", "python/rooms.py", &["100000", "0.05"])?;
         let arguments = format!(
-            "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 4 --failover 3 --app-version {version} \
+            "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 4 --app-version {version} \
              --acquire /acquire --release /release --prepare /prepare --export /export --import /import",
             addrs[at],
             addrs[0],

@@ -158,7 +158,7 @@ fn proxies_that_find_different_kinds_execute_nothing() {
 fn an_owner_of_the_last_release_rejects_a_request_with_a_kind() {
     let released = std::env::var("FUNK_RELEASED_PROGRAM").expect("set FUNK_RELEASED_PROGRAM");
     let (scratch, [addr]) = (Scratch::new("state-kinds-released"), free());
-    let cluster = format!("--join {addr} --shards 2 --timing wan --state log");
+    let cluster = format!("--join {addr} --shards 2 --state log");
     let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, &released];
     let flags = format!("--name old --listen {addr} --bootstrap-expect 1 {cluster}");
     let old = Puppet::start_by(&scratch, &in_place_of_funk, &flags);

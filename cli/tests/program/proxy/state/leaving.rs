@@ -20,13 +20,9 @@ pub(super) fn pair_with(scratch: &Scratch, flags: [&str; 2]) -> [(Puppet, String
                 "--name n{n} --listen {} --join {} {role}",
                 addrs[n], addrs[0]
             );
-            // Long leases: one that expires on a busy machine would move a shard before the test does.
             Puppet::start(
                 scratch,
-                &format!(
-                    "{node} --shards 2 --timing wan --state log --timer /fired {}",
-                    flags[n]
-                ),
+                &format!("{node} --shards 2 --state log --timer /fired {}", flags[n]),
             )
         });
     second.node.event("shards_gained");

@@ -180,7 +180,7 @@ impl Puppet {
         }
     }
 
-    /// A cluster of one node, with long leases: one that expires on a busy machine cuts requests off.
+    /// A cluster of one node.
     pub(super) fn alone(scratch: &Scratch, arguments: &str) -> Self {
         Self::start(scratch, &format!("{ALONE} {arguments}"))
     }
