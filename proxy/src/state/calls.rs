@@ -24,6 +24,7 @@ use super::fault::Fault;
 use super::protocol::{Operation, Query, Reply};
 use super::request::Program;
 use super::session::{Call, Session};
+use super::trace::Trace;
 use super::urls;
 use crate::headers::KIND;
 use crate::reserved::HANDLERS;
@@ -86,6 +87,8 @@ impl Program {
                 trace.add_to(&mut head.headers);
                 _waits = waits;
             }
+        } else {
+            Trace::of(headers).add_to(&mut head.headers);
         }
         let routed = self.routed.get().and_then(std::sync::Weak::upgrade);
         let routed = routed.ok_or_else(Fault::not_owner)?;

@@ -14,7 +14,8 @@ from fastapi.testclient import TestClient
 from funk_cluster import CallError, FunkError, Kind, _wire, message, transaction
 from funk_cluster.fastapi import AsyncEntity, Message, install
 from funk_cluster.testing import Cluster, start
-from kinds import KINDS, Cart, Note, Relay, Reserve, Reserved, SoldOut, carts, notes, stock
+from kinds import KINDS, Bounce, Cart, Note, Ping, Relay, Reserve, Reserved, SoldOut, carts, notes, stock
+from websockets.sync.client import connect
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 CLIENT = {"authorization": "ann", "x-forwarded-proto": "https"}
@@ -88,6 +89,49 @@ def test_a_cycle_of_calls_is_an_error(key: str) -> None:
 
         assert first.get(int) == second.get(int) == 0
         assert sorted(pool.map(cross, [first, second], [b, a])) in ([200, 508], [508, 508])
+
+
+@pytest.mark.usefixtures("beside")
+def test_a_cycle_through_a_kind_is_an_error_too(key: str) -> None:
+    with pytest.raises(CallError, match=r"\(508\)"):
+        stock.call_sync(key, Bounce())
+    with transaction(key, kind=stock) as item:
+        item.get(int)
+        with pytest.raises(CallError, match=r"\(508\)"):
+            stock.call_sync(key, Relay([]))
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_route_without_a_key_passes_its_trace_on(fastapi: Cluster, key: str) -> None:
+    fastapi.post("/keyless", params={"key": key}, headers={"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}).raise_for_status()
+    assert TRACE in noted(stock, key, 1)[0]
+
+
+@pytest.mark.usefixtures("outside")
+def test_the_elements_of_a_reply_are_not_taken_for_another_class(key: str) -> None:
+    assert stock.call_sync(key, Ping(), list[SoldOut]) == [SoldOut(key)]
+    with pytest.raises(FunkError, match="same fields"):
+        stock.call_sync(key, Ping(), list[Reserved | SoldOut])
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_message_without_data_arrives_as_typescript_sends_it(key: str) -> None:
+    _wire.run(_wire.post(f"{_wire.secret_url()}/call?kind=stock&key={key}", '{"type": "Ping", "version": 1}'))
+
+
+@pytest.mark.parametrize("action", ["wait", "send-astray"])
+def test_what_could_never_happen_fails_the_request(server: Cluster, key: str, action: str) -> None:
+    assert server.post(f"/carts/{key}/{action}", headers=CLIENT).status_code == 500
+    # uvicorn closes a connection after an exception. The proxy repeats a GET that meets it.
+    server.get("/url/any/calls").raise_for_status()
+
+
+def test_a_handler_with_the_wrong_parameters_is_rejected() -> None:
+    kind = Kind("kind")
+    with pytest.raises(TypeError, match=r"\(entity, message\)"):
+        kind.on(Ping)(lambda message: None)
+    with pytest.raises(TypeError, match=r"\(entity\)"):
+        kind.timer("a")(lambda: None)
 
 
 def test_a_route_passes_on_the_rejection_of_its_call(fastapi: Cluster, key: str) -> None:
@@ -166,6 +210,24 @@ def test_a_job_does_not_hold_up_a_reload(monkeypatch: pytest.MonkeyPatch, key: s
         assert noted(notes, key, 2)[1] != started
 
 
+@pytest.mark.long
+def test_a_graceful_restart_stores_the_last_save_and_a_move_stops_the_job(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    command = "--key path:1 --shards 4 --failover 10 --hang-timeout 60 -- uvicorn on_fastapi:app --port {port} --log-level warning"
+    with start(command, nodes=2, cwd=Path(__file__).parent / "apps") as funk:
+        response = funk.get(f"/url/{key}/url_file")
+        monkeypatch.setenv("FUNK_STATE_URL_FILE", response.json())
+        with transaction(key, kind=carts) as cart:
+            cart.start_job("moving")
+            cart.commit()
+            next(cart.log("notes", str).tail())
+        with connect(f"ws{funk.url[4:]}/url/{key}/socket", proxy=None, open_timeout=60) as socket:
+            socket.send("7")
+            assert socket.recv() == "7"
+            funk.restart(response.headers["funk-owner"])
+        assert [event.data for event in islice(funk.follow(f"/url/{key}/follow"), 2)] == ["7", "-1"]
+        assert Path(f"{response.json()}.stopped").read_text() == "moved"
+
+
 @pytest.mark.usefixtures("outside")
 def test_work_without_a_handler_is_rejected_at_once(key: str) -> None:
     with transaction(key, kind=carts) as cart:
@@ -175,6 +237,11 @@ def test_work_without_a_handler_is_rejected_at_once(key: str) -> None:
                 mistake()
         with pytest.raises(TypeError, match="not a <class 'int'>"):
             cart.get(int)
+        assert cart.get() == cart.snapshot.get() == Cart()
+        with pytest.raises(TypeError, match="is an instance of a class that it handles: Reserve"):
+            cart.send(stock, key, Reserve)
+        with pytest.raises(TypeError, match="must be a str"):
+            cart.send(stock, 42, Reserve(key))  # type: ignore[call-overload]
 
 
 def test_a_message_of_a_newer_version_is_not_handled(beside: Cluster, key: str) -> None:

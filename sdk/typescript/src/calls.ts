@@ -5,7 +5,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { FunkError } from './error.js';
-import { encodeEnvelope, type Message } from './messages.js';
+import { encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, query, request, requireV2, secretUrl, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
@@ -19,6 +19,8 @@ export const running = new AsyncLocalStorage<Session>();
 export interface CallOptions {
   /** Calls of one entity with the same key take effect once. Pass the client's `Idempotency-Key`, so that its retries count once too. */
   idempotencyKey?: string | undefined;
+  /** The trace context, for a call from a route without a key. Any other call has that of its entity. */
+  traceparent?: string | undefined;
 }
 
 export interface WaitOptions {
@@ -47,9 +49,9 @@ async function retry<R>(session: Session | undefined, attempt: (url: string) => 
   }
 }
 
-export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey }: CallOptions = {}): Promise<Reply> {
+export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
   const target = `/call?${address(kind, key)}`;
-  const options = { body: encodeEnvelope(message), headers: { 'idempotency-key': idempotencyKey || randomUUID() } };
+  const options = { body: encodeMessage(message), headers: { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) } };
   const { text } = await retry(session, (url) => request('POST', url + target, options));
   return (text ? json.decode<{ data: Reply }>(text).data : undefined) as Reply;
 }

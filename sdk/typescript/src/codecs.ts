@@ -21,19 +21,18 @@ export const bytes: Codec<Uint8Array> = {
   decode: (stored) => (typeof stored === 'string' ? new TextEncoder().encode(stored) : stored),
 };
 
-/** `JSON.stringify` would turn these into `{}`, or into an object with a property for each byte. */
-const LOSSY_TYPE = /^(Map|Set|Weak\w+|Promise|RegExp|Error|\w*ArrayBuffer|DataView|\w+Array|\w*Generator|\w+ Iterator|Blob|File|Headers|URLSearchParams)$/;
+/** `JSON.stringify` would turn these into `{}`. What it only converts, such as a typed array or a hole in an array, is for a `Kind` to reject. */
+const LOSSY_TYPE = /^(Map|Set|Weak\w+|Promise|RegExp|Error|\w*ArrayBuffer|DataView|\w*Generator|\w+ Iterator|Blob|File|Headers|URLSearchParams)$/;
 
-/** What is lost of a value in JSON, if anything. `original` is the value before its `toJSON`. */
-function loss(value: unknown, original: unknown, isInArray: boolean): string | undefined {
+/** What is lost of a value in JSON, if anything. */
+function loss(value: unknown, isInArray: boolean): string | undefined {
   if (typeof value === 'number') return Number.isFinite(value) ? undefined : String(value);
-  if (value === null) return original instanceof Date ? 'invalid Date' : undefined;
   if (typeof value === 'object') return LOSSY_TYPE.exec(Object.prototype.toString.call(value).slice('[object '.length, -1))?.[0];
-  return isInArray && ['undefined', 'function', 'symbol'].includes(typeof value) ? `${typeof value} in an array` : undefined;
+  return isInArray && ['function', 'symbol'].includes(typeof value) ? `${typeof value} in an array` : undefined;
 }
 
-function rejectLossy(this: Record<string, unknown>, name: string, value: unknown): unknown {
-  const lost = loss(value, value === null ? this[name] : value, Array.isArray(this));
+function rejectLossy(this: unknown, _name: string, value: unknown): unknown {
+  const lost = loss(value, Array.isArray(this));
   if (lost === undefined) return value;
   throw new TypeError(`JSON has no ${lost}; use plain objects, arrays and finite numbers, or the codec structured, and await promises`);
 }

@@ -5,7 +5,7 @@ import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
 import { logIfIgnored } from './ignored.js';
 import type { Kind } from './kind.js';
-import { encodeEnvelope, type Message } from './messages.js';
+import { encodeMessage, type Message } from './messages.js';
 import { address, checkName, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
@@ -14,7 +14,7 @@ import type { Session } from './session.js';
 export type When = { after: number } | { at: Date };
 
 function time(when: When): string {
-  const [name, seconds] = 'at' in when ? ['at', when.at.getTime() / 1000] : ['after', when.after];
+  const [name, seconds] = typeof when !== 'object' ? [] : 'at' in when ? ['at', when.at.getTime() / 1000] : ['after', when.after];
   if (!Number.isFinite(seconds)) throw new TypeError('give the time as { after: SECONDS } or { at: DATE }');
   return `${name}=${seconds}`;
 }
@@ -127,7 +127,7 @@ export class Entity<T = unknown> {
     const [key, message, options = {}] = (hasKind ? rest : [first, ...rest]) as [string, Message, { after?: number; kind?: string }?];
     if (hasKind) this.#requireHandler(first.definition, 'message', message?.type);
     const receiver = address(hasKind ? first.name : (options.kind ?? DEFAULT_KIND), key);
-    this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}`, hasKind ? encodeEnvelope(message) : json.encode(message));
+    this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}`, hasKind ? encodeMessage(message) : json.encode(message));
   }
 
   /** Calls another entity: see `Kind.call`. Its changes commit by themselves, whatever becomes of this transaction. */

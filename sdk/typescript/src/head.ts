@@ -13,11 +13,21 @@ export class Head {
   #state: 'open' | 'held' | 'passing' | 'replaced' = 'open';
   #held: [Output, unknown[]][] = [];
   readonly #inner: Partial<Record<Output, unknown>> = {};
+  /** Those that middleware may have moved to a stream of its own, as `compression` does. */
+  readonly #drainListeners = new Set<() => void>();
 
   constructor(readonly response: ServerResponse) {
     for (const name of OUTPUT) {
       if (Object.hasOwn(response, name)) this.#inner[name] = response[name];
       Reflect.set(response, name, (...parameters: unknown[]) => this.#output(name, parameters));
+    }
+    // Only if the SDK has not seen the request arrive, and so is above the middleware.
+    if (Object.hasOwn(response, 'on')) {
+      const on = response.on.bind(response);
+      Reflect.set(response, 'on', (event: string, listener: () => void) => {
+        if (event === 'drain' && (this.#state === 'open' || this.#state === 'held')) this.#drainListeners.add(listener);
+        return on(event, listener);
+      });
     }
   }
 
@@ -65,10 +75,18 @@ export class Head {
       await sending.finally(() => Reflect.deleteProperty(response, 'headersSent'));
       this.#state = 'passing';
       for (const [name, parameters] of this.#held.splice(0)) this.#pass(name, parameters);
-      if (!response.writableEnded && !response.writableNeedDrain) response.emit('drain');
+      if (!response.writableEnded && !response.writableNeedDrain) this.#drain();
     } catch (error) {
       this.#replace(error);
     }
+  }
+
+  /** Resumes the writers that `write` has paused while the output was held. */
+  #drain(): void {
+    const { response } = this;
+    const own: unknown[] = response.rawListeners('drain');
+    response.emit('drain');
+    for (const listener of this.#drainListeners) if (!own.includes(listener)) listener.call(response);
   }
 
   /** If the error is the proxy's, the client gets that in place of this response. */

@@ -72,14 +72,14 @@ export class Kind<T = unknown> {
     return this;
   }
 
-  /** Handles the timer `name`, and all that are called `name:ANYTHING`. */
-  timer(name: string, handler: (entity: Entity<T>, name: string) => unknown): this {
+  /** Handles the timer `name`, and all that are called `name:SUFFIX`. */
+  timer(name: string, handler: (entity: Entity<T>, suffix: string) => unknown): this {
     this.definition.register('timer', checkName(name), handler);
     return this;
   }
 
-  /** Runs the job `name`, and all that are called `name:ANYTHING`. Pass `entity.signal` to its slow work. */
-  job(name: string, handler: (entity: Entity<T>, name: string) => unknown): this {
+  /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `entity.signal` to its slow work. */
+  job(name: string, handler: (entity: Entity<T>, suffix: string) => unknown): this {
     this.definition.register('job', checkName(name), handler);
     return this;
   }

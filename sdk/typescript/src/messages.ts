@@ -31,13 +31,20 @@ export function message<T = void, Reply = void>(type: string, options?: Versioni
 
 const strictJson = checked<unknown>(json);
 
-/** Encodes a message or a reply. */
-export function encodeEnvelope(envelope: Partial<Message>): string {
-  return strictJson.encode(envelope) as string;
+const isMessage = (value?: Partial<Message> | null): value is Message => typeof value?.type === 'string' && Number.isInteger(value.version) && Number(value.version) > 0;
+
+/** One that no handler can read would block its inbox. */
+export function encodeMessage(message: Message): string {
+  if (typeof message === 'object' && isMessage(message)) return strictJson.encode(message) as string;
+  throw new TypeError("this is no message; declare its type with const Name = message('Name'), and pass Name(data)");
+}
+
+export function encodeReply(data: unknown): string {
+  return strictJson.encode({ data }) as string;
 }
 
 export function decodeMessage(body: Uint8Array): Message {
   const decoded = json.decode<Partial<Message> | null>(body);
-  if (typeof decoded?.type === 'string' && Number.isInteger(decoded.version) && Number(decoded.version) > 0) return decoded as Message;
+  if (isMessage(decoded)) return decoded;
   throw new TypeError('the message has no type and version; send it with send(kind, key, message)');
 }

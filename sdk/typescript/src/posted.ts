@@ -7,7 +7,7 @@ import type { Definition } from './definition.js';
 import { FunkError } from './error.js';
 import { header, kindOf, open, ownership, runHandler } from './handlers.js';
 import type { Kind } from './kind.js';
-import { decodeMessage, encodeEnvelope } from './messages.js';
+import { decodeMessage, encodeReply } from './messages.js';
 
 const PATH = '/.funk';
 
@@ -23,11 +23,11 @@ async function serve(definition: Definition<unknown>, caller: string, request: I
     const reply = await runHandler(session, true, async () => {
       if (caller === 'timer' || caller === 'job') {
         const name = entity.timerName ?? entity.jobName ?? '';
-        return void (await definition.handler(caller, name)(entity as never, name as never));
+        return void (await definition.handler(caller, name)(entity as never, name.replace(/^[^:]*:?/, '') as never));
       }
       const message = decodeMessage(await buffer(request));
       const data = await definition.handler('message', message.type)(entity as never, message as never);
-      return caller === 'call' && data !== undefined ? encodeEnvelope({ data }) : undefined;
+      return caller === 'call' && data !== undefined ? encodeReply(data) : undefined;
     });
     // Tells the proxy that a handler has responded, and not a route that takes every path. The session replaces it if it has changes.
     response.setHeader('funk-changes', '[]');

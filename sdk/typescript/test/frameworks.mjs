@@ -104,6 +104,13 @@ rows['fetch-unseen'] = getRequestListener((request) =>
   withEntity(hideResponse(request), (counter) => work(counter, request.url).then(() => new Response(BODY))).then(rewrap, () => new Response('forgiven')),
 );
 
+/** The same under Express, as when the SDK is imported during the request. */
+const pipedUnseen = expressApp((list) => list, false, piped);
+rows['express-piped-unseen'] = (request, response) => {
+  request.headers['funk-state'] = request.headers['funk-state'].replace('127.0.0.1:', '127.0.0.1:0');
+  pipedUnseen(request, response);
+};
+
 /** Responds with success while the handler is between its writes. */
 const impatient = (view) =>
   getRequestListener((request) =>

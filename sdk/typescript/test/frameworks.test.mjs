@@ -21,7 +21,7 @@ for (const row of await client.get('/rows')) {
     const before = await client.get('/calls');
     const first = await write('');
     // Reading the stored state makes one call.
-    assert.equal((await client.get('/calls')) - before - 1, row === 'fetch-unseen' ? 1 : 0);
+    assert.equal((await client.get('/calls')) - before - 1, row.endsWith('-unseen') ? 1 : 0);
     for (const query of ['read', 'bytes=5000', 'read&bytes=5000', 'fail', 'read&fail']) await write(query);
     // Without the second header, fetch asks the server to ignore the first.
     const etag = first.headers.get('etag');

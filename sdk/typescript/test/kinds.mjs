@@ -7,8 +7,8 @@ import { attach, FunkError, Kind, message, nodeHandler, structured } from 'funk-
 const [users, carts, stock, unattached] = ['user', 'cart', 'stock', 'unattached'].map((name) => new Kind(name));
 const notes = new Kind('note', { codec: structured });
 const [oldAccounts, accounts] = [new Kind('account'), new Kind('account', { version: 2, migrate: (version, { balance }) => ({ cents: balance }) })];
-const types = Object.fromEntries(['Reserve', 'Reserved', 'SoldOut', 'Add', 'Reject', 'Relay', 'Unknown'].map((name) => [name, message(name)]));
-const { Reserve, Reserved, SoldOut, Add, Reject, Relay } = types;
+const types = Object.fromEntries(['Reserve', 'Reserved', 'SoldOut', 'Add', 'Reject', 'Relay', 'Trace', 'Unknown'].map((name) => [name, message(name)]));
+const { Reserve, Reserved, SoldOut, Add, Reject, Relay, Trace } = types;
 
 /** What has happened outside the state. */
 const events = [];
@@ -16,14 +16,15 @@ const record = (entity, event) => entity.log('events').append(event);
 
 stock.on(Reserve, async (item, cart) => item.send(carts, cart, (await item.update((taken = 0) => taken + 1)) === 1 ? Reserved() : SoldOut()));
 stock.on(Add, (item, amount) => item.update((count = 0) => count + amount));
+stock.on(Trace, (item) => item.traceparent);
 stock.on(Reject, (item) => {
   item.set(-1);
   throw new FunkError(409, 'rejected');
 });
 stock.on(Relay, (item, [key, ...rest]) => (key ? stock.call(key, Relay(rest)) : item.key));
 carts.on(Reserved, (cart) => record(cart, 'reserved')).on(SoldOut, (cart) => record(cart, 'sold out'));
-carts.timer('remind', (cart, name) => {
-  record(cart, [name, cart.traceparent?.split('-')[1] ?? null]);
+carts.timer('remind', (cart, suffix) => {
+  record(cart, [suffix, cart.traceparent?.split('-')[1] ?? null]);
   cart.afterCommit(() => events.push(`${cart.key} reminded`));
 });
 carts.job('ship', async (cart) => {
@@ -81,6 +82,7 @@ app.post('/unrouted/:key/:action', carts.nodeHandler('key', run));
 const keyless = {
   events: () => events,
   add: ({ key, idempotencyKey }) => stock.call(key, Add(1), { idempotencyKey }),
+  trace: (traceparent) => stock.call('traced', Trace(), { traceparent }),
   tail: ({ key, count }) => collect(carts.tail(key, 'events'), count),
   terminate: () => process.kill(process.pid, 'SIGTERM'),
   nested: (key) => carts.transaction(key, async (outer) => [await carts.transaction(key, (inner) => inner.update(() => 1)), await outer.get()]),

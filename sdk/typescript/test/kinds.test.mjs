@@ -60,18 +60,19 @@ test('work without a handler is rejected at once, and clients cannot post any', 
   await assert.rejects(post('/.funk'), { status: 403 });
 });
 
-test('a timer has the trace of its request', async () => {
+test('a timer and a call have the trace of their request', async () => {
   const trace = '0af7651916cd43dd8448eb211c80319c';
   const headers = { 'content-type': 'application/json', traceparent: `00-${trace}-b7ad6b7169203331-01` };
   await client.fetch('/cart/traced/setTimer', { method: 'POST', headers, body: JSON.stringify(['remind', 0]) });
-  assert.deepEqual(await take(1, 'traced'), [['remind', trace]]);
+  assert.deepEqual(await take(1, 'traced'), [['', trace]]);
+  assert.match(await post('/keyless/trace', headers.traceparent), new RegExp(trace));
 });
 
 test('a test fires a timer early', async () => {
   await post('/cart/slow/setTimer', ['remind:twice', 3600]);
   await cluster.fireTimer('cart', 'slow', 'remind:twice');
   await assert.rejects(cluster.fireTimer('cart', 'slow', 'remind:twice'), { status: 404 });
-  assert.deepEqual(await take(1, 'slow'), [['remind:twice', null]]);
+  assert.deepEqual(await take(1, 'slow'), [['twice', null]]);
   await happens('slow reminded');
 });
 

@@ -5,7 +5,7 @@ import { test } from 'node:test';
 import { isDeepStrictEqual, types } from 'node:util';
 import fc from 'fast-check';
 import { bytes, json, Kind, message, structured, text } from 'funk-cluster';
-import { decodeMessage, encodeEnvelope } from '../dist/messages.js';
+import { decodeMessage, encodeMessage } from '../dist/messages.js';
 
 const codecOf = (options) => new Kind('kind', options).definition.codec;
 const RUNS = { seed: 1, numRuns: 1000 };
@@ -50,9 +50,10 @@ test('an error names the path', () => {
   const rounding = { encode: (value) => JSON.stringify({ price: Math.round(value.price) }), decode: JSON.parse };
   for (const [codec, value, start] of [
     [json, { a: [1, { 'b c': NaN }] }, 'value.a[1]["b c"] cannot be stored: JSON has no NaN'],
-    [json, { skipped: undefined, list: [undefined] }, 'value.list[0] cannot'],
+    [json, { skipped() {}, list: [() => {}] }, 'value.list[0] cannot'],
+    ...[[undefined], new Date(NaN), Uint8Array.of(1)].map((part) => [codecOf(), { part }, 'value.part']),
     [json, cyclic, 'value.list[0] cannot'],
-    ...[1n, /a/, new Error('lost'), new Date(NaN), Uint8Array.of(1), new Map()].map((part) => [json, { part }, 'value.part cannot']),
+    ...[1n, /a/, new Error('lost'), new Map()].map((part) => [json, { part }, 'value.part cannot']),
     [codecOf(), { at: [new Date()] }, 'value.at[0] is of the type Date, but would read back as string'],
     [codecOf(), { price: new Money() }, 'value.price is of the type Money'],
     [codecOf(), { [Symbol('lost')]: 1 }, 'value would lose a property'],
@@ -65,6 +66,7 @@ test('an error names the path', () => {
     assert.throws(() => codec.encode(value), (error) => error instanceof TypeError && (error.message.startsWith(start) || assert.fail(error.message)));
   }
   assert.equal(json.encode({ at: new Date(0), price: new Money() }), '{"at":"1970-01-01T00:00:00.000Z","price":{"cents":1}}');
+  assert.equal(json.encode([new Array(1), undefined, new Date(NaN), Uint8Array.of(7)]), '[[null],null,null,{"0":7}]');
 });
 
 test('a value is migrated from older versions, and not read by them', () => {
@@ -83,12 +85,13 @@ test('a value is migrated from older versions, and not read by them', () => {
 
 test('so is a message', () => {
   const [First, Second] = [message('Pay'), message('Pay', { version: 2, migrate: (version, euros) => ({ cents: euros * 100 }) })];
-  const sent = (message) => decodeMessage(Buffer.from(encodeEnvelope(message)));
-  assert.equal(encodeEnvelope(First(2)), '{"type":"Pay","version":1,"data":2}');
+  const sent = (message) => decodeMessage(Buffer.from(encodeMessage(message)));
+  assert.equal(encodeMessage(First(2)), '{"type":"Pay","version":1,"data":2}');
   assert.deepEqual(Second.read(sent(First(2))), { cents: 200 });
   assert.throws(() => First.read(sent(Second({ cents: 1 }))), /newer version/);
   assert.throws(() => sent(First({ at: new Date() })), /value\.data\.at/);
-  assert.throws(() => sent({ data: 1 }), /no type/);
+  for (const mistake of [{ type: 'Pay', euros: 1 }, First]) assert.throws(() => encodeMessage(mistake), /no message/);
+  assert.throws(() => decodeMessage(Buffer.from('{"data":1}')), /no type/);
 });
 
 test('CommonJS gets the same exports, without loading an ES module', async () => {

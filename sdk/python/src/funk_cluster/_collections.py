@@ -143,6 +143,7 @@ class BaseLog(Collection[T]):
 
     def _wait(self, after: str | None, timeout: float) -> Steps[list[Entry[T]]]:
         session = self._session
+        session.check_may_wait()
         wanted = query({"key": session.key, "kind": session.kind_name, "log": self._name, "after": after, "timeout": timeout})
         response = yield from exchange(httpx2.Request("GET", f"{session.url_for_others()}/wait{wanted}"))
         return self._entries(response.json())

@@ -2,11 +2,10 @@
 
 import threading
 from collections.abc import Callable
-from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, overload
 
-from . import _wire
+from . import _running, _wire
 from ._caller import Posted, WrongCaller, check_caller
 from ._codec import load
 from ._collections import AsyncLog, AsyncMap, Log, Map
@@ -14,8 +13,6 @@ from ._kind import DEFAULT_KIND, Kind
 from ._schema import Migrate, Schema
 from ._session import OutsideSession, Session, initial
 from ._wire import FunkError, Steps, T, escape, named
-
-_transactions: ContextVar[tuple[OutsideSession, ...]] = ContextVar("transactions", default=())
 
 
 def _after(delay: float | timedelta) -> str:
@@ -46,6 +43,8 @@ class View:
         return self._session.epoch
 
     def _get(self, model: Any, default: Any) -> Steps[Any]:
+        if model is None and (model := getattr(self._session.kind, "model", None)) is None:
+            raise TypeError("name the model, as in get(Cart), or give it to the entity's Kind")
         if not self._is_snapshot:
             return (yield from self._session.get(model, default))
         self._session.check_model(model)
@@ -60,7 +59,9 @@ class Snapshot(View):
     def get(self, model: type[T], default: None) -> T | None: ...
     @overload
     def get(self, model: type[T], default: T = ...) -> T: ...
-    def get(self, model: Any, default: Any = ...) -> Any:
+    @overload
+    def get(self) -> Any: ...
+    def get(self, model: Any = None, default: Any = ...) -> Any:
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return self._session.run(self._get(model, default))
 
@@ -79,7 +80,9 @@ class AsyncSnapshot(View):
     async def get(self, model: type[T], default: None) -> T | None: ...
     @overload
     async def get(self, model: type[T], default: T = ...) -> T: ...
-    async def get(self, model: Any, default: Any = ...) -> Any:
+    @overload
+    async def get(self) -> Any: ...
+    async def get(self, model: Any = None, default: Any = ...) -> Any:
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return await self._session.arun(self._get(model, default))
 
@@ -140,6 +143,7 @@ class BaseEntity(View):
             self._send_plain(_after(after), *arguments, **named)
 
     def _send_typed(self, when: str, kind: Kind, key: str, message: object) -> None:
+        self._session.check_receiver(kind)
         receiver = f"key={escape(key)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
         self._session.write("POST", f"/send?{receiver}&{when}", kind._pack(message))
 
@@ -274,10 +278,9 @@ class transaction:
         self._session, self._epoch = OutsideSession(kind, key), epoch
 
     def _begin(self) -> Steps[None]:
-        around = [session for session in _transactions.get() if session.is_open]
-        self._session.is_nested = bool(around)
+        self._session.is_nested = any(isinstance(session, OutsideSession) for session in _running.open_sessions())
         yield from self._session.begin(self._epoch)
-        _transactions.set((*around, self._session))
+        _running.begin_transaction(self._session)
 
     def __enter__(self) -> Entity:
         self._session.run(self._begin())

@@ -1,10 +1,12 @@
 """Kinds of entities, and their handlers."""
 
+import inspect
 import re
+import uuid
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, overload
 
-from . import _messages, _wire
+from . import _messages, _running, _wire
 from ._schema import Migrate, Schema
 from ._wire import FunkError, Steps, T, named
 
@@ -73,7 +75,7 @@ class Kind:
     async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """Calls an entity from code that has none, such as a route without a key. It needs FUNK_STATE_URL_FILE. See `AsyncEntity.call`."""
-        return await _wire.arun(self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+        return await _wire.arun(self._call_from_here(key, message, reply, idempotency_key))
 
     @overload
     def call_sync(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
@@ -82,18 +84,34 @@ class Kind:
     def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """`call` for threads."""
         _wire.check_may_block()
-        return _wire.run(self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+        return _wire.run(self._call_from_here(key, message, reply, idempotency_key))
 
     def _call(self, url: Callable[[], str], key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
         return _messages.call(url, self.name, key, self._pack(message), reply, idempotency_key)
 
+    def _call_from_here(self, key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
+        """Inside a handler or a transaction the call is that entity's, so that the proxy can find a cycle."""
+        idempotency_key = idempotency_key or str(uuid.uuid4())
+        if session := _running.caller():
+            try:
+                return (yield from self._call(session.url_for_others, key, message, reply, idempotency_key))
+            except FunkError as error:
+                # The call may belong to a task that has outlived the session.
+                if error.status != 410 or _wire.EXPIRED_URL not in error.message:
+                    raise
+        return (yield from self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+
     def _pack(self, message: object) -> bytes:
         """A message without a handler would block its inbox."""
-        self._handler("message", _messages.schema_of(type(message)).name)
+        name = _messages.schema_of(type(message)).name
+        if isinstance(message, type | dict) and name not in self._messages:
+            raise TypeError(f"a message for {self} is an instance of a class that it handles: {', '.join(self._messages) or 'none so far'}")
+        self._handler("message", name)
         return _messages.pack(message)
 
     def _registrar(self, work: str, name: str) -> Callable[[F], F]:
         def register(handler: F) -> F:
+            _check_parameters(handler, work)
             if self._handlers.setdefault((work, name), handler) is not handler:
                 raise ValueError(f"{self} already has a handler for the {work} {name}")
             return handler
@@ -106,6 +124,16 @@ class Kind:
             return handler
         decorator = f"on({name})" if work == "message" else f"{work}({name!r})"
         raise FunkError(500, f"{self} has no handler for the {work} {name}; register one with `.{decorator}`")
+
+
+def _check_parameters(handler: Handler, work: str) -> None:
+    """Otherwise the mistake would show only when the work arrives, which is then retried for ever."""
+    signature = inspect.signature(handler, follow_wrapped=False)
+    try:
+        signature.bind(*[None] * (2 if work == "message" or len(signature.parameters) > 1 else 1))
+    except TypeError:
+        parameters = "(entity, message)" if work == "message" else "(entity) or (entity, suffix)"
+        raise TypeError(f"the handler of a {work} takes {parameters}, and no dependencies, but {handler!r} takes {signature}") from None
 
 
 def _plain(name: str) -> str:

@@ -5,14 +5,18 @@ import random
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import combinations
 from types import NoneType, UnionType
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 from weakref import WeakKeyDictionary
 
 import httpx2
+from pydantic import PydanticUserError
 from pydantic_core import to_json
 
-from ._codec import Codec, load
+from . import _running
+from ._codec import Codec, load, shape
 from ._schema import Migrate, Schema
 from ._wire import FunkError, Pause, Steps, exchange, query
 
@@ -50,7 +54,26 @@ def members(model: Any) -> tuple[Any, ...]:
     return get_args(model) if get_origin(model) in (Union, UnionType) else (model,)
 
 
+def look_alikes(model: Any) -> tuple[Any, Any] | None:
+    """Two members of a union that accept the same JSON."""
+    for first, second in combinations(members(model), 2):
+        with suppress(PydanticUserError):
+            if shape(first) == shape(second):
+                return first, second
+    return None
+
+
+def _check_distinct(model: Any) -> None:
+    """For data without the name of its type, such as the elements of a list."""
+    if pair := look_alikes(model):
+        raise FunkError(500, f"a {pair[1]} in the reply would arrive as a {pair[0]}, which has the same fields; give them a `Literal` field")
+    for argument in get_args(model):
+        _check_distinct(argument)
+
+
 def pack(value: object) -> bytes:
+    if isinstance(value, bytes):
+        raise TypeError("messages and replies are JSON; encode bytes as text, or put them in a model")
     schema, data = schema_of(type(value)), Codec().encode(type(value), value, is_strict=True)
     return b'{"type":%b,"version":%d,"data":%b}' % (to_json(schema.name), schema.version, data)
 
@@ -64,7 +87,9 @@ class Envelope:
     def __init__(self, body: bytes) -> None:
         try:
             fields = json.loads(body)
-            self.type, self._version, self._data = fields.get("type"), int(fields.get("version", 1)), to_json(fields["data"])
+            self.type, self._version = fields.get("type"), int(fields.get("version", 1))
+            # In TypeScript, a message without fields has no data.
+            self._data = to_json(fields.get("data", {}) if self.type else fields["data"])
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise FunkError(500, "the message names no type; send it with `entity.send(kind, key, message)`") from error
 
@@ -75,6 +100,7 @@ class Envelope:
         # Another class may have the same fields, and would be taken for the expected one.
         if self.type and all(member is NoneType or _is_model(member) for member in members(model)):
             raise FunkError(500, f"the reply is a {self.type}, but the caller expects {model}")
+        _check_distinct(model)
         return load(model, self._data)
 
 
@@ -84,7 +110,7 @@ def _is_model(model: Any) -> bool:
 
 def call(url: Callable[[], str], kind: str, key: str, body: bytes, reply: Any, idempotency_key: str | None) -> Steps[Any]:
     """`url` returns a state URL or the secret one, which a restart of the proxy replaces."""
-    headers = {"idempotency-key": idempotency_key or str(uuid.uuid4())}
+    headers = {"idempotency-key": idempotency_key or str(uuid.uuid4()), **_running.trace_headers()}
     deadline, backoff = time.monotonic() + CALL_RETRY_TIMEOUT, MIN_BACKOFF
     while True:
         try:

@@ -9,6 +9,7 @@ from typing import Any
 
 from ._entity import AsyncEntity, Entity
 from ._messages import Envelope, pack_reply
+from ._running import TRACE_HEADERS
 from ._session import Session
 from ._tasks import in_thread, logger
 from ._wire import FunkError
@@ -103,7 +104,7 @@ def _trace(header: Callable[[str], str]) -> Iterator[None]:
     if not (header("traceparent") and (api := _opentelemetry())):
         yield
         return
-    token = api.context.attach(api.propagate.extract({name: header(name) for name in ("traceparent", "tracestate")}))
+    token = api.context.attach(api.propagate.extract({name: header(name) for name in TRACE_HEADERS}))
     try:
         yield
     finally:

@@ -98,6 +98,7 @@ class Session:
         self._has_sent_writes = False
         self._owes_commit = False
         self._is_pending = False
+        self._is_locked = False
         # Of the open transaction, and of those that have been committed.
         self._callbacks: list[Callback] = []
         self._due_callbacks: list[Callback] = []
@@ -123,12 +124,21 @@ class Session:
             session.kind_name = header("funk-kind") or DEFAULT_KIND
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
+            session._is_locked = True
             session._stored = None if value == "none" else base64.b64decode(value.strip(":"))
         return session
 
     @property
     def schema(self) -> Schema:
         return self.kind._schema if self.kind else UNVERSIONED
+
+    @property
+    def is_open(self) -> bool:
+        return not self._is_closed
+
+    @property
+    def can_call(self) -> bool:
+        return not self.failure and _wire.is_current(self._url)
 
     @property
     def is_streaming(self) -> bool:
@@ -143,12 +153,22 @@ class Session:
         if self.key != str(key):
             raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; check {{key}} in its --route")
         if kind._handlers and self.kinds.get(kind.name) is not kind:
-            raise FunkError(500, f"the handlers of {kind} would never run; add it to `kinds` of install() or FunkMiddleware")
+            raise _unregistered(kind)
         self.kind = kind
 
     def url_for_others(self) -> str:
         """For calls and waits, which are no part of the transaction. Through its own URL the proxy learns which lock the caller holds."""
         return _wire.require_current(self._url) if self._url and not self._is_closed else _wire.current_secret_url()
+
+    def check_may_wait(self) -> None:
+        """Not in jobs, streams and WebSockets, where one task may wait while another has a transaction."""
+        if self._is_locked and self.is_open and self.headers is not None and self.caller != "job":
+            raise FunkError(500, "the log cannot grow while this request has the lock; commit() first")
+
+    def check_receiver(self, kind: Kind) -> None:
+        """A transaction may run in a process without a server."""
+        if self.caller and kind.name not in self.kinds:
+            raise _unregistered(kind)
 
     def is_interrupted_by(self, error: BaseException) -> bool:
         return error is self.failure and self.failure.status in INTERRUPTED
@@ -219,7 +239,9 @@ class Session:
     def read(self, *paths: str) -> Steps[list[bytes | None]]:
         self._check()
         # Writes would take the lock that a snapshot avoids.
-        writes = [] if all(path.startswith("/snapshot") for path in paths) else self._take_writes()
+        is_snapshot = all(path.startswith("/snapshot") for path in paths)
+        writes = [] if is_snapshot else self._take_writes()
+        self._is_locked |= not is_snapshot
         # Not in a stream, whose head may still be on its way to the proxy.
         if writes and self._can_mark() and self.headers is not None and not self._is_pending:
             writes, self._is_pending = [PENDING, *writes], True
@@ -265,7 +287,7 @@ class Session:
             self.failure = None
         changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
         yield from self._end(changes, how)
-        self._has_sent_writes = self._is_pending = False
+        self._has_sent_writes = self._is_pending = self._is_locked = False
         self._due_callbacks += callbacks
 
     def abandon(self) -> Steps[None]:
@@ -389,10 +411,6 @@ class OutsideSession(Session):
         self.is_nested = False
         self._turn: Turn | None = None
 
-    @property
-    def is_open(self) -> bool:
-        return not self._is_closed
-
     def begin(self, epoch: int | None) -> Steps[None]:
         try:
             if not self.is_nested:
@@ -438,6 +456,10 @@ class OutsideSession(Session):
             self.failure = None
         self._url = ""
         self._end_turn()
+
+
+def _unregistered(kind: Kind) -> FunkError:
+    return FunkError(500, f"the handlers of {kind} would never run; add it to `kinds` of install() or FunkMiddleware")
 
 
 def initial(model: Any, default: Any) -> Any:

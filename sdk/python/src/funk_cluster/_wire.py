@@ -33,6 +33,8 @@ Steps = Generator[httpx2.Request | Pause, Any, T]
 
 MAX_BATCH_BYTES = 2 << 20
 MAX_BATCH_OPERATIONS = 4096
+# Tells the proxy's 410 from that of a handler.
+EXPIRED_URL = "state URL has expired"
 # With a limit on connections, calls that wait for a lock would starve its holder. The proxy limits their number and their time.
 LIMITS = httpx2.Limits(max_connections=None, max_keepalive_connections=64)
 
@@ -50,6 +52,8 @@ class FunkError(Exception):
 
 
 def escape(text: str) -> str:
+    if not isinstance(text, str):
+        raise TypeError(f"a key or an item must be a str, not {type(text).__name__}")
     return quote(text, safe="", errors="surrogateescape")
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
 from typing import Any
 
-from . import _posted
+from . import _posted, _running
 from ._caller import WrongCaller
 from ._entity import AsyncEntity, Entity
 from ._kind import Kind, by_name
@@ -46,6 +46,7 @@ class FunkMiddleware:
             return str(headers.get(name.encode(), b"").decode("latin-1"))
 
         session = scope[SESSION] = Session.of_request(header, scope.get("method", ""), self._kinds)
+        _running.begin_request(session, header)
         if session is None:
             return await self.app(scope, receive, send)
         session.loop = asyncio.get_running_loop()

@@ -6,23 +6,20 @@ A dependency cannot send the changes itself: its exit code runs after the respon
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
-from itertools import combinations
 from typing import Annotated, Any
 
 from anyio.to_thread import current_default_thread_limiter
 from fastapi import Depends, FastAPI, Request
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
-from pydantic import PydanticUserError
 from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.types import ASGIApp
 
 from . import _entity
 from ._caller import caller_of, check_caller
-from ._codec import load, shape
+from ._codec import load
 from ._kind import Kind, by_name
-from ._messages import CallError, members
+from ._messages import CallError, look_alikes
 from ._response import session_of
 from ._session import Session
 from ._wire import Steps, T
@@ -129,10 +126,8 @@ def Value(model: type[Any], default: Any = ...) -> Any:
 
 def Message(model: Any) -> Any:
     """The dependency for the message that is posted to `--inbox`. `model` may be a union. Any other request gets 403."""
-    for first, second in combinations(members(model), 2):
-        with suppress(PydanticUserError):
-            if shape(first) == shape(second):
-                raise TypeError(f"a {second} would arrive as a {first}, which has the same fields; send them to the handlers of a Kind")
+    if pair := look_alikes(model):
+        raise TypeError(f"a {pair[1]} would arrive as a {pair[0]}, which has the same fields; send them to the handlers of a Kind")
 
     async def message(request: Request) -> Any:
         check_caller(caller_of(lambda name: ",".join(request.headers.getlist(name))), "message")

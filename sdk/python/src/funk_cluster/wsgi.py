@@ -6,7 +6,7 @@ from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from . import _posted, _wire
+from . import _posted, _running, _wire
 from ._caller import WrongCaller
 from ._entity import Entity
 from ._kind import Kind, by_name
@@ -40,6 +40,7 @@ class FunkMiddleware:
             return str(environ.get("HTTP_" + name.upper().replace("-", "_"), ""))
 
         session = environ[SESSION] = Session.of_request(header, environ.get("REQUEST_METHOD", ""), self._kinds)
+        _running.begin_request(session, header)
         if session and _posted.is_posted(session, environ.get("PATH_INFO", "")):
             reply = spawn(_handle(session, header, _read_body(environ))).result()
             start_response(f"{reply.status} {responses.get(reply.status, 'Error')}", reply.headers)

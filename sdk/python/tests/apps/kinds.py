@@ -3,9 +3,11 @@
 import asyncio
 import os
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from funk_cluster import AsyncEntity, Entity, FunkError, Kind, message
+from funk_cluster._tasks import Shutdown
 from opentelemetry import trace
 
 
@@ -36,6 +38,16 @@ class Relay:
 
 
 @dataclass
+class Bounce:
+    pass
+
+
+@dataclass
+class Ping:
+    pass
+
+
+@dataclass
 class Note:
     text: str
 
@@ -47,9 +59,11 @@ def from_v1(_version: int, data: Any) -> Any:
 carts = Kind("cart", Cart, version=2, migrate=from_v1)
 stock = Kind("stock", int)
 notes = Kind("note")
+unregistered = Kind("unregistered")
 KINDS = [carts, stock, notes]
 
 
+@unregistered.on(Note)
 @notes.on(Note)
 async def note(entity: AsyncEntity, note: Note) -> None:
     """Records what happens outside a transaction."""
@@ -70,6 +84,17 @@ def reserve(item: Entity, request: Reserve) -> Reserved | SoldOut:
 @stock.on(Relay)
 async def relay(item: AsyncEntity, relay: Relay) -> list[str]:
     return [item.key, *(await item.call(stock, relay.keys[0], Relay(relay.keys[1:]), list[str]) if relay.keys else ())]
+
+
+@stock.on(Bounce)
+def bounce(item: Entity, _: Bounce) -> None:
+    stock.call_sync(item.key, Relay([]))
+
+
+@stock.on(Ping)
+async def ping(item: AsyncEntity, _: Ping) -> list[SoldOut]:
+    item.log("notes", str).append(item.traceparent or "")
+    return [SoldOut(item.key)]
 
 
 @carts.on(Reserved)
@@ -104,6 +129,17 @@ async def idle(cart: AsyncEntity) -> None:
     await asyncio.Future()
 
 
+@carts.job("moving")
+async def moving(cart: AsyncEntity) -> None:
+    cart.log("notes", str).append("started")
+    await cart.commit()
+    try:
+        await asyncio.Future()
+    finally:
+        # Its proxy may be gone.
+        Path(f"{os.environ['FUNK_STATE_URL_FILE']}.stopped").write_text("shut down" if Shutdown.has_begun else "moved")
+
+
 @carts.job("thread")
 def thread(cart: Entity) -> None:
     notes.call_sync(cart.key, Note(f"started in {os.getpid()}"))
@@ -122,6 +158,10 @@ def act(cart: Entity, action: str) -> list[str]:
         cart.set_timer("remind:figs", after=3600 if action == "remind-later" else 0)
     elif action.startswith("announce"):
         cart.after_commit(lambda: notes.call_sync(cart.key, Note(action)))
+    elif action == "wait":
+        cart.log("notes", str).wait(timeout=0)
+    elif action == "send-astray":
+        cart.send(unregistered, cart.key, Note(""))
     if action == "announce-too-much":
         cart.log("large", bytes).append(bytes(500_000))
         cart.map("large", bytes).put("a", bytes(500_000))

@@ -116,6 +116,11 @@ async def socket(socket: WebSocket, entity: AsyncEntity) -> None:
     entity.log("counts", int).append(-1)
 
 
+@api.post("/keyless")
+async def keyless(key: str) -> None:
+    await kinds.stock.call(key, kinds.Ping())
+
+
 @api.post("/inbox")
 @api.post("/{route}/{key}/alias_of_inbox")
 async def inbox(entity: AsyncEntity, message: Annotated[Counter, Message(Counter)]) -> None:

@@ -1,0 +1,37 @@
+"""The request or transaction that the current code runs in, for calls that do not name an entity as their caller."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._session import Session
+
+TRACE_HEADERS = ("traceparent", "tracestate")
+
+# The innermost last. A task may outlive the sessions that it has inherited.
+_sessions: ContextVar[tuple["Session", ...]] = ContextVar("funk_sessions", default=())
+_trace: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("funk_trace", default=())
+
+
+def begin_request(session: "Session | None", header: Callable[[str], str]) -> None:
+    """Replaces the previous request of a thread or a connection. One without a key has only its trace context."""
+    _sessions.set((session,) if session else ())
+    _trace.set(tuple((name, value) for name in TRACE_HEADERS if (value := header(name)) and value.isascii()))
+
+
+def begin_transaction(session: "Session") -> None:
+    _sessions.set((*open_sessions(), session))
+
+
+def open_sessions() -> list["Session"]:
+    return [session for session in _sessions.get() if session.is_open]
+
+
+def caller() -> "Session | None":
+    """The session whose lock a call would hold while it waits."""
+    return next((session for session in reversed(open_sessions()) if session.can_call), None)
+
+
+def trace_headers() -> dict[str, str]:
+    return dict(_trace.get())
