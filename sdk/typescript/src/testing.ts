@@ -107,8 +107,8 @@ export class Cluster {
     const isSet = (await run(url, [operation('GET', timer)])) !== null;
     await run(url, isSet ? [operation('PUT', `${timer}?at=0`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
     if (!isSet) throw new FunkError(404, `the entity has no timer ${name}`);
-    // A transaction begins after the timers that are due.
-    await run(await this.#begin(entity), [operation('POST', '/rollback')]);
+    // A transaction begins after the timers that are due, and its read waits until their changes are durable.
+    await run(await this.#begin(entity), [operation('GET', timer), operation('POST', '/rollback')]);
   }
 
   /** Begins a transaction on the entity's owner, and returns its URL. */

@@ -80,8 +80,8 @@ class Cluster(Client):
         if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
             raise FunkError(404, f"the entity has no timer {name}")
         self._transact(entity, operation("PUT", f"{timer}?at=0"), operation("POST", "/commit"))
-        # A transaction begins after the timers that are due.
-        self._transact(entity, rollback)
+        # A transaction begins after the timers that are due, and its read waits until their changes are durable.
+        self._transact(entity, operation("GET", timer), rollback)
 
     def _transact(self, entity: str, *operations: str) -> Any:
         """Tries each node until it finds the owner."""
