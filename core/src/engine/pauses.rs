@@ -48,6 +48,12 @@ impl Pauses {
         self.longest.as_ref()
     }
 
+    /// A network that becomes slow causes gaps too. Round trips show when that is over, so the gap need not be remembered.
+    pub(super) fn forget_up_to(&mut self, scale: TimeoutScale) {
+        self.longest
+            .take_if(|pause| scale > TimeoutScale::GIVEN && pause.scale <= scale);
+    }
+
     /// Returns whether the pause raises the scale.
     fn record(&mut self, now: Time, node: &NodeId, length: Duration, configured: &Timing) -> bool {
         // No scale that pauses can cause would have kept the node's shards. That is an outage.

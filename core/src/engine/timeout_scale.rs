@@ -232,6 +232,8 @@ impl Engine {
             return self.publish_scale();
         }
         let own = TimeoutScale::holding(slowness, heartbeat);
+        let of_network = TimeoutScale::holding(self.scaler.round_trip, heartbeat);
+        self.pauses.forget_up_to(of_network);
         let followers = self.measure_followers();
         self.scaler.slowest_follower = followers.highest;
         let (others, mut cause) = match &self.leader_state {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{Node, Status};
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, MemberKind};
 use crate::types::limits::MAX_REASON_BYTES;
 use crate::types::tags::{HOOKS_TAG, VERSION_TAG};
@@ -45,6 +46,7 @@ impl Node {
         match outcome {
             // Success with one shard says nothing about another of the same move.
             Ok(()) => failures.retain(|failed, failure| *failed != key || failure.map >= map),
+            Err(_) if mutated(Mutant::FailedHookIgnored) => {}
             Err(reason) => {
                 let failure = Failure {
                     reason: reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned(),

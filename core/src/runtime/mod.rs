@@ -416,6 +416,12 @@ impl Environment {
         self.raft_span(span) + Duration::from_nanos(patience)
     }
 
+    /// Between half of `backoff` and all of it, so that clients that have failed together do not return together.
+    #[doc(hidden)]
+    pub fn jittered(&self, backoff: Duration) -> Duration {
+        backoff * (512 + (self.next_seed() % 512) as u32) / 1_024
+    }
+
     /// Draws a new seed, from the operating system's randomness or from the simulation's seed.
     pub fn next_seed(&self) -> u64 {
         // Weyl sequence and mixer of SplitMix64 (Steele, Lea, Flood 2014).

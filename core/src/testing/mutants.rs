@@ -392,11 +392,31 @@ mutants! {
     /// An expiry takes the lock away from a program (rule E15a).
     ExpiryInterruptsProgram = "expiry-interrupts-program",
     /// The owner serves a request although the receiving proxy has found another kind for it (rule E21).
-    KindUnchecked = "kind-unchecked",
+    KindUnconfirmed = "kind-unconfirmed",
     /// A success commits although further changes are due (rule E22).
-    PendingIgnored = "pending-ignored",
+    PendingChangesIgnored = "pending-changes-ignored",
     /// A value of an earlier version replaces one of a later version (rule E23).
-    VersionFalls = "version-falls",
+    ValueVersionFalls = "value-version-falls",
+    /// An event stream continues after its entity was deleted (rule E24).
+    GrantOutlivesEntity = "grant-outlives-entity",
+    /// A restore keeps the ids of logs (rule E25).
+    RestoreKeepsPositions = "restore-keeps-positions",
+    /// A failed hook does not stall a rollout (rule M22).
+    FailedHookIgnored = "failed-hook-ignored",
+    /// Requests that a later one has overtaken stay in the backlog (rule Q1).
+    OvertakenRequestsCount = "overtaken-requests-count",
+    /// The window does not grow with time (rule Q2).
+    WindowNeverWidens = "window-never-widens",
+    /// A rising latency never limits the window (rule Q3).
+    QueueUnnoticed = "queue-unnoticed",
+    /// Requests wait for an overloaded application without a limit (rule Q4).
+    NothingShed = "nothing-shed",
+    /// A pause of the owner counts as waiting (rule Q5).
+    PauseCountsAsWaiting = "pause-counts-as-waiting",
+    /// Timers, messages and jobs may take all workers of the program (rule Q6).
+    BackgroundTakesAllWorkers = "background-takes-all-workers",
+    /// A probe that waits behind requests fails (rule Q7).
+    BusyProgramUnready = "busy-program-unready",
     /// Entities follow the node's own wall clock, whatever the others show (rule E20).
     OwnClockTrusted = "own-clock-trusted",
     /// A node counts as idle although it is used (rule L9).

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
+
 use super::window::{Sent, Window};
 
 /// While work waits, [`Queue::poll_output`] must be called this often.
@@ -89,7 +91,7 @@ impl<W> Queue<W> {
 
     fn advance(&mut self, clock: Duration) {
         let gap = clock.saturating_sub(self.paused + self.now);
-        match gap > MAX_GAP && !self.is_empty() {
+        match gap > MAX_GAP && !self.is_empty() && !mutated(Mutant::PauseCountsAsWaiting) {
             true => self.paused += gap,
             false => self.now += gap,
         }
@@ -172,7 +174,7 @@ impl<W> Queue<W> {
             self.window.widen(self.held_at);
             self.hold();
         }
-        let timeout = self.timeout();
+        let timeout = self.timeout().filter(|_| !mutated(Mutant::NothingShed));
         let is_crowded = self.requests.len() > MAX_WAITING;
         if self.window.has_room() || is_crowded && timeout.is_none() {
             return Some(Output::Send(self.next()?, self.window.send(now)));

@@ -3,6 +3,8 @@
 use std::cmp::{max_by_key, min_by_key};
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
+
 /// The backlog that an application may have before anything is known about it.
 const INITIAL_SIZE: u64 = 32;
 /// One request for a worker, and one that is ready to follow it.
@@ -206,6 +208,9 @@ impl Window {
 
     /// Makes room for requests that have waited since `since` without evidence of a queue.
     pub(super) fn widen(&mut self, since: Duration) {
+        if mutated(Mutant::WindowNeverWidens) {
+            return;
+        }
         let factor = if self.passed_at > since { 2 } else { 8 };
         self.size = self.size.max(self.backlog()).saturating_mul(factor);
     }
@@ -292,6 +297,9 @@ impl Window {
             return;
         }
         (self.passed, self.overtaken, self.passed_at) = (sent.number, sent.number, now);
+        if mutated(Mutant::OvertakenRequestsCount) {
+            self.passed -= advance - 1;
+        }
         if self.is_limited() {
             return self.adjust(sent, latency, is_full);
         }
@@ -305,6 +313,9 @@ impl Window {
     }
 
     fn begin_limit(&mut self, sent: Sent, latency: Duration, now: Duration) {
+        if mutated(Mutant::QueueUnnoticed) {
+            return;
+        }
         let base = self.trend.base;
         let goal = base + MIN_SLACK.max(base / 2);
         let spacing = latency.div_f64(sent.position as f64);

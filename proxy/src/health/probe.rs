@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
 use http::{Method, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,7 +65,10 @@ impl Prober {
         // Rule Q7: the probe may be waiting in the same queue as the requests.
         let is_late = async {
             sleep(PROBE_TIMEOUT).await;
-            while health.is_busy(limit / 2) && started.elapsed() < limit.max(self.deadline) {
+            while health.is_busy(limit / 2)
+                && !mutated(Mutant::BusyProgramUnready)
+                && started.elapsed() < limit.max(self.deadline)
+            {
                 sleep(POLL_INTERVAL).await;
             }
         };

@@ -1,5 +1,6 @@
 //! `kind=` of a route. The proxy that receives a request and the owner must find the same kind (rule E21).
 
+use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
 use funk_http::internal::proxy::{Failure, HasKind, is_grpc};
 use funk_state::internal::blob::KindName;
@@ -44,7 +45,8 @@ impl Routes {
     pub(crate) fn confirm_kind(&self, head: &Parts) -> Result<KindName, Box<Response<Body>>> {
         let kind = self.kind(head);
         let announced = head.headers.get(KIND).map(HeaderValue::as_bytes);
-        if announced == kind.unless_default().map(str::as_bytes) {
+        if announced == kind.unless_default().map(str::as_bytes) || mutated(Mutant::KindUnconfirmed)
+        {
             return Ok(kind);
         }
         let reason = format!(

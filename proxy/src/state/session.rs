@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
@@ -478,7 +479,9 @@ impl Session {
         // Rule E23.
         let versions = blob.value().zip(value.as_ref());
         let versions = versions.map(|(stored, written)| (version(&stored), version(written)));
-        if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written) {
+        if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written)
+            && !mutated(Mutant::ValueVersionFalls)
+        {
             return Err(Fault::newer(stored, written));
         }
         match value {
@@ -500,7 +503,7 @@ impl Session {
     /// The program has responded with success. Commits, and waits until that is durable. `response` is recorded for an idempotency key.
     pub(super) async fn succeed(&mut self, response: Option<Bytes>) -> Result<(), Fault> {
         let blob = self.end()?;
-        if self.expects_changes {
+        if self.expects_changes && !mutated(Mutant::PendingChangesIgnored) {
             return Err(Fault::unfinished());
         }
         self.admission.finish(blob, true, response).await?;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
 use funk_state::internal::blob::Background;
 use futures_util::future::try_join_all;
 use tokio::io::AsyncWriteExt;
@@ -80,6 +81,7 @@ impl Workers {
                 if state.running[kind as usize] == 0
                     || state.running.iter().sum::<usize>() < state.limit
                     || !program.health.can_probe_workers()
+                    || mutated(Mutant::BackgroundTakesAllWorkers)
                 {
                     state.running[kind as usize] += 1;
                     return Worker(self.clone(), kind);

@@ -15,7 +15,12 @@ use crate::stack::{Failure, Outcome, World};
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "leader-with-one-follower",
     about: "the leader is cut off with one follower: it stops serving before the others take over, and steps down",
-    plan: |seed| exact(seed, 5),
+    plan: |seed| {
+        let mut plan = exact(seed, 5);
+        // Shorter than an election timeout, so that L3 is seen to hold before the leader steps down.
+        plan.timing.leader_bound = ms(80);
+        plan
+    },
     play,
 };
 

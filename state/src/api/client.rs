@@ -27,11 +27,6 @@ use crate::wire::{Call, FOLLOW_MESSAGE, Follow, Identity, SERVICE, decode_respon
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Between half of `backoff` and all of it, so that clients that have failed together do not return together.
-pub(crate) fn jittered(backoff: Duration, environment: &Environment) -> Duration {
-    backoff * (512 + (environment.next_seed() % 512) as u32) / 1_024
-}
-
 /// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
 ///
 /// Create one and clone it: an entity keeps a receipt for each `EntityClient` that has changed it recently.
@@ -134,7 +129,7 @@ impl EntityClient {
             if !is_in_doubt {
                 return Err(error);
             }
-            let delay = jittered(backoff, &environment);
+            let delay = environment.jittered(backoff);
             if !(is_ambiguous || error.is_retryable()) || remaining() <= delay {
                 return Err(error.after_doubt());
             }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -90,6 +91,7 @@ impl Grant {
     /// Takes a later report of the owner, and returns whether the grant still holds.
     pub(crate) fn renew(&mut self, log: Option<u64>, life: Option<&Life>) -> bool {
         let holds = match life.zip(self.seen) {
+            _ if mutated(Mutant::GrantOutlivesEntity) => true,
             // No log outlives its entity.
             _ if self.log.is_some() && self.log == log => true,
             Some((life, seen)) => life

@@ -319,7 +319,8 @@ impl Shared {
 
     async fn backoff(&self, backoff: &mut Duration, delivery: &Delivery<'_>) {
         let time_left = delivery.until.since(self.environment.now());
-        self.environment.sleep((*backoff).min(time_left)).await;
+        let delay = self.environment.jittered(*backoff);
+        self.environment.sleep(delay.min(time_left)).await;
         *backoff = (*backoff * 2).min(MAX_BACKOFF);
     }
 

@@ -155,7 +155,7 @@ impl LeaseExpiries {
         );
         tracing::warn!(
             node = %node.instance, suppressed,
-            "the lease expired, so requests on this node's shards are interrupted until it is renewed: {cause}"
+            "the lease expired, so requests on this node's shards wait or fail until it is renewed: {cause}"
         );
     }
 

@@ -11,7 +11,7 @@ use funk::ShardId;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 
-use crate::api::client::{EntityClient, jittered};
+use crate::api::client::EntityClient;
 use crate::engine::durable::Seen;
 use crate::engine::window::{Next, Window};
 use crate::format::record::RecordKey;
@@ -233,7 +233,7 @@ impl EntityClient {
             let (tail, rest): (Tail, _) = loop {
                 match self.follow(&name.key, &read).await {
                     Err(error) if error.is_retryable() || error.kind() == ErrorKind::Ambiguous => {
-                        environment.sleep(jittered(BACKOFF, &environment)).await
+                        environment.sleep(environment.jittered(BACKOFF)).await
                     }
                     result => break result?,
                 }
@@ -253,7 +253,7 @@ impl EntityClient {
             };
             feed.supply.notify_waiters();
             if is_stuck {
-                environment.sleep(jittered(BACKOFF, &environment)).await;
+                environment.sleep(environment.jittered(BACKOFF)).await;
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Gives the collections of a backup new ids, so that no entry that is appended after a restore gets the position of a lost one (rule E25).
 
+use funk::mutants::{Mutant, mutated};
+
 use crate::format::keys::{ARRIVAL, GARBAGE, ROW, ROW_PREFIX_BYTES};
 use crate::format::record::Record;
 use crate::store::Change;
@@ -12,6 +14,7 @@ pub(super) fn renumber(mut row: Change, random: u64) -> Change {
     // The first byte stays, because it decides the length of the encoded id.
     let mask = (random >> 8).max(1);
     match row.key[..] {
+        _ if mutated(Mutant::RestoreKeepsPositions) => {}
         [ROW | GARBAGE, ..] => {
             let mut key = row.key.to_vec();
             let id = key.get_mut(ID).unwrap_or_default();
