@@ -203,15 +203,15 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        161,
+        318,
         "pings of another cluster",
         "nodes are pinged by the leader of a cluster that is not theirs, again and again",
     ),
     pin(
         Simulator::Engines,
-        160,
+        152,
         "void entries",
-        "dozens of entries of deposed leaders are void (P2)",
+        "twenty entries of deposed leaders are void (P2)",
     ),
     pin(
         Simulator::Engines,
