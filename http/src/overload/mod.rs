@@ -191,6 +191,9 @@ struct Limited(Arc<Limiter>, Arc<dyn Application>);
 
 impl Application for Limited {
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        if self.1.is_nested(request.head) {
+            return self.1.answer(request);
+        }
         Box::pin(async move {
             let Some(mut ticket) = self.0.admit(Class::Request).await else {
                 let reason = "the application is overloaded; retry later".to_owned();

@@ -17,6 +17,11 @@ use crate::owner::shard::Shard;
 pub trait Application: Send + Sync + 'static {
     /// Returns once the response begins.
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>>;
+
+    /// Whether work that is already inside an application waits for this request. Such a request does not queue (rule Q1).
+    fn is_nested(&self, _head: &Parts) -> bool {
+        false
+    }
 }
 
 /// A request whose head is only borrowed, so that the layer needs no copy to retry it. A retry sees changes to the head.

@@ -41,7 +41,7 @@ pub(crate) async fn clusters(count: usize, versions: VersionRange) -> Vec<Cluste
             .transport(transport)
             .seeds(seeds.clone())
             .bootstrap_expect(count as u16)
-            // A lease that lapses on a busy machine would cut the members off.
+            // The application holds the guards of these sockets, so any expiry would cut them off (rule S6).
             .timing(funk::Timing::wan())
             .versions(versions)
             .start();

@@ -341,6 +341,10 @@ impl State {
 
 /// Forwards a request from the cluster to the program.
 impl Application for State {
+    fn is_nested(&self, head: &http::request::Parts) -> bool {
+        calls::is_call(head)
+    }
+
     fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
         if let (Mode::Durable(durable), Some(shard)) = (&self.mode, request.shard)
             && calls::is_call(request.head)

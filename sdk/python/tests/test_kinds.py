@@ -212,7 +212,7 @@ def test_a_job_does_not_hold_up_a_reload(monkeypatch: pytest.MonkeyPatch, key: s
 
 @pytest.mark.long
 def test_a_graceful_restart_stores_the_last_save_and_a_move_stops_the_job(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
-    command = "--key path:1 --shards 4 --failover 10 --hang-timeout 60 -- uvicorn on_fastapi:app --port {port} --log-level warning"
+    command = "--key path:1 --shards 4 --hang-timeout 60 -- uvicorn on_fastapi:app --port {port} --log-level warning"
     with start(command, nodes=2, cwd=Path(__file__).parent / "apps") as funk:
         response = funk.get(f"/url/{key}/url_file")
         monkeypatch.setenv("FUNK_STATE_URL_FILE", response.json())

@@ -92,6 +92,8 @@ impl Grant {
     pub(crate) fn renew(&mut self, log: Option<u64>, life: Option<&Life>) -> bool {
         let holds = match life.zip(self.seen) {
             _ if mutated(Mutant::GrantOutlivesEntity) => true,
+            // The life is read after the log, so it may know of a deletion that the log does not show yet.
+            Some((life, seen)) if life.is_deleted_since(seen) == Some(true) => false,
             // No log outlives its entity.
             _ if self.log.is_some() && self.log == log => true,
             Some((life, seen)) => life
@@ -140,10 +142,10 @@ mod tests {
         // For a log that exists and stays, one that is created, and an entity that is created.
         for (later, expected) in [
             (Some(life(1, &["a", "b"], true)), [true, true, true]),
-            (Some(life(1, &["a", "a"], true)), [true, false, false]),
+            (Some(life(1, &["a", "a"], true)), [false, false, false]),
             (Some(life(1, &hidden, true)), [true, false, true]),
             (Some(life(2, &[], true)), [true, false, true]),
-            (Some(life(2, &["a"], true)), [true, false, false]),
+            (Some(life(2, &["a"], true)), [false, false, false]),
             (None, [true, false, true]),
         ] {
             let holds = [(Some(7), true), (None, true), (None, false)].map(|(log, exists)| {

@@ -139,6 +139,12 @@ impl Schedule {
         self.check_invariants();
     }
 
+    /// Whether a step that runs is the retry of one that has failed.
+    pub(crate) fn is_retry(&self, id: &Id) -> bool {
+        let job = self.jobs.get(id);
+        job.is_some_and(|job| job.lane == Some(RETRIES))
+    }
+
     pub(crate) fn poll_output(&mut self, now: Now) -> Option<Output> {
         while self.next_slow().is_some_and(|at| at <= now.lease) {
             self.active.pop_first();

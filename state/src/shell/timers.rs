@@ -28,6 +28,9 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// How long a timer may delay a hand-over, which waits for all of the node's shards together. It then fires on the next owner.
 const DRAIN_GRACE: Duration = Duration::from_millis(250);
 
+/// Held by the one retry that waits for a worker, so that first attempts do not queue behind all retries (rule Q6).
+type RetryTurn = Arc<tokio::sync::Mutex<()>>;
+
 /// What to do for a record under its shard's guard.
 enum Work<'a> {
     Scheduled(&'a RecordKey, Step),
@@ -49,14 +52,15 @@ impl Shell {
     pub(super) async fn fire_timers(self: Arc<Self>, mut events: UnboundedReceiver<TimerEvent>) {
         let environment = &self.node().environment;
         let mut schedule = Schedule::new(self.settings.timer_concurrency);
-        let mut scans = FuturesUnordered::new();
+        let (mut scans, retries) = (FuturesUnordered::new(), RetryTurn::default());
         loop {
             let now = self.now();
             while let Some(output) = schedule.poll_output(now) {
                 match output {
                     Output::Scan { until_ms, limit } => scans.push(self.scan(until_ms, limit)),
                     Output::Process(id, step) => {
-                        drop(environment.spawn(self.clone().process(id, step)))
+                        let turn = schedule.is_retry(&id).then(|| retries.clone());
+                        drop(environment.spawn(self.clone().process(id, step, turn)))
                     }
                 }
             }
@@ -101,10 +105,16 @@ impl Shell {
         )
     }
 
-    async fn process(self: Arc<Self>, id: Id, step: Step) {
+    async fn process(self: Arc<Self>, id: Id, step: Step, turn: Option<RetryTurn>) {
         // Before the record is held, so that a request can still fire the timer at once (rule E10).
         let paced = match step {
-            Step::Fire => self.kinds.pace(Background::Timer).await,
+            Step::Fire => {
+                let _turn = match &turn {
+                    Some(turn) => Some(turn.lock().await),
+                    None => None,
+                };
+                self.kinds.pace(Background::Timer).await
+            }
             _ => None,
         };
         let ended = self.guarded(id.0, Work::Scheduled(&id.1, step)).await;

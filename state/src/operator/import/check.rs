@@ -20,7 +20,9 @@ const EXPIRES_SOON_MS: u64 = 3_600_000;
 pub(super) struct KeyPlan {
     has_entity: bool,
     has_rows: bool,
-    /// The number of its first line with messages.
+    /// Whether its entity has had a further line, so that the next messages replace the earlier ones.
+    is_repeated: bool,
+    /// The number of its first line with messages that count.
     pub(super) messages_line: Option<u64>,
     /// Whether its entity's line names the waiting messages.
     keeps_messages: bool,
@@ -152,6 +154,7 @@ impl Plan {
                 }
                 let is_imminent = |ms: &u64| *ms < self.now_ms + EXPIRES_SOON_MS;
                 plan.imminent_expiry_ms = head.expires_ms.filter(is_imminent);
+                plan.is_repeated = plan.has_entity;
                 (plan.has_entity, plan.keeps_messages) = (true, line.entity.messages.is_some());
                 return Ok(Some(content).filter(|content| !content.is_empty()));
             }
@@ -181,6 +184,9 @@ impl Plan {
                 }
             }
             Import::Messages(messages) => {
+                if std::mem::take(&mut plan.is_repeated) {
+                    plan.messages_line = None;
+                }
                 plan.messages_line.get_or_insert(line.number);
                 plan.had_no_entity |= line
                     .entity

@@ -418,6 +418,10 @@ impl Requests<'_> {
     /// Sends the lines of one key, one after another.
     async fn send(&self, lines: &[Line], plan: Option<&KeyPlan>) -> Result<(), Error> {
         for line in lines {
+            // Later lines of the file replace these messages.
+            if line.has_messages() && plan.and_then(|plan| plan.messages_line) > Some(line.number) {
+                continue;
+            }
             let mut import = line.entity.to_import()?;
             match &mut import {
                 Import::Entity(content, head)

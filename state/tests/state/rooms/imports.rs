@@ -106,6 +106,18 @@ fn o8_each_message_takes_effect_once_however_often_its_file_is_imported() {
 }
 
 #[test]
+fn o8_a_key_that_is_twice_in_a_file_gets_its_later_messages() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        let entity = || room("a", json!({}));
+        let lines = [entity(), messages("a", 0..2), entity(), messages("a", 5..7)];
+        world.import(&lines).await;
+        sleep(3_000).await;
+        assert_eq!(world.peek("a").await.1, [5, 6]);
+    });
+}
+
+#[test]
 fn o8_a_line_replaces_the_waiting_messages_unless_it_names_them() {
     simulate(async {
         let world = World::with(rooms).await;
