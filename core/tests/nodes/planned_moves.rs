@@ -654,7 +654,7 @@ fn m22_a_failing_hook_stalls_the_rollout_on_all_new_nodes() {
         }
         for n in [4, 5] {
             let node = &world.node(n).cluster;
-            until(|| node.health().settled.is_ok() && node.status().warnings.is_empty()).await;
+            until(|| node.status().conditions.is_empty()).await;
         }
     });
 }

@@ -138,7 +138,12 @@ impl LeaderState {
 
     /// Rule L5a: a silent owner stays eligible for as long as its shards could not move anyway. The delay of rule M4 follows,
     /// and ends with its lease.
-    fn eligible_until(&self, cx: &Context<'_>, instance: &Instance, owns: bool) -> Option<Time> {
+    pub(super) fn eligible_until(
+        &self,
+        cx: &Context<'_>,
+        instance: &Instance,
+        owns: bool,
+    ) -> Option<Time> {
         let silent_at = self.silent_at(cx, instance)?;
         if !owns || mutated(Mutant::RemovedBeforeLeaseExpiry) {
             return Some(silent_at);

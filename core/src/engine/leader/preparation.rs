@@ -185,8 +185,10 @@ impl LeaderState {
         moves
     }
 
-    /// Whether this owner serves its shards, as far as the leader knows.
+    /// Whether this owner serves its shards, as far as the leader knows. A silent one may, until its lease expires (rule L5a).
     fn serves(&self, cx: &Context<'_>, owner: &Instance) -> bool {
-        self.is_alive(cx, owner) && cx.member(owner).is_some_and(|member| member.ready)
+        let until = self.eligible_until(cx, owner, true);
+        let is_present = owner == cx.me || until.is_some_and(|until| cx.now < until);
+        is_present && cx.member(owner).is_some_and(|member| member.ready)
     }
 }

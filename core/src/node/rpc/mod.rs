@@ -167,7 +167,7 @@ async fn respond(
         StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
         StreamKind::Weights => boxed(weights::serve(node, request)),
         StreamKind::Cordon => boxed(cordon::serve(node, from.kind, request)),
-        StreamKind::Status => boxed(ready(Some(status::serve(node, &request, from.version)))),
+        StreamKind::Status => boxed(ready(Some(status::serve(node, request, from.version)))),
         StreamKind::Clock => boxed(ready(Some(encode(&node.clock_reading())))),
         StreamKind::Map => boxed(ready(observe::serve_map(node, request))),
         StreamKind::History => boxed(ready(Some(history::serve(node, request, from.version)))),
