@@ -258,8 +258,9 @@ impl Session {
             self.abort(error.clone().into());
             return drop(reply.send(Err(error.into())));
         }
-        let result = self.run(operation, reply.closed()).await;
-        _ = result.map(|result| reply.send(result));
+        if let Some(result) = self.run(operation, reply.closed()).await {
+            _ = reply.send(result);
+        }
     }
 
     /// `None` if it was `cancelled` before it had any effect.

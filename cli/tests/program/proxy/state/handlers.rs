@@ -75,7 +75,7 @@ fn a_value_is_not_replaced_by_an_earlier_version() {
         proxy.store("ann", value);
     }
     for older in ["5", "funk:v9\n5"] {
-        let write = |handler: &Handler| _ = handler.put(older).is(500, "has version 10");
+        let write = |handler: &Handler| handler.put(older).is(500, "has version 10");
         request(&proxy, "/c/ann", write).is(500, "rollout");
     }
     proxy.value("ann").is(200, "funk:v10\n4");

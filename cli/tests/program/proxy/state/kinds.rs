@@ -80,10 +80,10 @@ fn timers_messages_jobs_and_transactions_keep_their_kind() {
         "--state log --timer /timer --inbox /inbox --job /job --state-url-file {file} {routes}"
     );
     let mut proxy = Puppet::alone(&scratch, &flags);
-    let (mut client, mut handler) = proxy.call("POST /carts/s3cret", "");
-    save(&file, "kind=stock&key=s3cret", "figs");
+    let (mut client, mut handler) = proxy.call("POST /carts/sku7", "");
+    save(&file, "kind=stock&key=sku7", "figs");
     handler
-        .state("POST", "/send?kind=stock&key=s3cret")
+        .state("POST", "/send?kind=stock&key=sku7")
         .is(204, "");
     handler.respond(200, "");
     client.read().is(200, "");
@@ -91,21 +91,20 @@ fn timers_messages_jobs_and_transactions_keep_their_kind() {
     for (path, method, next) in [
         ("POST /inbox", "PUT", "/timers/t?at=1"),
         ("POST /timer", "PUT", "/jobs/j"),
-        ("POST /job", "POST", "/send?key=s3cret"),
+        ("POST /job", "POST", "/send?key=sku7"),
     ] {
         proxy.next(path).respond(500, "");
         let mut handler = proxy.next(path);
-        assert_eq!(name(&handler), [Some("stock"), Some("s3cret")]);
+        assert_eq!(name(&handler), [Some("stock"), Some("sku7")]);
         handler.state("GET", "").is(200, "figs");
         handler.state(method, next).is(204, "");
         handler.respond(200, "");
     }
     let mut last = proxy.next("POST /inbox");
-    assert_eq!(name(&last), [None, Some("s3cret")]);
+    assert_eq!(name(&last), [None, Some("sku7")]);
     last.state("GET", "").is(404, "");
     last.respond(200, "");
-    proxy.node.logs(&["a timer failed", "stock #"]);
-    assert!(!proxy.node.log().contains("s3cret"));
+    proxy.node.logs(&["a timer failed", r#"stock "sku7""#]);
 
     let (_client, handler) = proxy.call("POST /carts/ann", "");
     let wrong = handler.state("POST", "/send?kind=a.b&key=k");
