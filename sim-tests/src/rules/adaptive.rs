@@ -162,10 +162,13 @@ pub(super) fn l7_a_node_with_a_slow_disk_has_longer_to_apply_a_proposal() {
         ..Options::default()
     };
     let mut harness = Harness::settled_with(4, 3, options);
-    harness.input(2, Input::DiskLatency(ms(700)));
+    // In this harness n3 has acknowledged the first map from outside the group. Its silence since then must not look like a pause.
+    harness.run(ms(3_000));
     harness.group.push(3);
     harness.tell_group();
-    harness.run(ms(100));
+    harness.run(ms(50));
+    harness.input(2, Input::DiskLatency(ms(700)));
+    harness.run(ms(50));
     harness.seats[2].lags = true;
     assert!(harness.run_until(ms(1_000), Harness::pending));
     harness.run(ms(1_400));
