@@ -1,0 +1,260 @@
+//! A request on its way through the program: its idempotency key, its wait for timers, its locks and its commits.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk_http::Body;
+use http::Response;
+use http::request::Parts;
+
+use super::{Blob, BlobRef, Gathered, Upload, check};
+use crate::api::entities::Entities;
+use crate::engine::inbox::Duty;
+use crate::engine::{Access, Due, Write};
+use crate::format::record::Subject;
+use crate::http::fingerprint::idempotency_key;
+use crate::http::replay::{Caller, record, replay};
+use crate::shell::changes::Changes;
+use crate::shell::locking::{Held, Outcome};
+use crate::types::error::{Context, Error, ErrorKind};
+use crate::wire::Identity;
+
+/// A request's `Idempotency-Key`, with the request's fingerprint and its caller.
+pub struct IdempotencyKey {
+    identity: Identity,
+    caller: Caller,
+}
+
+impl IdempotencyKey {
+    /// `None` if the request has no such header, or a safe method. Call [`await_fingerprint`](super::await_fingerprint) first if there is an `upload`.
+    pub fn of(
+        entities: &Entities,
+        parts: &Parts,
+        body: &Gathered,
+        upload: Option<&Upload>,
+    ) -> Option<Self> {
+        let identity = idempotency_key(parts, body, upload)?;
+        let caller = Caller::new(&entities.1.credentials, &parts.headers).of(&identity);
+        Some(Self { identity, caller })
+    }
+
+    /// The response as the receipt stores it, bound to the caller. `None` if it is streamed.
+    pub fn record(&self, response: &Response<Gathered>) -> Option<Bytes> {
+        record(response, Some(&self.caller))
+    }
+}
+
+/// The result of [`BlobRef::admit`].
+pub enum Admitted {
+    /// The request may go to the program.
+    New(Admission),
+    /// The recorded response for the idempotency key.
+    Replayed(Response<Body>),
+}
+
+impl BlobRef {
+    /// Waits until a request may go to the program: until its duplicates have ended (rule E6) and, if the program `has_timers`, those
+    /// that are due (rule E10). Both may need the worker that the request would occupy. The caller holds a guard.
+    pub async fn admit(
+        self,
+        idempotency_key: Option<&IdempotencyKey>,
+        has_timers: bool,
+    ) -> Result<Admitted, Error> {
+        let (key, mut receipt, mut arrival) = (self.record_key(), None, None);
+        if let Some(IdempotencyKey { identity, caller }) = idempotency_key
+            && let Some(record) = identity.own_record(&key.clone()?)?
+        {
+            match self
+                .shell
+                .hold_once(self.owned, &record, Access::Lock, identity.subject())
+                .await?
+            {
+                Outcome::New(held) => receipt = Some(held).zip(identity.subject()),
+                Outcome::Replayed(recorded) => {
+                    return replay(&recorded, Some(caller)).map(Admitted::Replayed);
+                }
+            }
+        }
+        if has_timers && let Ok(key) = key {
+            let at_ms = self.shell.now_ms();
+            let held = match &self.shell.log {
+                // Rule V2: a store that has never opened has no timers.
+                Some(log) if log.awaits_members() => Ok(None),
+                _ => self
+                    .shell
+                    .hold(self.owned, &key, Access::AfterTimers)
+                    .await
+                    .map(Some),
+            };
+            let generation = match held {
+                Ok(held) => held.map(|held| held.hold.generation),
+                // The request may not need the store at all.
+                Err(error)
+                    if error.kind() == ErrorKind::Unavailable
+                        && error.context != Context::Moving =>
+                {
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            arrival = Some(Arrival { at_ms, generation });
+        }
+        Ok(Admitted::New(Admission {
+            receipt,
+            arrival,
+            ..self.into()
+        }))
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Arrival {
+    at_ms: u64,
+    /// The shard's generation in which the request has waited for its timers, if it has.
+    generation: Option<u64>,
+}
+
+/// A request or timer that is in the program. Its transactions lock the entity one after another. It holds no lock in between.
+pub struct Admission {
+    /// Its entity.
+    pub entity: BlobRef,
+    /// The lock of its idempotency key, until it [finishes](Self::finish).
+    pub(super) receipt: Option<(Held, Subject)>,
+    pub(super) arrival: Option<Arrival>,
+    pub(super) timer: Option<Due>,
+    pub(super) duty: Option<Box<Duty>>,
+}
+
+impl From<BlobRef> for Admission {
+    fn from(entity: BlobRef) -> Self {
+        Self {
+            entity,
+            receipt: None,
+            arrival: None,
+            timer: None,
+            duty: None,
+        }
+    }
+}
+
+impl Admission {
+    /// Whether its response is still to be recorded for an idempotency key.
+    pub fn has_idempotency_key(&self) -> bool {
+        self.receipt.is_some()
+    }
+
+    /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
+    /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
+    pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
+        let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
+        let (held, view) = loop {
+            let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
+            held.delay_expiry();
+            // What another process reads has left the node, so it must be durable (rule E2).
+            if let Ok(view) = held.read(shell)
+                && (is_early || held.sync().await.is_ok())
+            {
+                break (held, view?);
+            }
+        };
+        let (stored, is_pending) = (view.content, is_early && !view.is_durable);
+        check(&key, &stored)?;
+        // The store has failed since the request arrived. It cannot wait for a timer now, since it has a worker.
+        if let Some(Arrival { at_ms, generation }) = self.arrival
+            && generation != Some(held.hold.generation)
+            && stored.timers.values().any(|timer| timer.precedes(at_ms))
+        {
+            return Err(shell.unavailable());
+        }
+        self.arrival = None;
+        let mut content = stored.clone();
+        let is_current = self
+            .timer
+            .as_ref()
+            .is_none_or(|due| due.take_from(&mut content))
+            && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
+        Ok(is_current.then_some(Blob {
+            entity: self.entity.clone(),
+            changes: Changes::default(),
+            held,
+            stored,
+            content,
+            is_pending,
+        }))
+    }
+
+    /// Commits a transaction before the response, and waits until it is durable.
+    pub async fn commit(&self, blob: Blob) -> Result<(), Error> {
+        self.write(Some(blob), false, None).await
+    }
+
+    /// Commits the last transaction, if there is one, with the [recorded](IdempotencyKey::record) response. Duplicates then proceed.
+    pub async fn finish(
+        &mut self,
+        blob: Option<Blob>,
+        is_success: bool,
+        response: Option<Bytes>,
+    ) -> Result<(), Error> {
+        let blob = match blob {
+            None if is_success && self.duty.is_some() => Box::pin(self.lock(false)).await?,
+            blob => blob,
+        };
+        let result = self.write(blob, is_success, response).await;
+        self.receipt = None;
+        result
+    }
+
+    /// Unlike a handler, the program runs again after a failed commit only for an idempotency key (rule E6a).
+    async fn write(
+        &self,
+        blob: Option<Blob>,
+        is_success: bool,
+        response: Option<Bytes>,
+    ) -> Result<(), Error> {
+        let (shell, receipt) = (&self.entity.shell, self.receipt.as_ref());
+        let duty = self.duty.as_deref();
+        let changed = blob.filter(|blob| {
+            blob.content != blob.stored || !blob.changes.is_empty() || duty.is_some()
+        });
+        let (mut entity, mut content, mut edits) = (None, None, Default::default());
+        if let Some(mut blob) = changed {
+            blob.check_expiry()?;
+            if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
+            {
+                edits = Box::pin(blob.changes.settle(
+                    shell,
+                    self.entity.owned,
+                    &blob.held.hold,
+                    &mut blob.content,
+                    duty,
+                ))
+                .await?;
+            }
+            (entity, content) = (Some(blob.held), Some(blob.content));
+        }
+        let Some(seen) = entity.as_ref().or(receipt.map(|(held, _)| held)) else {
+            return Ok(());
+        };
+        let write = Write {
+            edits,
+            duty,
+            content: content.map(|content| (&seen.hold, content, false)),
+            receipt: receipt.map(|(held, subject)| {
+                shell.receipt(held, *subject, Duration::ZERO, is_success, response)
+            }),
+        };
+        let committed = shell.commit(seen, write);
+        // The commit of a message does not wait by itself, but the program learns of its outcome.
+        let consumed = duty.map(|_| seen.sync_shard());
+        drop(entity);
+        committed
+            .await
+            .map_err(|reset| shell.after_reset(reset))??;
+        match consumed {
+            Some(consumed) => consumed
+                .await
+                .map_err(|_| shell.unavailable().after_doubt()),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Registers the proxy's handlers of timers, messages and jobs.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::transport::BoxFuture;
+
+use super::{Admission, Admitted, BlobRef, KIND, KindName, Pace, check};
+use crate::api::entities::EntitiesBuilder;
+use crate::engine::Due;
+use crate::engine::inbox::Duty;
+use crate::format::record::State;
+use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
+use crate::shell::transaction::Transaction;
+use crate::types::error::Error;
+
+/// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
+pub type OnTimer =
+    dyn Fn(Admission, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// Gets a durable message. Its first commit consumes it, so it calls [`Admission::finish`] before it returns `Ok`, or the message stays.
+pub type OnMessage =
+    dyn Fn(Admission, Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// The name of the messages of [`KIND`]. Part of the stored format.
+pub(super) const MESSAGE: &str = "funk.bytes";
+
+struct Inbox(Arc<OnMessage>);
+
+impl Handle for Inbox {
+    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async { Err(Error::invalid("only entities can send this message")) })
+    }
+
+    fn deliver<'a>(
+        &'a self,
+        _: &'a Schema,
+        message: State,
+    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+        Box::pin(async move {
+            let transaction = Transaction::required()?;
+            let entity = BlobRef::of(&transaction, kind_of(&transaction.request));
+            let Admitted::New(mut admission) = entity.admit(None, true).await? else {
+                unreachable!("there is no idempotency key");
+            };
+            admission.duty = transaction.request.duty.clone();
+            Ok(self.0(admission, message.data)
+                .await
+                .map(|()| Bytes::new())
+                .map_err(Bytes::from))
+        })
+    }
+}
+
+/// The kind of the entity whose message or job a request handles.
+fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
+    let Some(Duty::Message(hold, ..) | Duty::Job(hold)) = request.duty.as_deref() else {
+        unreachable!("messages and jobs have a duty");
+    };
+    let kind = || hold.key.as_part()?.0.as_entity()?.0.parse().ok();
+    kind().expect("the registry has checked the kind")
+}
+
+impl EntitiesBuilder {
+    /// Lets entities of the kind [`KIND`] send each other messages.
+    #[doc(hidden)]
+    pub fn blob_inbox(mut self, on_message: Arc<OnMessage>) -> Self {
+        let handler = Handler {
+            kind: KIND.to_owned(),
+            can_be_sent: true,
+            schema: Schema::new(MESSAGE),
+            handle: Box::new(Inbox(on_message)),
+        };
+        self.kinds.handlers.insert(MESSAGE, handler);
+        self
+    }
+
+    /// Runs the jobs of the kind [`KIND`]. The handler gets a job's name, and is dropped when the attempt ends.
+    #[doc(hidden)]
+    pub fn blob_jobs(mut self, on_job: Arc<OnTimer>) -> Self {
+        let run = move |shell, request: crate::shell::transaction::Request, name| {
+            let entity = BlobRef {
+                shell,
+                kind: kind_of(&request),
+                owned: request.owned,
+                key: request.key,
+            };
+            on_job(
+                Admission {
+                    duty: request.duty,
+                    ..entity.into()
+                },
+                name,
+            )
+        };
+        self.kinds.jobs.insert(KIND.to_owned(), Box::new(run));
+        self
+    }
+
+    /// Makes timers, messages and jobs wait until the program has room for them.
+    #[doc(hidden)]
+    pub fn pace(mut self, pace: Box<Pace>) -> Self {
+        self.kinds.pace = Some(pace);
+        self
+    }
+
+    /// Adds the kind [`KIND`], whose handlers also serve every other [`KindName`].
+    #[doc(hidden)]
+    pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {
+        let fire = move |kind: &str, due: Due| -> Handled {
+            let on_timer = on_timer.clone();
+            let kind = kind.parse().expect("the registry has checked the kind");
+            Box::pin(async move {
+                let timer = Transaction::current().expect("timers fire in a transaction");
+                let entity = BlobRef::of(&timer, kind);
+                let name = due.name.clone();
+                let handled = on_timer(
+                    Admission {
+                        timer: Some(due),
+                        ..entity.into()
+                    },
+                    name,
+                )
+                .await;
+                Ok(handled.map(|()| Bytes::new()).map_err(Bytes::from))
+            })
+        };
+        self.kinds.is_proxy = true;
+        self.kinds.register(Registered {
+            name: KIND.to_owned(),
+            fire: Box::new(fire),
+            check: Box::new(check),
+        });
+        self
+    }
+}

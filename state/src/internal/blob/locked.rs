@@ -1,0 +1,192 @@
+//! [`Blob`]: what a transaction can read and change.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::mutants::{Mutant, mutated};
+use funk::transport::BoxFuture;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::handlers::MESSAGE;
+use super::{BlobRef, Calling, KindName};
+use crate::api::collections::{Readable, Writable};
+use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
+use crate::shell::access::{self, Reader, Write as _, Writer};
+use crate::shell::changes::Changes;
+use crate::shell::locking::Held;
+use crate::types::error::{Error, ErrorKind};
+
+/// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
+pub struct Blob {
+    pub(super) entity: BlobRef,
+    pub(super) changes: Changes,
+    pub(super) held: Held,
+    pub(super) stored: Content,
+    pub(super) content: Content,
+    /// Whether `stored` was not durable when it was read.
+    pub(super) is_pending: bool,
+}
+
+impl Blob {
+    /// Waits until what was loaded is durable, also after the lock is released. `None` if there is nothing to wait for.
+    pub fn pending(&self) -> Option<BoxFuture<'static, Result<(), Error>>> {
+        if !self.is_pending || mutated(Mutant::ReadsUncommitted) {
+            return None;
+        }
+        let (durable, shell) = (self.held.sync(), self.entity.shell.clone());
+        Some(Box::pin(async move {
+            durable.await.map_err(|_| shell.unavailable())
+        }))
+    }
+
+    /// Fails if the entity has expired under this lock, and a snapshot has seen that (rule E15a).
+    pub fn check_expiry(&self) -> Result<(), Error> {
+        if !self.held.has_expired() {
+            return Ok(());
+        }
+        let message = "the key's state expired during the transaction, and the changes were discarded; run it again";
+        Err(Error::new(ErrorKind::Cancelled, message).discarded())
+    }
+
+    /// The value, with this transaction's changes.
+    pub fn value(&self) -> Option<Bytes> {
+        self.content.state.as_ref().map(|state| state.data.clone())
+    }
+
+    /// The entity's kind.
+    pub fn kind(&self) -> &KindName {
+        &self.entity.kind
+    }
+
+    /// Whether a map may have rows.
+    pub fn has_map(&self, name: &str) -> bool {
+        self.content.head().maps.contains_key(name)
+    }
+
+    /// Shows, until the result is dropped, that the holder of this lock waits for another entity (rule E8).
+    pub fn begin_call(&self, kind: &KindName, key: &[u8]) -> Result<Calling, Error> {
+        let target = RecordKey::entity(kind.as_str(), key).ok();
+        let calling = self.held.begin_call(target);
+        calling.map_err(|_| self.entity.shell.unavailable())
+    }
+
+    /// A hash of [`value`](Self::value), to detect a change without keeping a copy.
+    pub fn value_hash(&self) -> Option<u128> {
+        Some(xxh3_128(&self.content.state.as_ref()?.data))
+    }
+
+    /// Replaces the value. After an error the transaction cannot be committed.
+    pub fn put(&mut self, value: Vec<u8>) -> Result<(), Error> {
+        self.content.state = Some(State {
+            version: BYTES_VERSION,
+            // Without the spare capacity, which the memory budget would not see.
+            data: value.into_boxed_slice().into(),
+        });
+        self.content.check_limits()
+    }
+
+    /// Deletes the value, timers, collections and expiry.
+    pub fn delete(&mut self) {
+        self.content = Content::default();
+        self.changes.discard_rows();
+    }
+
+    /// Sends a durable message to another entity.
+    pub fn send(&mut self, kind: &KindName, key: &[u8], data: Bytes, delay: Duration) {
+        self.writer()
+            .send(Some(kind.as_str()), key, MESSAGE, delay, |_| {
+                Ok(State {
+                    version: BYTES_VERSION,
+                    data,
+                })
+            });
+    }
+
+    /// Starts a job, in place of one with that name.
+    pub fn start_job(&mut self, name: &str) {
+        let id = self.entity.shell.new_id();
+        self.content
+            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+    }
+
+    /// Whether a job of this name has neither ended nor been cancelled.
+    pub fn has_job(&self, name: &str) -> bool {
+        self.content.head().jobs.contains_key(name)
+    }
+
+    /// Cancels a job, if there is one.
+    pub fn cancel_job(&mut self, name: &str) {
+        self.content.edit_head(|head| head.jobs.remove(name));
+    }
+
+    /// Cancels a job, unless this transaction has started it anew.
+    pub fn end_job(&mut self, name: &str) {
+        if self.content.head().jobs.get(name) == self.stored.head().jobs.get(name) {
+            self.cancel_job(name);
+        }
+    }
+
+    /// When the entity expires, as the time since 1970.
+    pub fn expiry(&self) -> Option<Duration> {
+        self.content.head().expires_ms.map(Duration::from_millis)
+    }
+
+    /// Sets or removes the [`expiry`](Self::expiry).
+    pub fn set_expiry(&mut self, at: Option<Duration>) {
+        self.content
+            .edit_head(|head| head.expires_ms = at.map(|at| crate::later(0, at)));
+    }
+
+    /// Fails if a change of a collection, a message or the expiry has made the transaction impossible to commit.
+    pub fn check(&self) -> Result<(), Error> {
+        self.entity.shell.check_rows()?;
+        self.changes
+            .check()
+            .and_then(|()| self.content.check_limits())
+    }
+
+    /// When a timer is due, as the time since 1970.
+    pub fn timer(&self, name: &str) -> Option<Duration> {
+        Some(Duration::from_millis(self.content.timers.get(name)?.due_ms))
+    }
+
+    /// Sets a timer for a time since 1970. After an error the transaction cannot be committed.
+    pub fn set_timer(&mut self, name: &str, due: Duration) -> Result<(), Error> {
+        let timer = Timer {
+            due_ms: crate::later(0, due),
+            failures: 0,
+        };
+        self.content.timers.insert(name.to_owned(), timer);
+        self.content.check_limits()
+    }
+
+    /// Cancels a timer, if it is set.
+    pub fn cancel_timer(&mut self, name: &str) {
+        self.content.timers.remove(name);
+    }
+}
+
+impl Readable for Blob {}
+
+impl access::Read for Blob {
+    fn reader(&self) -> Reader<'_> {
+        let (BlobRef { shell, owned, .. }, lock) = (&self.entity, &self.held.hold);
+        Reader {
+            locked: Some((lock, &self.changes)),
+            ..Reader::unlocked(shell, *owned, &lock.key, &self.content)
+        }
+    }
+}
+
+impl Writable for Blob {}
+
+impl access::Write for Blob {
+    fn writer(&mut self) -> Writer<'_> {
+        Writer {
+            shell: &self.entity.shell,
+            key: &self.held.hold.key,
+            content: &mut self.content,
+            changes: &mut self.changes,
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Entities whose state is any bytes, in transactions that the caller ends: what `funk proxy --state` is built on.
+//!
+//! Hidden: it may change in any release.
+
+mod admission;
+mod handlers;
+mod locked;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::{Cluster, OwnedShard, ShardGuard, ShardId};
+use funk_http::internal::identity::Buffered;
+use funk_http::{Body, Shard};
+use http::Response;
+
+use crate::api::collections::Readable;
+use crate::api::entities::Entities;
+use crate::format::record::{
+    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
+};
+pub use crate::http::fingerprint::await_fingerprint;
+pub use crate::http::following::Begun;
+use crate::http::following::grant;
+pub use crate::http::read_ahead::{Upload, Uploads};
+pub use crate::http::{is_success, respond, statuses};
+use crate::shell::access::{self, Reader};
+pub use crate::shell::cycles::Calling;
+pub use crate::shell::registry::{Background, Pace};
+use crate::shell::transaction::Transaction;
+use crate::shell::{MAX_HOLD, Shell};
+use crate::types::error::{Error, ErrorKind};
+pub use crate::types::kind_name::KindName;
+pub use admission::{Admission, Admitted, IdempotencyKey};
+pub use handlers::{OnMessage, OnTimer};
+pub use locked::Blob;
+
+/// The name of the default kind. Part of the stored format.
+pub const KIND: &str = PROXY_KIND;
+
+/// A request or response body: `Err` if it is streamed.
+pub type Gathered = Result<Buffered, Body>;
+
+/// Makes the logs and errors of this process show a hash in place of a key, whatever its kind.
+pub fn redact_keys() {
+    ARE_KEYS_SECRET.store(true, Relaxed);
+}
+
+/// The time since 1970 that timers follow. The node must have started.
+pub fn now(entities: &Entities) -> Duration {
+    Duration::from_millis(entities.0.now_ms())
+}
+
+/// A guard for work without a deadline, if the shard is open. It is held while the lease is out (rule S6b).
+pub fn resumable_guard(cluster: &Cluster, shard: ShardId) -> Option<ShardGuard> {
+    cluster.resumable_guard(shard, MAX_HOLD)
+}
+
+fn check(key: &RecordKey, content: &Content) -> Result<(), Error> {
+    match &content.state {
+        Some(state) if state.version != BYTES_VERSION => Err(Error::new(
+            ErrorKind::Unreadable,
+            format!("{key} holds bytes, not JSON; import it as `text` or `base64`"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Names an entity under one epoch of its shard. It holds neither a lock nor a guard.
+#[derive(Clone)]
+pub struct BlobRef {
+    shell: Arc<Shell>,
+    owned: OwnedShard,
+    kind: KindName,
+    key: Bytes,
+}
+
+impl BlobRef {
+    /// The entity of a request's key.
+    pub fn new(entities: &Entities, shard: &Shard) -> Self {
+        Self {
+            shell: entities.0.clone(),
+            owned: OwnedShard {
+                shard: shard.shard(),
+                epoch: shard.epoch(),
+            },
+            kind: KindName::default(),
+            key: shard.key().clone(),
+        }
+    }
+
+    /// The entity of a key outside any request. The guard must be that of the key's shard.
+    pub fn guarded(entities: &Entities, guard: &ShardGuard, key: Bytes) -> Self {
+        Self {
+            shell: entities.0.clone(),
+            owned: OwnedShard {
+                shard: guard.shard(),
+                epoch: guard.epoch(),
+            },
+            kind: KindName::default(),
+            key,
+        }
+    }
+
+    /// The entity of another kind with this key.
+    pub fn with_kind(self, kind: KindName) -> Self {
+        Self { kind, ..self }
+    }
+
+    /// The entity's kind.
+    pub fn kind(&self) -> &KindName {
+        &self.kind
+    }
+
+    fn record_key(&self) -> Result<RecordKey, Error> {
+        RecordKey::entity(self.kind.as_str(), &self.key)
+    }
+
+    fn of(transaction: &Transaction, kind: KindName) -> Self {
+        Self {
+            kind,
+            shell: transaction.shell.clone(),
+            owned: transaction.request.owned,
+            key: transaction.request.key.clone(),
+        }
+    }
+
+    /// Reads the last durable content, without the lock (rule E16). The caller holds a guard.
+    pub async fn snapshot(&self) -> Result<BlobSnapshot, Error> {
+        let key = self.record_key()?;
+        let content = self.shell.snapshot(self.owned, &key).await?;
+        check(&key, &content)?;
+        Ok(BlobSnapshot {
+            entity: self.clone(),
+            key,
+            content,
+        })
+    }
+
+    /// Completes if this entity's lock is that of a caller, or waits for it (rule E8).
+    pub async fn find_cycle(&self, kind: &KindName, key: &[u8]) -> Error {
+        match (RecordKey::entity(kind.as_str(), key), self.record_key()) {
+            (Ok(caller), Ok(target)) => self.shell.find_cycle(&[caller], &target).await,
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Call it before the program gets a request (rule E24).
+    pub fn begin(&self) -> Begun {
+        Begun::now(&self.shell, self.owned)
+    }
+
+    /// Completes a [stamped](Begun::stamp) response after its commit. Returns any other as it is.
+    pub async fn grant(&self, response: Response<Body>, is_replay: bool) -> Response<Body> {
+        grant(&self.shell, self.owned, &self.key, response, is_replay).await
+    }
+
+    /// Fails while no change can be committed because of an operator: the store is suspended, being restored, or not the cluster's.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        self.shell.check_writable()
+    }
+
+    /// The entity's key.
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// The key for logs: a hash of it after [`redact_keys`].
+    pub fn redacted_key(&self) -> String {
+        shown_key(&self.key)
+    }
+
+    /// The key's shard.
+    pub fn shard(&self) -> ShardId {
+        self.owned.shard
+    }
+
+    /// A new resumable guard, if the shard is still open under the same epoch.
+    pub fn guard(&self) -> Option<ShardGuard> {
+        let guard = resumable_guard(&self.shell.cluster().ok()?, self.owned.shard)?;
+        (guard.epoch() == self.owned.epoch).then_some(guard)
+    }
+}
+
+/// The result of [`BlobRef::snapshot`].
+pub struct BlobSnapshot {
+    entity: BlobRef,
+    key: RecordKey,
+    content: Content,
+}
+
+impl BlobSnapshot {
+    /// The value.
+    pub fn value(&self) -> Option<Bytes> {
+        self.content.state.as_ref().map(|state| state.data.clone())
+    }
+}
+
+impl Readable for BlobSnapshot {}
+
+impl access::Read for BlobSnapshot {
+    fn reader(&self) -> Reader<'_> {
+        Reader::unlocked(
+            &self.entity.shell,
+            self.entity.owned,
+            &self.key,
+            &self.content,
+        )
+    }
+}
