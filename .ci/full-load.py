@@ -180,7 +180,7 @@ async def overload(options: argparse.Namespace) -> tuple[str, bool]:
     async with cluster(options, WORK) as nodes:
         statuses = [response.status for _, response in await offer(3 * CAPACITY, options.seconds, lambda _: any_key(nodes, 3))]
     percent, shed = 100 * statuses.count(200) / (CAPACITY * options.seconds), statuses.count(503)
-    # The workers go on for up to a timeout after the last request, so this can exceed 100.
+    # The workers continue for up to a timeout after the last request, so this can exceed 100.
     return f"{percent:.0f} % of the capacity served within 3 s; {shed:,} shed, {statuses.count(0):,} timed out", percent >= 80
 
 

@@ -71,7 +71,7 @@ impl Node {
         ))
     }
 
-    /// Why a rollout must not go on from this node. A broken hook of the old version must not keep the new one out.
+    /// Why a rollout must not continue from this node. A broken hook of the old version must not keep the new one out.
     pub(crate) fn rollout_obstacle(&self, status: &Status) -> Option<String> {
         self.hook_failure(status).or_else(|| {
             let failing = status.members.values().find(|member| {

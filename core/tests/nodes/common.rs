@@ -304,6 +304,19 @@ pub(crate) async fn three(seed: u64) -> World {
     world
 }
 
+/// The same with this timing.
+pub(crate) async fn three_with(seed: u64, timing: funk::Timing) -> World {
+    let mut world = World::new(seed);
+    for n in 1..=3 {
+        let timing = timing.clone();
+        world
+            .start_with(n, Storage::memory(), move |node| node.timing(timing))
+            .await;
+    }
+    world.settled().await;
+    world
+}
+
 /// Everything about a node that helps to see why a test fails.
 pub(crate) fn describe(node: &TestNode) -> String {
     let cluster = &node.cluster;

@@ -2,25 +2,12 @@
 
 use std::time::Duration;
 
-use funk::{Request, ShardId, Storage, Timing};
+use funk::{Request, ShardId, Timing};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{PATIENCE, World, get, simulate};
+use crate::common::{PATIENCE, World, get, simulate, three_with};
 
 const IDLE: Duration = Duration::from_secs(70);
-
-async fn three(seed: u64, timing: Timing) -> World {
-    let mut world = World::new(seed);
-    for n in 1..=3 {
-        world
-            .start_with(n, Storage::memory(), |builder| {
-                builder.timing(timing.clone())
-            })
-            .await;
-    }
-    world.settled().await;
-    world
-}
 
 fn has_long_leases(world: &World) -> bool {
     let lease = Timing::auto().lease.as_millis() as u64;
@@ -43,7 +30,7 @@ fn shard_of(world: &World, name: &str) -> ShardId {
 #[test]
 fn l9_the_first_request_does_not_wait_and_ends_the_long_leases() {
     simulate(async {
-        let world = three(1, Timing::auto()).await;
+        let world = three_with(1, Timing::auto()).await;
         let mut events = world.node(1).cluster.events();
         for _ in 0..2 {
             sleep(IDLE).await;
@@ -65,7 +52,7 @@ fn l9_the_first_request_does_not_wait_and_ends_the_long_leases() {
 #[test]
 fn l9_one_guard_on_a_follower_keeps_the_leases_short() {
     simulate(async {
-        let world = three(1, Timing::auto()).await;
+        let world = three_with(1, Timing::auto()).await;
         let follower = &world.followers()[0];
         let _guard = world.nodes[follower]
             .cluster
@@ -79,7 +66,7 @@ fn l9_one_guard_on_a_follower_keeps_the_leases_short() {
 #[test]
 fn l9_an_idle_follower_is_pinged_five_times_a_second() {
     simulate(async {
-        let world = three(1, Timing::auto()).await;
+        let world = three_with(1, Timing::auto()).await;
         sleep(IDLE).await;
         let follower = &world.nodes[&world.followers()[0]].cluster;
         let (mut left, mut renewals) = (u64::MAX, 0);
@@ -95,7 +82,7 @@ fn l9_an_idle_follower_is_pinged_five_times_a_second() {
 #[test]
 fn l9_fixed_timeouts_stay() {
     simulate(async {
-        let world = three(1, Timing::lan()).await;
+        let world = three_with(1, Timing::lan()).await;
         sleep(IDLE).await;
         assert!(!has_long_leases(&world));
     });
@@ -105,7 +92,7 @@ fn l9_fixed_timeouts_stay() {
 fn l9_a_node_that_dies_while_idle_is_replaced_within_the_bound() {
     for seed in 0..2 {
         simulate(async move {
-            let mut world = three(seed, Timing::auto()).await;
+            let mut world = three_with(seed, Timing::auto()).await;
             sleep(IDLE).await;
             assert!(has_long_leases(&world));
             let dead = if seed % 2 == 0 {

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::{Storage, Timing};
+use funk::Timing;
 use tokio::time::sleep;
 
-use crate::common::{World, simulate, three};
+use crate::common::{World, simulate, three, three_with};
 use crate::panics::on_event;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -82,14 +82,7 @@ fn orderly_changes_log_nothing() {
 fn with_a_longer_failover_any_node_rides_out_a_pause() {
     simulate(async {
         let timing = Timing::lan().with_failover(SECOND * 3).unwrap();
-        let mut world = World::new(1);
-        for n in 1..=3 {
-            let timing = timing.clone();
-            world
-                .start_with(n, Storage::memory(), move |node| node.timing(timing))
-                .await;
-        }
-        world.settled().await;
+        let world = three_with(1, timing).await;
         let map = world.node(1).cluster.shard_map();
         for name in world.nodes.keys() {
             pause(&world, name, SECOND / 2).await;

@@ -8,21 +8,9 @@ use funk::store::sim_disk::SimDisk;
 use funk::{Storage, Timing};
 use tokio::time::sleep;
 
-use crate::common::{World, add, simulate};
+use crate::common::{World, add, simulate, three_with};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-async fn three(timing: Timing) -> World {
-    let mut world = World::new(1);
-    for n in 1..=3 {
-        let timing = timing.clone();
-        world
-            .start_with(n, Storage::memory(), move |node| node.timing(timing))
-            .await;
-    }
-    world.settled().await;
-    world
-}
 
 async fn pause(world: &World, names: &[String], millis: u64) {
     let environments = || names.iter().map(|name| &world.nodes[name].environment);
@@ -53,7 +41,7 @@ fn l7a_only_the_first_of_equal_pauses_has_a_cost() {
     ];
     for (paused, millis) in rows {
         simulate(async {
-            let world = three(Timing::auto()).await;
+            let world = three_with(1, Timing::auto()).await;
             let map = || world.node(1).cluster.shard_map().index();
             let first = map();
             pause(&world, &paused(&world), millis).await;
@@ -73,7 +61,7 @@ fn l7a_only_the_first_of_equal_pauses_has_a_cost() {
 #[test]
 fn the_status_gives_the_failover_time_and_its_cause() {
     simulate(async {
-        let world = three(Timing::auto()).await;
+        let world = three_with(1, Timing::auto()).await;
         let (leader, follower) = (world.leader(), world.followers().remove(0));
         let quiet = failover(&world, &leader);
         assert_eq!((quiet.lease_ms, &*quiet.cause), (340, "responses are fast"));
@@ -90,7 +78,7 @@ fn the_status_gives_the_failover_time_and_its_cause() {
 #[test]
 fn repeated_lapses_are_a_warning_that_gives_the_setting_that_ends_them() {
     simulate(async {
-        let world = three(Timing::lan()).await;
+        let world = three_with(1, Timing::lan()).await;
         let follower = [world.followers().remove(0)];
         let warnings = || world.nodes[&follower[0]].cluster.status().warnings;
         for _ in 0..3 {
@@ -104,7 +92,7 @@ fn repeated_lapses_are_a_warning_that_gives_the_setting_that_ends_them() {
         );
     });
     simulate(async {
-        let world = three(Timing::lan().with_failover(SECOND * 3).unwrap()).await;
+        let world = three_with(1, Timing::lan().with_failover(SECOND * 3).unwrap()).await;
         for name in world.nodes.keys() {
             pause(&world, std::slice::from_ref(name), 750).await;
         }

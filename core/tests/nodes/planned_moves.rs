@@ -647,7 +647,7 @@ fn m22_a_failing_hook_stalls_the_rollout_on_all_new_nodes() {
         // Neither a rollback nor a repaired release is held up.
         assert_eq!(world.node(1).cluster.health().settled, Ok(()));
         assert_eq!(join(&mut world, 6, &good, "v3").await, Ok(()));
-        // The operator goes on regardless.
+        // The operator completes the rollout despite the warning.
         for n in [1, 2, 3, 6] {
             leave(&mut world, n).await;
             world.settled().await;

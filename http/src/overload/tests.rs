@@ -52,7 +52,7 @@ struct World {
     /// Whether a probe needs a worker, as in gunicorn. In uvicorn it passes the pool of threads.
     is_pool_visible: bool,
     patience: u64,
-    /// When the machine stands still.
+    /// When the machine is paused.
     pauses: Vec<Range<u64>>,
     work: Vec<Work>,
     random: Random,

@@ -154,6 +154,11 @@ pub(super) fn l7_a_slow_disk_counts_only_if_a_majority_needs_it() {
     harness.run(ms(600));
     assert!(scale(&harness) > TimeoutScale::GIVEN);
     assert_eq!(harness.owned(1), 0, "the dead node got no longer lease");
+    let quorum = harness.seats[0].engine.quorum().expect("it has voters");
+    assert_eq!(
+        quorum.fault_tolerance, 0,
+        "nor does it count as a live voter"
+    );
 }
 
 pub(super) fn l7_a_node_with_a_slow_disk_has_longer_to_apply_a_proposal() {

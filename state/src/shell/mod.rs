@@ -63,7 +63,7 @@ use registry::Registry;
 use shards::{Shards, Tasks};
 
 /// How long timers, messages and jobs are held for the lease to return (rule S6b). A node that is cut off never learns that its shards
-/// have moved, and its program should not go on with a job for long that another has started again.
+/// have moved, and its program should soon stop a job that another node has started again.
 pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]

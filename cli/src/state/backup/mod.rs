@@ -217,7 +217,7 @@ pub(super) async fn restore(
     match entities.restore(file, existing, progress).await {
         Err(BackupError::Cluster(error)) if error.is_retryable() || error.may_be_executed() => {
             Err(Failure::error(format!(
-                "{error}. The restore may be incomplete; `funk status` says so, and no entity is served, until you have run it again"
+                "{error}. The restore may be incomplete, and then no entity is served. If `funk status` reports that, run it again"
             )))
         }
         Err(error) => Err(failure(&source(path), error)),

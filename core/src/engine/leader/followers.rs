@@ -37,16 +37,28 @@ pub(super) struct Follower {
     pub(super) barred: Option<LogIndex>,
 }
 
+impl Follower {
+    /// Whether it has responded to a ping within `dead_after`, and was not silent before that grew.
+    pub(super) fn responds(&self, now: Time, dead_after: Duration) -> bool {
+        !self.stays_silent && self.heard.is_some_and(|heard| now < heard + dead_after)
+    }
+}
+
 impl LeaderState {
-    /// The incarnations of a node that have responded in this term, oldest first, with the time of their last pong.
-    pub(super) fn heard_incarnations(&self, node: &NodeId) -> impl Iterator<Item = (BootId, Time)> {
+    /// The incarnations of a node, oldest first.
+    fn incarnations(&self, node: &NodeId) -> impl Iterator<Item = (&Instance, &Follower)> {
         let oldest = Instance {
             node: node.clone(),
             boot: BootId(0),
         };
         let incarnations = self.followers.range(oldest..);
-        let incarnations = incarnations.take_while(move |(instance, _)| instance.node == *node);
-        incarnations.filter_map(|(instance, follower)| Some((instance.boot, follower.heard?)))
+        incarnations.take_while(move |(instance, _)| instance.node == *node)
+    }
+
+    /// Those that have responded in this term, with the time of their last pong.
+    pub(super) fn heard_incarnations(&self, node: &NodeId) -> impl Iterator<Item = (BootId, Time)> {
+        self.incarnations(node)
+            .filter_map(|(instance, follower)| Some((instance.boot, follower.heard?)))
     }
 
     /// When this incarnation last responded in this term.
@@ -61,8 +73,8 @@ impl LeaderState {
 
     /// Whether the node has responded to a ping within `dead_after`.
     pub(in crate::engine) fn answers(&self, node: &NodeId, now: Time, timing: &Timing) -> bool {
-        self.last_heard(node)
-            .is_some_and(|heard| now < heard + timing.dead_after)
+        self.incarnations(node)
+            .any(|(_, follower)| follower.responds(now, timing.dead_after))
     }
 
     /// The latencies that the responsive followers report.
@@ -73,10 +85,8 @@ impl LeaderState {
     ) -> impl Iterator<Item = (Duration, &NodeId)> {
         self.followers
             .iter()
-            .filter_map(move |(instance, follower)| {
-                let responds = follower.heard.is_some_and(|at| now < at + dead_after);
-                (responds && !follower.stays_silent).then_some((follower.slowness, &instance.node))
-            })
+            .filter(move |(_, follower)| follower.responds(now, dead_after))
+            .map(|(instance, follower)| (follower.slowness, &instance.node))
     }
 
     /// Rule L7: `dead_after` is about to grow. That must not revive a dead node, which would then get a longer lease.
@@ -97,10 +107,8 @@ impl LeaderState {
         let follower = self.followers.entry(from.clone()).or_default();
         let progress = |f: &Follower| (f.applied.0, f.acked, f.served);
         let before = progress(follower);
-        let was_silent = std::mem::take(&mut follower.stays_silent)
-            || follower
-                .heard
-                .is_none_or(|heard| cx.now >= heard + cx.settings.timing.dead_after);
+        let was_silent = !follower.responds(cx.now, cx.settings.timing.dead_after);
+        follower.stays_silent = false;
         follower.heard = Some(cx.now);
         if follower.stamp.is_none_or(|(stamp, _)| stamp < pong.stamp) {
             follower.stamp = Some((pong.stamp, cx.now));

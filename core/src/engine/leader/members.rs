@@ -108,8 +108,8 @@ impl LeaderState {
             is_in_map(cx.committed, node) || cx.pending.is_some_and(|p| is_in_map(&p.map, node))
         };
         let answers = |instance: &Instance| {
-            let heard = self.followers.get(instance).and_then(|f| f.heard);
-            heard.is_some_and(|heard| cx.now < heard + cx.settings.timing.dead_after)
+            let follower = self.followers.get(instance);
+            follower.is_some_and(|f| f.responds(cx.now, cx.settings.timing.dead_after))
                 && cx.member(instance).is_none_or(Member::can_vote)
         };
         let admits = |node: &NodeId| {

@@ -117,7 +117,7 @@ impl Case {
         self.part
     }
 
-    /// Runs the case. If it tests an optional part and fails, this says so on standard error.
+    /// Runs the case. If it tests an optional part and fails, this prints a warning to standard error.
     ///
     /// # Panics
     ///

@@ -16,7 +16,9 @@ pub(super) fn pause(proxy: &Puppet) {
 #[test]
 fn s6b_requests_timers_and_jobs_keep_their_transactions_through_pauses() {
     let scratch = Scratch::new("state-lapses");
-    let mut proxy = Puppet::alone(&scratch, "--state log --timer /fired --job /job");
+    // The default's times, but fixed: it would adapt to the first pause, and the second would expire no lease.
+    let flags = "--state log --timer /fired --job /job --timing lan";
+    let mut proxy = Puppet::alone(&scratch, flags);
     proxy.set_timer("timer", "t?at=1");
     let timer = proxy.next("POST /fired");
     let (mut client, mut starter) = proxy.call("POST /c/job", "");
