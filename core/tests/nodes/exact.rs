@@ -481,6 +481,30 @@ fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
     });
 }
 
+#[test]
+fn c7_a_call_to_a_paused_owner_reaches_its_successor() {
+    simulate(async {
+        let diary = Diary::default();
+        let world = three(16, &diary).await;
+        let paused = &world.nodes[&world.followers()[0]];
+        let caller = &world.nodes[&world.leader()].cluster;
+        let key = key_of(&paused.cluster);
+        let shard = caller.shard_of(key.as_bytes()).unwrap();
+        caller.call(get(&key)).await.unwrap();
+        paused.environment.pause();
+        let resume = async {
+            while caller.shard_map().owner(shard) == Some(paused.cluster.instance()) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            paused.environment.resume();
+        };
+        let (answer, ()) = tokio::join!(caller.call(request(&key, "once")), resume);
+        assert_eq!(answer.unwrap().body, "once");
+        assert_eq!(diary.bodies(), ["once"]);
+    });
+}
+
 /// The former owner's rejection would be lost, so an attempt that was sent there would make the call ambiguous.
 #[test]
 fn c7_a_call_is_not_sent_if_its_shard_moves_while_it_connects() {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use super::Owner;
 use crate::node::Node;
 use crate::node::routing::links;
-use crate::node::routing::timeouts::{CLOCK_QUERY_TIMEOUT, FINAL_RESPONSE_TIMEOUT};
+use crate::node::routing::timeouts::{
+    CLOCK_QUERY_TIMEOUT, FINAL_RESPONSE_TIMEOUT, SILENT_OWNER_TIMEOUT,
+};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{PeerAddr, ShardId};
 use crate::types::time::Time;
@@ -19,8 +21,9 @@ pub(super) fn is_outdated(node: &Node, shard: ShardId, owner: &Owner) -> bool {
 
 /// Resolves, with the reason, when the caller should stop waiting for this owner (rule C7).
 ///
-/// That is at once if the owner is suspected, or if the call is idempotent and a newer map has dropped the owner as dead. It is
-/// after [`FINAL_RESPONSE_TIMEOUT`] if the shard's epoch has changed, or the owner has left or changed its address.
+/// If the owner is suspected, or a newer map has dropped it as dead, that is at once for an idempotent call, and after
+/// [`SILENT_OWNER_TIMEOUT`] for any other. It is after [`FINAL_RESPONSE_TIMEOUT`] if the shard's epoch has changed for another reason,
+/// or the owner has left or changed its address.
 pub(super) async fn abandoned(
     node: &Arc<Node>,
     shard: ShardId,
@@ -29,19 +32,26 @@ pub(super) async fn abandoned(
     is_idempotent: bool,
 ) -> String {
     let mut changes = node.changes.subscribe();
-    let mut final_response_until = None;
+    let (mut final_response_until, mut silent_until) = (None, None);
     let name = &owner.instance.node;
     loop {
         let routes = node.routes.load_full();
         let is_gone = routes.unreachable.contains(name);
         let has_left = routes.has_left(name) && !mutated(Mutant::GoodbyeEndsCalls);
         let has_passed = routes.map.epoch(shard) > owner.epoch;
-        if is_gone && !has_left || is_idempotent && has_passed && routes.has_dropped(name) {
-            return format!("{name} stopped responding");
-        }
+        let is_silent = is_gone && !has_left || has_passed && routes.has_dropped(name);
         let now = node.environment.now();
         let has_moved = routes.has_moved(addr);
-        let changed = if has_moved || has_left || has_passed {
+        let changed = if is_silent && !has_moved {
+            let until: Time = *silent_until.get_or_insert(now + SILENT_OWNER_TIMEOUT);
+            if is_idempotent || until <= now || mutated(Mutant::SilenceEndsCalls) {
+                return format!("{name} stopped responding");
+            }
+            let waited = node
+                .environment
+                .timeout(until.since(now), changes.changed());
+            waited.await.unwrap_or(Ok(()))
+        } else if has_moved || has_left || has_passed {
             let until: Time = *final_response_until.get_or_insert(now + FINAL_RESPONSE_TIMEOUT);
             if until <= now {
                 return match (has_moved, has_left) {
