@@ -213,6 +213,8 @@ mutants! {
     FenceWaitsForFormerLeader = "fence-waits-for-former-leader",
     /// A call is sent although its owner went away while the connection was being established (rule C7).
     SentToFormerOwner = "sent-to-former-owner",
+    /// A call that is not idempotent gives up as soon as its owner seems dead (rule C7).
+    SilenceEndsCalls = "silence-ends-calls",
     /// A voter is replaced after `replace_after` although it still counts as live (rule M2).
     LiveVotersReplaced = "live-voters-replaced",
     /// A voter loses its vote whenever it leaves (rule M5).
@@ -419,6 +421,38 @@ mutants! {
     BusyProgramUnready = "busy-program-unready",
     /// Entities follow the node's own wall clock, whatever the others show (rule E20).
     OwnClockTrusted = "own-clock-trusted",
+    /// A change leaves the terms that its entity had before (rule X1).
+    IndexKeepsOldTerm = "index-keeps-old-term",
+    /// A deleted entity keeps its terms (rule X1).
+    IndexSurvivesDeletion = "index-survives-deletion",
+    /// A query reads a copy of the store that may lag behind (rule X2).
+    QuerySkipsBarrier = "query-skips-barrier",
+    /// A query returns entities that have expired (rule X2).
+    QueryFindsExpired = "query-finds-expired",
+    /// A query uses an index that is still being built (rule X3).
+    IncompleteIndexAnswers = "incomplete-index-answers",
+    /// A build that is interrupted skips entities when it resumes (rule X3).
+    BuildSkipsEntities = "build-skips-entities",
+    /// A program that does not know an index changes an entity, and the index stays complete (rule X4).
+    StaleIndexUnnoticed = "stale-index-unnoticed",
+    /// An attempt ignores the stored results of its steps (rule W1).
+    StepRunsAgain = "step-runs-again",
+    /// Each attempt gives a step another id (rule W1).
+    StepIdChanges = "step-id-changes",
+    /// A signal is dropped unless its job is waiting for it (rule W2).
+    EarlySignalLost = "early-signal-lost",
+    /// A signal does not make its job due (rule W2).
+    SignalLeavesJobAsleep = "signal-leaves-job-asleep",
+    /// An attempt is counted only when it reports its failure (rule W3).
+    CrashIsNoAttempt = "crash-is-no-attempt",
+    /// A job fails for good, and its entity is not told (rule W4).
+    FailureUnreported = "failure-unreported",
+    /// The steps of a job stay when it ends (rule W5).
+    StepsOutliveJob = "steps-outlive-job",
+    /// A repeating timer fires once for each time that it has missed (rule E27).
+    MissedTimesAllFire = "missed-times-all-fire",
+    /// A repeating timer is removed when it fires (rule E27).
+    RepeatingTimerEnds = "repeating-timer-ends",
     /// A node counts as idle although it is used (rule L9).
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).
