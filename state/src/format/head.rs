@@ -1,6 +1,6 @@
 //! [`Head`]: what an entity's record says about its collections, its jobs and its expiry. Also the stored form of rows and messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -28,8 +28,20 @@ impl Collection {
     }
 }
 
+/// An entity's terms in one index.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    /// The version of the index that has derived them, or 0 if the program sets them itself.
+    pub(crate) version: u32,
+    pub(crate) terms: BTreeSet<Bytes>,
+}
+
+/// Each field that serde skips is stored as a section (`format/sections.rs`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Head {
+    /// By the name of the index.
+    #[serde(skip)]
+    pub(crate) indexes: BTreeMap<String, Terms>,
     pub(crate) maps: BTreeMap<String, Collection>,
     pub(crate) logs: BTreeMap<String, Collection>,
     /// The id of each job, which is new for each start.
@@ -39,6 +51,7 @@ pub(crate) struct Head {
 }
 
 static EMPTY: Head = Head {
+    indexes: BTreeMap::new(),
     maps: BTreeMap::new(),
     logs: BTreeMap::new(),
     jobs: BTreeMap::new(),

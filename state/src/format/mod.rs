@@ -4,3 +4,4 @@ pub(crate) mod head;
 pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod record;
+mod sections;

@@ -285,13 +285,11 @@ impl Record {
         match bytes {
             [FORMAT, rest @ ..] => match postcard::take_from_bytes::<Self>(rest) {
                 Ok((record, [])) => Ok(record),
-                Ok((mut record, [WITH_HEAD, head @ ..])) => match postcard::take_from_bytes(head) {
-                    Ok((stored, [])) => {
-                        record.content.edit_head(|head| *head = stored);
-                        Ok(record)
-                    }
-                    _ => Err("its record is corrupt".to_owned()),
-                },
+                Ok((mut record, [WITH_HEAD, head @ ..])) => {
+                    let stored = Head::decode(head)?;
+                    record.content.edit_head(|head| *head = stored);
+                    Ok(record)
+                }
                 _ => Err("its record is corrupt".to_owned()),
             },
             [format, ..] if *format > FORMAT => {
@@ -306,7 +304,11 @@ impl Record {
         let is_empty = self.content.is_empty() && self.receipts.is_empty();
         let encoded = || match self.content.head.as_deref() {
             None => formatted(self),
-            Some(head) => formatted(&(self, WITH_HEAD, head)),
+            Some(head) => {
+                let mut bytes = Vec::from(formatted(&(self, WITH_HEAD, head)));
+                head.encode_sections(&mut bytes);
+                bytes.into()
+            }
         };
         (!is_empty).then(encoded)
     }

@@ -28,6 +28,8 @@ use crate::types::limits::MAX_READ_BYTES;
 
 /// The version of the protocol from which all nodes know rows.
 const ROWS_VERSION: u8 = 5;
+/// The same for indexes, steps, and the other sections of a record.
+const SECTIONS_VERSION: u8 = 6;
 const REQUESTS_IN_FLIGHT: usize = 3;
 pub(crate) const SCANS_PER_REQUEST: usize = 64;
 /// How long scans gather behind a request that is in flight. A database spends more on a request than on twenty small scans.
@@ -60,13 +62,24 @@ impl<'a> Layers<'a> {
 impl Shell {
     /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.
     pub(crate) fn check_rows(&self) -> Result<(), Error> {
-        let what = "collections, expiry, durable messages and jobs";
+        self.check_version(
+            "collections, expiry, durable messages and jobs",
+            ROWS_VERSION,
+        )
+    }
+
+    /// Fails unless the store has rows, and all nodes can read the sections of a record. `what` names the feature, in the plural.
+    pub(crate) fn check_sections(&self, what: &str) -> Result<(), Error> {
+        self.check_version(what, SECTIONS_VERSION)
+    }
+
+    fn check_version(&self, what: &str, version: u8) -> Result<(), Error> {
         if !self.store.has_rows() {
             return Err(Error::invalid(format!(
                 "{what} need a store that implements `Store::has_rows`"
             )));
         }
-        if self.cluster()?.cluster_version() < ROWS_VERSION {
+        if self.cluster()?.cluster_version() < version {
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("{what} are available once all nodes have been upgraded"),

@@ -1,0 +1,104 @@
+//! The sections that follow the [`Head`] of a record: a tag, a length, and postcard. Tags ascend, and an empty section is left out.
+//!
+//! So a record that uses no newer feature keeps its bytes. A release rejects a section that it does not know, and cannot damage it.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::format::head::Head;
+
+const CORRUPT: &str = "its record is corrupt";
+
+/// Assigns tags to the fields of the head that serde skips. A field is empty if it has its default.
+macro_rules! sections {
+    ($($tag:literal => $field:ident,)*) => {
+        impl Head {
+            pub(super) fn encode_sections(&self, out: &mut Vec<u8>) {
+                $(write($tag, &self.$field, out);)*
+            }
+
+            fn decode_section(&mut self, tag: u8, bytes: &[u8]) -> Result<(), String> {
+                match tag {
+                    $($tag => self.$field = read(bytes)?,)*
+                    _ => return Err(format!("its record has a section of type {tag}; upgrade this node")),
+                }
+                Ok(())
+            }
+        }
+    };
+}
+
+sections! {
+    // 1 to 9: indexes.
+    1 => indexes,
+    // 10 to 19: jobs.
+
+    // 20 to 29: timers and messages.
+}
+
+fn write<T: Serialize + Default + PartialEq>(tag: u8, value: &T, out: &mut Vec<u8>) {
+    if *value != T::default() {
+        let bytes = postcard::to_extend(value, Vec::new()).expect("plain data always encodes");
+        *out = postcard::to_extend(&(tag, bytes), std::mem::take(out))
+            .expect("plain data always encodes");
+    }
+}
+
+fn read<T: DeserializeOwned + Default + PartialEq>(bytes: &[u8]) -> Result<T, String> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) if value != T::default() => Ok(value),
+        _ => Err(CORRUPT.to_owned()),
+    }
+}
+
+impl Head {
+    /// Decodes a head with its sections.
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let (mut head, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(|_| CORRUPT)?;
+        let mut previous = 0;
+        while !rest.is_empty() {
+            let ((tag, section), after) =
+                postcard::take_from_bytes::<(u8, &[u8])>(rest).map_err(|_| CORRUPT)?;
+            if tag <= previous {
+                return Err(CORRUPT.to_owned());
+            }
+            head.decode_section(tag, section)?;
+            (previous, rest) = (tag, after);
+        }
+        Ok(head)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::format::head::Terms;
+    use crate::format::record::Record;
+
+    #[test]
+    fn golden_bytes_of_a_section() {
+        let mut record = Record::default();
+        let terms = Terms {
+            version: 2,
+            terms: ["t".into()].into(),
+        };
+        record
+            .content
+            .edit_head(|head| head.indexes.insert("i".to_owned(), terms));
+        let (head, section) = (
+            &b"\x01\0\0\0\x01\0\0\0\0"[..],
+            &b"\x01\x07\x01\x01i\x02\x01\x01t"[..],
+        );
+        let golden = [head, section].concat();
+        assert_eq!(record.encode().unwrap(), golden);
+        assert_eq!(Record::decode(&golden), Ok(record));
+        for (rest, problem) in [
+            (&[section, section].concat()[..], "corrupt"),
+            (&section[..8], "corrupt"),
+            (b"\x01\x01\0", "corrupt"),
+            (b"\xfe\x01\x01", "upgrade"),
+        ] {
+            let error = Record::decode(&[head, rest].concat()).unwrap_err();
+            assert!(error.contains(problem), "{error}");
+        }
+    }
+}
