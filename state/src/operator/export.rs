@@ -207,6 +207,7 @@ impl Exported {
                 .collect(),
             jobs: self.jobs.iter().map(|name| (name.clone(), 0)).collect(),
             expires_ms: self.expires.map(|ms| crate::later(ms, Duration::ZERO)),
+            ..Head::default()
         };
         Ok(Content {
             state: self.stored_state()?,
