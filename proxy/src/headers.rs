@@ -14,6 +14,7 @@ pub(crate) const KIND: HeaderName = HeaderName::from_static("funk-kind");
 ///
 /// A program that copies headers into its response would otherwise give a client's orders to the proxy.
 const RESERVED: &[&str] = &[
+    "attempt",
     "call",
     "caller",
     "changes",

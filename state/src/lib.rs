@@ -42,6 +42,7 @@
 //! | --- | --- |
 //! | reach entities from axum or tonic | `Entities::behind` |
 //! | act later | [`Entity::set_timer`], [`Kind::on_timer`] |
+//! | act at an interval, or by a cron expression | [`Entity::set_repeating_timer`], [`Repeat`] |
 //! | keep changes despite an error | [`Entity::keep_changes`] |
 //! | call another entity | [`Entity::ask`] |
 //! | change another entity exactly once | [`Entity::send`] |
@@ -79,6 +80,7 @@ pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
 pub use api::job::Job;
 pub use api::kind::{BoxError, EntityState, Kind};
+pub use api::repeat::Repeat;
 pub use api::snapshot::Snapshot;
 pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
@@ -88,6 +90,7 @@ pub use operator::export::{Exported, FailingTimer};
 pub use operator::import;
 pub use operator::jobs::JobStatus;
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
+pub use operator::repeats::ExportedRepeat;
 pub use operator::usage::{KeyUsage, Space, Usage};
 pub use operator::waiting::WaitingMessages;
 pub use types::error::{Error, ErrorKind};

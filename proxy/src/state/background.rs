@@ -14,7 +14,7 @@ use super::fault::Fault;
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{JOB, TIMER};
+use super::{ATTEMPT, JOB, TIMER};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::upstream::extensions::FromProxy;
@@ -83,6 +83,9 @@ impl Program {
             .map_err(|error| error.to_string())?;
         crate::routing::kinds::add_header(request.headers_mut(), admission.entity.kind());
         trace.add_to(request.headers_mut());
+        if let Some(attempt) = admission.attempt() {
+            request.headers_mut().insert(ATTEMPT, attempt.into());
+        }
         let (mut session, is_job) = (self.session(admission, shard), matches!(work, Work::Job(_)));
         session.phase = if is_job { Phase::Stream } else { Phase::Single };
         // It reads a successful response to its end, because the program may send the head before it does its work.

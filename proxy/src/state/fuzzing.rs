@@ -34,6 +34,7 @@ pub fn parse_state_request(bytes: &[u8]) -> bool {
             | Operation::Delete
             | Operation::Change(_)
             | Operation::SetTimer(..)
+            | Operation::RepeatTimer(..)
             | Operation::CancelTimer(_),
         ) => {
             assert!(matches!(method, "PUT" | "POST" | "DELETE"));

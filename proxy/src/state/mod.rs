@@ -73,6 +73,8 @@ use urls::Urls;
 const STATE: HeaderName = HeaderName::from_static("funk-state");
 /// Request header: the name of the timer that has fired.
 const TIMER: HeaderName = HeaderName::from_static("funk-timer");
+/// Request header: the attempt of a timer, a message or a job, from 1.
+const ATTEMPT: HeaderName = HeaderName::from_static("funk-attempt");
 /// Request header: the name of the job that is to run.
 const JOB: HeaderName = HeaderName::from_static("funk-job");
 /// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.

@@ -8,7 +8,8 @@ use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::internal::blob::{BlobRef, Calling, KindName};
-use funk_state::{Items, Position};
+use funk_state::limits::MIN_TIMER_INTERVAL;
+use funk_state::{Items, Position, Repeat};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::percent_decode_str;
@@ -25,6 +26,8 @@ const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAM
                      or POST on URL/logs/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
 const TIME_USAGE: &str =
     "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
+const TIMER_USAGE: &str = "give the time as ?after=SECONDS, ?at=SECONDS since 1970, ?every=SECONDS or ?cron=EXPRESSION&zone=ZONE, \
+                           and without a body";
 
 #[derive(Debug)]
 pub(super) enum Operation {
@@ -38,6 +41,7 @@ pub(super) enum Operation {
     /// Without the lock. `None` reads the value.
     Snapshot(Option<Read>),
     SetTimer(String, Duration),
+    RepeatTimer(String, Repeat),
     CancelTimer(String),
     Change(Change),
     Commit,
@@ -167,6 +171,25 @@ fn due_time(query: &str, now: Duration) -> Option<Duration> {
     }
 }
 
+/// How the query of a timer says that it repeats.
+fn repeat(query: &str, body: &[u8]) -> Result<Repeat, Fault> {
+    let (mut query, usage) = (Query::new(query)?, || Fault::invalid(TIMER_USAGE));
+    let [every, cron, zone] = ["every", "cron", "zone"]
+        .map(|name| Some(String::from_utf8_lossy(&query.bytes(name)?).into_owned()));
+    match (every, cron, zone) {
+        _ if !body.is_empty() || !query.0.is_empty() => Err(usage()),
+        (Some(seconds), None, None) => match duration(&seconds).ok_or_else(usage)? {
+            interval if interval >= MIN_TIMER_INTERVAL => Ok(Repeat::every(interval)),
+            _ => Err(Fault::invalid(&format!(
+                "a timer's interval must be at least {MIN_TIMER_INTERVAL:?}"
+            ))),
+        },
+        (None, Some(cron), zone) => Repeat::cron(&cron, zone.as_deref().unwrap_or("UTC"))
+            .map_err(|error| Fault::invalid(&error.to_string())),
+        _ => Err(usage()),
+    }
+}
+
 /// Names are used as they are written, here and in headers.
 pub(super) fn name(text: &str) -> Result<String, Fault> {
     match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -250,7 +273,10 @@ impl Handlers {
                     && !timer.contains(|c: char| c == ' ' || c.is_ascii_control()) =>
             {
                 require(self.timers, "timers need `funk proxy --timer PATH`")?;
-                Operation::SetTimer(timer.to_owned(), due.map_err(Fault::invalid)?)
+                match due {
+                    Ok(due) => Operation::SetTimer(timer.to_owned(), due),
+                    Err(_) => Operation::RepeatTimer(timer.to_owned(), repeat(query, &body)?),
+                }
             }
             ("PUT", "expiry", None) => {
                 Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))

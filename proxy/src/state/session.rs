@@ -384,6 +384,13 @@ impl Session {
                 blob.set_timer(&name, due)?;
                 trace.store(blob, &trace::timer(&name))?;
             }
+            Operation::RepeatTimer(name, repeat) => {
+                let blob = self.lock().await?;
+                // It has no trace context, because that trace would never end.
+                if blob.set_repeating_timer(&name, &repeat)? {
+                    Trace::default().store(blob, &trace::timer(&name))?;
+                }
+            }
             Operation::CancelTimer(name) => {
                 let blob = self.lock().await?;
                 blob.cancel_timer(&name);

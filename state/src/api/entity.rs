@@ -12,9 +12,10 @@ use funk::typed::Message;
 use crate::api::client::{Ask, EntityClient};
 use crate::api::collections::{Readable, Writable, to_json};
 use crate::api::kind::EntityState;
+use crate::api::repeat::Repeat;
 use crate::engine::{Due, Hold, View};
 use crate::format::json;
-use crate::format::record::{Content, State, Timer};
+use crate::format::record::{Content, State};
 use crate::shell::access::{Read, Reader, Write, Writer};
 use crate::shell::changes::Changes;
 use crate::shell::transaction::{Draft, Transaction};
@@ -133,31 +134,45 @@ impl<T: EntityState> Entity<T> {
     }
 
     fn insert_timer(&mut self, name: &str, due_ms: u64) {
-        self.content.timers.insert(
-            name.to_owned(),
-            Timer {
-                due_ms,
-                failures: 0,
-            },
-        );
+        self.content.set_timer(name, due_ms);
         self.is_changed = true;
+    }
+
+    /// Sets a timer that fires until it is cancelled or replaced. After downtime it fires once, however many times it has missed.
+    ///
+    /// If the timer already repeats in this way, nothing changes. So every request may call this without postponing it.
+    ///
+    /// The request fails when its handler returns if a [limit](crate::limits) is exceeded, or a node runs a release without such timers.
+    pub fn set_repeating_timer(&mut self, name: &str, repeat: Repeat) {
+        self.writer().repeat_timer(name, &repeat.0);
     }
 
     /// Cancels a timer. Returns whether it was set.
     pub fn cancel_timer(&mut self, name: &str) -> bool {
         self.is_changed = true;
-        self.content.timers.remove(name).is_some()
+        self.content.cancel_timer(name)
     }
 
-    /// When a timer is due, if it is set.
+    /// When a timer is due, if it is set. In its own handler, a repeating timer is already set for its next time.
     pub fn timer(&self, name: &str) -> Option<SystemTime> {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.content.timers.get(name)?.due_ms))
     }
 
-    /// Removes the timer that is firing. Returns whether it was still set.
-    pub(crate) fn take_timer(&mut self, due: &Due) -> bool {
+    /// In the handler of a timer or a durable message: one more than the number of times that it has failed. Elsewhere it is 1.
+    ///
+    /// An attempt that was cut off by a crash or a move does not count, so 1 does not prove that the handler has never run.
+    pub fn attempt(&self) -> u32 {
+        let request = &self.transaction.request;
+        let timer = request.timer.as_ref().map(Due::attempt);
+        timer
+            .or_else(|| request.duty.as_ref()?.message_attempt())
+            .unwrap_or(1)
+    }
+
+    /// Removes the timer that is firing, or sets it for its next time. Returns whether it was still set.
+    pub(crate) fn take_timer(&mut self, due: &Due) -> Result<bool, Error> {
         self.is_changed = true;
-        due.take_from(&mut self.content)
+        due.take_from(&mut self.content, self.transaction.shell.now_ms())
     }
 
     /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still

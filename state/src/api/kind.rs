@@ -272,7 +272,7 @@ impl<T: EntityState> Kind<T> {
             let handler = handler.clone();
             Box::pin(async move {
                 let mut entity = Entity::<T>::current().await?;
-                if !entity.take_timer(&due) {
+                if !entity.take_timer(&due)? {
                     return Ok(Ok(Bytes::new()));
                 }
                 Ok(handler(entity, due.name)

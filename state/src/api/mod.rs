@@ -6,5 +6,6 @@ pub(crate) mod entities;
 pub(crate) mod entity;
 pub(crate) mod job;
 pub(crate) mod kind;
+pub(crate) mod repeat;
 pub(crate) mod snapshot;
 pub(crate) mod subscription;

@@ -26,9 +26,18 @@ const MAX_REASON_BYTES: usize = 1 << 10;
 /// The background work that a transaction is part of, with the hold of its record.
 #[derive(Clone, Debug)]
 pub(crate) enum Duty {
-    /// The transaction consumes this entry of the inbox, whose value has this length.
-    Message(Hold, Position, usize),
+    /// The transaction consumes this entry of the inbox, whose value has this length. The last field is the attempt, from 1.
+    Message(Hold, Position, usize, u32),
     Job(Hold),
+}
+
+impl Duty {
+    pub(crate) fn message_attempt(&self) -> Option<u32> {
+        match self {
+            Self::Message(.., attempt) => Some(*attempt),
+            Self::Job(..) => None,
+        }
+    }
 }
 
 impl Content {
@@ -133,7 +142,7 @@ impl Shard {
     /// Fails unless the message is still to be handled, or the job's attempt still runs.
     pub(crate) fn check_duty(&mut self, duty: &Duty) -> Result<(), Error> {
         let (is_current, reason) = match duty {
-            Duty::Message(inbox, message, _) => (
+            Duty::Message(inbox, message, ..) => (
                 self.is_first(inbox, *message) == Ok(true),
                 "the message is no longer the first of its inbox",
             ),

@@ -41,7 +41,7 @@ impl Shard {
             None => record(&slot.record.content),
         };
         let consumed = match duty {
-            Some(Duty::Message(_, _, length)) => message_bytes(*length),
+            Some(Duty::Message(_, _, length, _)) => message_bytes(*length),
             _ => 0,
         };
         let rows = edits.rows.iter();

@@ -1,4 +1,4 @@
-//! What happens to a record that is due: a timer fires, or receipts expire (rules E7 and E10).
+//! What happens to a record that is due: a timer fires, or receipts expire (rules E7, E10 and E27).
 //!
 //! All methods but [`Shard::postpone`] take a hold of [`Access::Timers`](super::Access::Timers).
 
@@ -8,8 +8,10 @@ use funk::mutants::{Mutant, mutated};
 
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
 use crate::format::record::{Content, Subject, Timer};
+use crate::format::repeat::Repetition;
 use crate::later;
 use crate::store::batch::Change;
+use crate::types::error::Error;
 
 /// The wait after a handler's first failure, and after a scan or a record could not be processed.
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -22,18 +24,41 @@ const DEFERRAL: Duration = Duration::from_secs(10);
 pub(crate) struct Due {
     pub(crate) name: String,
     pub(crate) timer: Timer,
+    /// Boxed, because every request has room for a `Due`.
+    repetition: Option<Box<Repetition>>,
     /// Whether all due timers of the entity have failed before.
     pub(crate) is_retry: bool,
 }
 
 impl Due {
-    /// Removes the timer from a handler's copy of its entity. `false`: a request has cancelled or moved it, so it must not take effect.
-    pub(crate) fn take_from(&self, content: &mut Content) -> bool {
+    /// Counts from 1, and again from 1 for each time of a repeating timer.
+    pub(crate) fn attempt(&self) -> u32 {
+        self.timer.failures.saturating_add(1)
+    }
+
+    /// Removes the timer from a handler's copy of its entity, or sets it for its next time. `false`: a request has cancelled or moved it,
+    /// so it must not take effect.
+    pub(crate) fn take_from(&self, content: &mut Content, now_ms: u64) -> Result<bool, Error> {
         let is_set = content.timers.get(&self.name) == Some(&self.timer);
         if is_set && !mutated(Mutant::FiredTimerStays) {
-            content.timers.remove(&self.name);
+            content.advance_timer(&self.name, now_ms)?;
         }
-        is_set
+        Ok(is_set)
+    }
+
+    /// Undoes [`take_from`](Self::take_from) for a handler that has failed but keeps its changes, unless it has set another timer.
+    pub(crate) fn put_back(&self, content: &mut Content) {
+        let kept = content.head().repeats.get(&self.name);
+        if let Some(old) = self.repetition.as_deref()
+            && kept.is_some_and(|kept| kept.rule == old.rule)
+        {
+            content.timers.remove(&self.name);
+            content.edit_head(|head| head.repeats.insert(self.name.clone(), old.clone()));
+        }
+        content
+            .timers
+            .entry(self.name.clone())
+            .or_insert(self.timer);
     }
 }
 
@@ -62,9 +87,11 @@ impl Shard {
             .iter()
             .filter(|(_, timer)| timer.due_ms <= now.wall_ms);
         let next = due.min_by_key(|(name, timer)| (!is_awaited(name), timer.due_ms));
+        let repeats = &slot.record.content.head().repeats;
         Ok(next.map(|(name, timer)| Due {
             name: name.clone(),
             timer: *timer,
+            repetition: repeats.get(name).cloned().map(Box::new),
             is_retry: !timers.values().any(|timer| timer.precedes(now.wall_ms)),
         }))
     }

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::format::record::{Content, State};
+use crate::format::repeat::Repetition;
 use crate::types::error::{Error, ErrorKind};
-use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES};
+use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES, MAX_REPEATING_TIMERS};
 
 /// An upper bound of what a collection or a job takes beside its name, encoded or in memory.
 const ITEM_BYTES: usize = 96;
@@ -48,6 +49,9 @@ pub(crate) struct Head {
     pub(crate) jobs: BTreeMap<String, u64>,
     /// Milliseconds since 1970.
     pub(crate) expires_ms: Option<u64>,
+    /// The timers that repeat, by name.
+    #[serde(skip)]
+    pub(crate) repeats: BTreeMap<String, Repetition>,
 }
 
 static EMPTY: Head = Head {
@@ -56,6 +60,7 @@ static EMPTY: Head = Head {
     logs: BTreeMap::new(),
     jobs: BTreeMap::new(),
     expires_ms: None,
+    repeats: BTreeMap::new(),
 };
 
 impl Head {
@@ -67,7 +72,10 @@ impl Head {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.names().map(|name| name.len() + ITEM_BYTES).sum()
+        let repeats = self.repeats.iter();
+        let repeats = repeats.map(|(name, repeat)| name.len() + repeat.rule.bytes() + ITEM_BYTES);
+        let items = self.names().map(|name| name.len() + ITEM_BYTES);
+        items.chain(repeats).sum()
     }
 
     pub(crate) fn check_limits(&self) -> Result<(), Error> {
@@ -78,6 +86,8 @@ impl Head {
             MAX_COLLECTIONS,
         )?;
         Error::check_size("the number of jobs", self.jobs.len(), MAX_JOBS)?;
+        let what = "the number of repeating timers";
+        Error::check_size(what, self.repeats.len(), MAX_REPEATING_TIMERS)?;
         Error::check_size(
             "the length in bytes of the name of a map, log or job",
             longest,

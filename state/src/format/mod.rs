@@ -4,4 +4,5 @@ pub(crate) mod head;
 pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod record;
+pub(crate) mod repeat;
 mod sections;

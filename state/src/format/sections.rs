@@ -34,6 +34,7 @@ sections! {
     // 10 to 19: jobs.
 
     // 20 to 29: timers and messages.
+    20 => repeats,
 }
 
 fn write<T: Serialize + Default + PartialEq>(tag: u8, value: &T, out: &mut Vec<u8>) {
@@ -52,8 +53,21 @@ fn read<T: DeserializeOwned + Default + PartialEq>(bytes: &[u8]) -> Result<T, St
 }
 
 impl Head {
+    pub(crate) fn has_sections(&self) -> bool {
+        let mut sections = Vec::new();
+        self.encode_sections(&mut sections);
+        !sections.is_empty()
+    }
+
+    /// Encodes a head with its sections, which serde alone would leave out.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = postcard::to_extend(self, Vec::new()).expect("plain data always encodes");
+        self.encode_sections(&mut bytes);
+        bytes
+    }
+
     /// Decodes a head with its sections.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let (mut head, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(|_| CORRUPT)?;
         let mut previous = 0;
         while !rest.is_empty() {

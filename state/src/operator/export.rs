@@ -18,8 +18,9 @@ use crate::format::head::{Collection, Head};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
+use crate::operator::repeats::ExportedRepeat;
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, encode};
+use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, WITH_SECTIONS, encode};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -51,6 +52,9 @@ pub struct Exported {
     /// When each timer is due, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub timers: BTreeMap<String, u64>,
+    /// How some of these timers repeat.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub repeats: BTreeMap<String, ExportedRepeat>,
     /// When it expires, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
@@ -104,6 +108,10 @@ impl Exported {
                 .map(|(name, log)| (name, log.first..log.next))
                 .collect();
             (exported.jobs, exported.expires) = (head.jobs.into_keys().collect(), head.expires_ms);
+            for (name, repetition) in head.repeats {
+                let repeat = ExportedRepeat::new(repetition, content.timers.get(&name));
+                exported.repeats.insert(name, repeat);
+            }
             exported.timers = content
                 .timers
                 .into_iter()
@@ -194,6 +202,10 @@ impl Exported {
             failures: 0,
         };
         let named = |name: &String, first, next| (name.clone(), Collection { id: 0, first, next });
+        let repeats = self.repeats.iter().map(|(name, repeat)| {
+            let repetition = repeat.import(name, self.timers.get(name).copied());
+            repetition.map(|repetition| (name.clone(), repetition))
+        });
         let head = Head {
             maps: self
                 .maps
@@ -207,6 +219,7 @@ impl Exported {
                 .collect(),
             jobs: self.jobs.iter().map(|name| (name.clone(), 0)).collect(),
             expires_ms: self.expires.map(|ms| crate::later(ms, Duration::ZERO)),
+            repeats: repeats.collect::<Result<_, _>>()?,
             ..Head::default()
         };
         Ok(Content {
@@ -268,17 +281,36 @@ impl EntityClient {
     }
 
     pub(crate) async fn content(&self, kind: &str, key: &Bytes) -> Result<Content, Error> {
-        let request = || {
-            Request::key(
-                key.clone(),
-                encode(&(Call::Get(kind.to_owned()), WITH_HEADS)),
-            )
-        };
-        let (content, heads) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+        let request =
+            |known| Request::key(key.clone(), encode(&(Call::Get(kind.to_owned()), known)));
+        let (content, heads) = self.read_with_heads(request).await?;
         Ok(Content {
             head: heads.and_then(|mut heads| heads.pop()?).map(Into::into),
             ..content
         })
+    }
+
+    /// Asks for heads with their sections. An owner of an earlier release then fails or sends no heads, and is asked in its own way.
+    async fn read_with_heads<T: DeserializeOwned>(
+        &self,
+        request: impl Fn(u8) -> Request + Sync,
+    ) -> Result<(T, Option<Heads>), Error> {
+        match self.send(|| request(WITH_SECTIONS), TIMEOUT).await {
+            Ok(bytes) => {
+                if let Ok((response, heads)) = decode::<(T, Vec<Option<Bytes>>)>(&bytes) {
+                    let heads = heads
+                        .iter()
+                        .map(|head| head.as_deref().map(Head::decode).transpose());
+                    let heads = heads.collect::<Result<_, _>>();
+                    let heads =
+                        heads.map_err(|reason| Error::new(ErrorKind::Unreadable, reason))?;
+                    return Ok((response, Some(heads)));
+                }
+            }
+            Err(error) if error.kind() != ErrorKind::Invalid => return Err(error),
+            Err(_) => {}
+        }
+        decode_with_heads(&self.send(|| request(WITH_HEADS), TIMEOUT).await?)
     }
 
     /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
@@ -309,6 +341,9 @@ impl EntityClient {
             Import::Entity(content, head) if head == Head::default() => {
                 Call::Put(kind.to_owned(), content)
             }
+            Import::Entity(content, head) if head.has_sections() => Call::Inspect(
+                Inspect::ImportEntity(kind.to_owned(), content, head.encode().into()),
+            ),
             import => Call::Inspect(Inspect::Import(kind.to_owned(), import)),
         };
         self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
@@ -369,8 +404,8 @@ impl EntityClient {
                 return Ok::<_, Error>(None);
             };
             let request =
-                || Request::shard(shard, encode(&(Call::Page(after.clone()), WITH_HEADS)));
-            let (page, heads): (Page, _) = decode_with_heads(&self.send(request, TIMEOUT).await?)?;
+                |known| Request::shard(shard, encode(&(Call::Page(after.clone()), known)));
+            let (page, heads): (Page, _) = self.read_with_heads(request).await?;
             let messages = (has_parts && heads.is_some() && page.next.is_none())
                 .then(|| self.messages(Address::Shard(shard), None).boxed());
             let (mut heads, mut lines) = (heads.into_iter().flatten(), Vec::new());

@@ -6,5 +6,6 @@ pub mod import;
 pub(crate) mod jobs;
 pub(crate) mod operations;
 pub(crate) mod parts;
+pub(crate) mod repeats;
 pub(crate) mod usage;
 pub(crate) mod waiting;

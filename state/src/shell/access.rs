@@ -14,6 +14,7 @@ use crate::engine::rows::{Edits, Outgoing, Row};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::record::{Content, RecordKey, State};
+use crate::format::repeat::Rule;
 use crate::shell::Shell;
 use crate::shell::changes::Changes;
 use crate::shell::reads::{Layers, SCANS_PER_REQUEST};
@@ -301,6 +302,19 @@ impl Writer<'_> {
         if self.changes.error.is_none() {
             self.changes.error = change(self).err();
         }
+    }
+
+    /// Returns whether that has changed the timer.
+    pub(crate) fn repeat_timer(&mut self, name: &str, rule: &Rule) -> bool {
+        let mut is_new = false;
+        self.attempt(|writer| {
+            writer.shell.check_sections("repeating timers")?;
+            is_new = writer
+                .content
+                .repeat_timer(name, rule, writer.shell.now_ms())?;
+            Ok(())
+        });
+        is_new
     }
 
     fn set(&mut self, key: Bytes, value: Option<Result<State, Error>>) {

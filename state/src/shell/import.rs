@@ -196,6 +196,7 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             let mut new = Head {
                 maps: old.maps.clone(),
                 expires_ms: named.expires_ms,
+                repeats: named.repeats,
                 ..Head::default()
             };
             new.maps.retain(|name, _| named.maps.contains_key(name));

@@ -10,12 +10,13 @@ use super::Shell;
 use super::reads::Layers;
 use crate::engine::rows::{ONLY, Row};
 use crate::engine::{Access, Write};
+use crate::format::head::Head;
 use crate::format::keys::{ARRIVAL, INBOX, JOB, REST, last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey, Timer};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
-use crate::wire::{Inspect, JobReport, encode};
+use crate::wire::{Import, Inspect, JobReport, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
@@ -52,6 +53,13 @@ impl Shell {
                 Ok(encode(&discarded))
             }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
+            Inspect::ImportEntity(kind, content, head) => {
+                self.check_sections("repeating timers and indexes")?;
+                let head = Head::decode(&head).map_err(Error::invalid)?;
+                self.import(owned, &kind, key, Import::Entity(content, head))
+                    .await?;
+                Ok(Bytes::new())
+            }
             Inspect::Import(kind, import) => {
                 self.import(owned, &kind, key, import).await?;
                 Ok(Bytes::new())

@@ -16,7 +16,7 @@ use super::transaction::Request;
 use super::work::Count;
 use crate::engine::Access;
 use crate::engine::inbox::{Duty, admits};
-use crate::engine::rows::Outgoing;
+use crate::engine::rows::{ONLY, Outgoing};
 use crate::engine::schedule::Input;
 use crate::format::head::StoredMessage;
 use crate::format::keys::{ARRIVAL, INBOX, Owner, last_number, successor};
@@ -116,7 +116,10 @@ impl Shell {
     pub(super) async fn deliver(self: &Arc<Self>, guard: &ShardGuard, inbox: &Held) -> Option<()> {
         let (node, owned, begun) = (self.node(), owned(guard), self.now().lease);
         let entity = inbox.hold.key.as_part()?.0;
-        let log = inbox.read(self).ok()?.ok()?.content.messages();
+        let content = inbox.read(self).ok()?.ok()?.content;
+        let log = content.messages();
+        // They are those of the first message.
+        let mut failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
         let count = log.len().min(MESSAGES_PER_STEP as u64);
         let range = Owner::of(&inbox.hold.key).entries(log.id, log.first..log.first + count);
         let layers = Layers {
@@ -141,7 +144,8 @@ impl Shell {
                 break;
             }
             let row: &[u8] = row.map_or(&[], |(_, value)| value);
-            let duty = Duty::Message(inbox.hold.clone(), position, row.len());
+            let attempt = std::mem::take(&mut failures).saturating_add(1);
+            let duty = Duty::Message(inbox.hold.clone(), position, row.len(), attempt);
             let handled = self.handle(owned, &entity, duty, row).await;
             // A move is no failure of the message.
             if guard.draining().now_or_never().is_some() {

@@ -16,7 +16,8 @@ use crate::format::head::Head;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::wire::{
-    Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, UNKNOWN_CALL, WITH_HEADS, encode,
+    Call, FOLLOW_MESSAGE, HotRecords, Inspect, Page, UNKNOWN_CALL, WITH_HEADS, WITH_SECTIONS,
+    encode,
 };
 
 /// So many of the largest records fit in memory easily.
@@ -126,7 +127,6 @@ impl Shell {
         };
         let unreadable = |_| Error::invalid(UNKNOWN_CALL);
         let (message, rest) = postcard::take_from_bytes(&call.body).map_err(unreadable)?;
-        let knows_heads = rest == [WITH_HEADS];
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
         if call.key.is_empty()
             && !matches!(
@@ -187,7 +187,7 @@ impl Shell {
             // Boxed, to keep the future of every call small.
             Call::Get(kind) => {
                 let content = Box::pin(self.replace(owned, &kind, &call.key, None)).await?;
-                with_heads(&content, vec![content.head.as_deref()], knows_heads)
+                with_heads(&content, vec![content.head.as_deref()], rest)
             }
             Call::Put(kind, content) => {
                 Box::pin(self.replace(owned, &kind, &call.key, Some(content)))
@@ -200,7 +200,7 @@ impl Shell {
                     .entities
                     .iter()
                     .map(|(_, content)| content.as_ref().ok()?.head.as_deref());
-                with_heads(&page, heads.collect(), knows_heads)
+                with_heads(&page, heads.collect(), rest)
             }
             Call::Operate(operation) => {
                 Box::pin(self.operate(&call.cluster, owned.shard, operation)).await
@@ -306,16 +306,23 @@ fn for_caller(error: Error, request: &ServiceRequest) -> Error {
     }
 }
 
-/// A caller that does not know heads would take an entity without its rows for all of it.
+/// A caller that does not know heads would take an entity without its rows for all of it. The same holds for sections.
 fn with_heads(
     response: &impl serde::Serialize,
     heads: Vec<Option<&Head>>,
-    knows_heads: bool,
+    known: &[u8],
 ) -> Result<Bytes, Error> {
-    match knows_heads {
-        true => Ok(encode(&(response, heads))),
-        false if heads.iter().all(Option::is_none) => Ok(encode(response)),
-        false => Err(Error::invalid(
+    match known {
+        [WITH_SECTIONS] => {
+            let heads = heads.into_iter().map(|head| head.map(Head::encode));
+            Ok(encode(&(response, Vec::from_iter(heads))))
+        }
+        _ if heads.iter().flatten().any(|head| head.has_sections()) => Err(Error::invalid(
+            "an entity uses a feature of protocol version 6, such as a repeating timer; upgrade this client to read it",
+        )),
+        [WITH_HEADS] => Ok(encode(&(response, heads))),
+        _ if heads.iter().all(Option::is_none) => Ok(encode(response)),
+        _ => Err(Error::invalid(
             "an entity has collections, jobs or an expiry; upgrade this client to read it",
         )),
     }

@@ -412,10 +412,7 @@ impl Transaction {
             if let Some(draft) = state.draft {
                 let (mut content, is_own) = draft()?;
                 if let Some(failed) = request.timer.as_ref().filter(|_| !is_success) {
-                    content
-                        .timers
-                        .entry(failed.name.clone())
-                        .or_insert(failed.timer);
+                    failed.put_back(&mut content);
                 }
                 write.content = Some((&locks.entity.hold, content, is_own));
             }

@@ -14,6 +14,14 @@ pub const MAX_STATE_BYTES: usize = 512 << 10;
 pub const MAX_TIMERS: usize = 256;
 /// Maximum length of a timer's name, in bytes.
 pub const MAX_TIMER_NAME_BYTES: usize = 128;
+/// Maximum number of timers of one entity that repeat. They also count against [`MAX_TIMERS`].
+pub const MAX_REPEATING_TIMERS: usize = 32;
+/// Shortest interval of a repeating timer.
+pub const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum length of a cron expression, in bytes.
+pub const MAX_CRON_BYTES: usize = 256;
+/// A cron expression must match within so many years. 29 February falls on each weekday within 40.
+pub const MAX_CRON_YEARS: u16 = 40;
 /// Maximum length of an idempotency key, in bytes.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// Maximum number of requests that wait for one entity's lock.

@@ -184,6 +184,8 @@ pub(crate) struct Origin {
 
 /// After a `Get` or a `Page`, where earlier releases ignore it: the caller knows heads. They then follow the response, one for each entity.
 pub(crate) const WITH_HEADS: u8 = 1;
+/// In its place: the caller also knows sections. Each head then follows as the bytes of [`Head::encode`]. To 0.1.1 this means neither.
+pub(crate) const WITH_SECTIONS: u8 = 2;
 
 /// What operators do with rows and messages. The strings are kinds. Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
@@ -200,6 +202,8 @@ pub(crate) enum Inspect {
     Jobs(std::ops::Range<Bytes>),
     /// Responds with the index and the error of the first entity whose kind or state the program does not know, if there is one.
     Check(Vec<(RecordKey, Content)>),
+    /// Like `Import` of an entity, with the bytes of [`Head::encode`] for a head that has sections.
+    ImportEntity(String, Content, Bytes),
 }
 
 /// A job as its owner knows it.

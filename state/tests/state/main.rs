@@ -16,6 +16,7 @@ mod processes;
 mod programs;
 mod receipts;
 mod released;
+mod repeats;
 mod rooms;
 mod rules;
 mod stores;

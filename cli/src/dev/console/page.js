@@ -107,12 +107,17 @@ function collection(entity, { map, log, rows }) {
   return table(`Log ${log}`, cells.reverse(), count('newest', range && range.end - range.start));
 }
 
+function repetition(repeat) {
+  if (!repeat) return 'once';
+  return repeat.cron ? `${repeat.cron} in ${repeat.zone}` : `every ${repeat.every / 1000} s`;
+}
+
 function sections(entity) {
   if (entity.error) return [problem(entity.error)];
   const messages = entity.messages.map((message) => [message.due ? time(message.due) : 'due', stored(message)]);
   const all = [
     ...table('Value', 'text' in entity || 'base64' in entity ? [[stored(entity)]] : []),
-    ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => [name, time(due)])),
+    ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => [name, time(due), repetition(entity.repeats?.[name])])),
     ...table('Expiry', entity.expires ? [[time(entity.expires)]] : []),
     ...table('Jobs', (entity.jobs ?? []).map((name) => [name])),
     ...table('Pending messages', messages, `${messages.length < entity.max_rows ? '' : 'the first '}${messages.length}`),

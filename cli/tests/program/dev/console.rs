@@ -45,6 +45,8 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
         json!({"method": "PUT", "path": "/maps/items/pears", "base64": "/wA="}),
         change("POST", "/logs/events", &format!("entry {MARKUP}")),
         change("PUT", "/timers/remind?after=3600", ""),
+        change("PUT", "/timers/poll?every=3600", ""),
+        change("PUT", "/timers/report?cron=@yearly&zone=Asia/Tokyo", ""),
         change("POST", "/send?key=%3Cb%3Eann", &format!("blocked {MARKUP}")),
         change(
             "POST",
@@ -61,7 +63,14 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
         for part in ["value", "row", "entry", "blocked", "delayed"] {
             shows(page, "#entity", &format!("{part} {MARKUP}")).await;
         }
-        for text in ["<b>apples", "/wA=", "remind", "The first message fails"] {
+        for text in [
+            "<b>apples",
+            "/wA=",
+            "remind",
+            "every 3600 s",
+            "@yearly in Asia/Tokyo",
+            "The first message fails",
+        ] {
             shows(page, "#entity", text).await;
         }
         assert_eq!(

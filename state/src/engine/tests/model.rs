@@ -396,7 +396,7 @@ impl World {
                         earliest == Some(due.timer.due_ms) && due.timer.due_ms <= now.wall_ms,
                         "E7"
                     );
-                    assert!(due.take_from(content));
+                    assert_eq!(due.take_from(content, now.wall_ms), Ok(true));
                 }
                 None => panic!("no timer was due"),
             },

@@ -143,6 +143,12 @@ impl Admission {
         self.receipt.is_some()
     }
 
+    /// The attempt of its timer or message, from 1.
+    pub fn attempt(&self) -> Option<u32> {
+        let timer = self.timer.as_ref().map(Due::attempt);
+        timer.or_else(|| self.duty.as_ref()?.message_attempt())
+    }
+
     /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
     /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
@@ -168,11 +174,11 @@ impl Admission {
         }
         self.arrival = None;
         let mut content = stored.clone();
-        let is_current = self
-            .timer
-            .as_ref()
-            .is_none_or(|due| due.take_from(&mut content))
-            && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
+        let is_set = match &self.timer {
+            Some(due) => due.take_from(&mut content, shell.now_ms())?,
+            None => true,
+        };
+        let is_current = is_set && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
         Ok(is_current.then_some(Blob {
             entity: self.entity.clone(),
             changes: Changes::default(),

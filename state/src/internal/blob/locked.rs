@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::handlers::MESSAGE;
 use super::{BlobRef, Calling, KindName};
 use crate::api::collections::{Readable, Writable};
-use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
+use crate::api::repeat::Repeat;
+use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::shell::access::{self, Reader, Write as _, Writer};
 use crate::shell::changes::Changes;
 use crate::shell::locking::Held;
@@ -152,17 +153,19 @@ impl Blob {
 
     /// Sets a timer for a time since 1970. After an error the transaction cannot be committed.
     pub fn set_timer(&mut self, name: &str, due: Duration) -> Result<(), Error> {
-        let timer = Timer {
-            due_ms: crate::later(0, due),
-            failures: 0,
-        };
-        self.content.timers.insert(name.to_owned(), timer);
+        self.content.set_timer(name, crate::later(0, due));
         self.content.check_limits()
+    }
+
+    /// Sets a repeating timer, and returns whether that has changed it. After an error the transaction cannot be committed.
+    pub fn set_repeating_timer(&mut self, name: &str, repeat: &Repeat) -> Result<bool, Error> {
+        let is_new = self.writer().repeat_timer(name, &repeat.0);
+        self.check().map(|()| is_new)
     }
 
     /// Cancels a timer, if it is set.
     pub fn cancel_timer(&mut self, name: &str) {
-        self.content.timers.remove(name);
+        self.content.cancel_timer(name);
     }
 }
 

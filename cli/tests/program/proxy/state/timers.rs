@@ -145,3 +145,72 @@ fn timers_that_call_each_others_keys_are_released_by_a_failure() {
     retry.state("GET", "").is(200, "from bob");
     retry.respond(200, "");
 }
+
+#[test]
+fn a_repeating_timer_is_posted_with_its_attempt_until_it_is_cancelled() {
+    let scratch = Scratch::new("state-timer-repeats");
+    let proxy = Puppet::alone(&scratch, TIMERS);
+    proxy.set_timer("ann", "t?every=0.05");
+    for (attempt, status) in [("1", 200), ("1", 500), ("2", 500), ("3", 200)] {
+        let mut timer = proxy.next("POST /fired");
+        assert_eq!(timer.request.header("funk-attempt"), Some(attempt));
+        timer.respond(status, "");
+    }
+    let mut timer = proxy.next("POST /fired");
+    timer.state("GET", "/timers/t").is(200, "");
+    timer.state("DELETE", "/timers/t").is(204, "");
+    timer.respond(200, "");
+
+    let (_client, handler) = proxy.call("POST /c/ann", "");
+    assert_eq!(handler.request.header("funk-attempt"), None);
+    handler.state("GET", "/timers/t").is(404, "");
+    let due = |query: &str| {
+        handler
+            .state("PUT", &format!("/timers/t?{query}"))
+            .is(204, "");
+        let seconds = handler.state("GET", "/timers/t").text();
+        seconds.trim().parse::<f64>().unwrap()
+    };
+    assert_eq!(due("every=3600"), due("every=3600.0"));
+    assert_eq!(due("cron=30+9+*+*+*") % 86_400.0, 9.5 * 3_600.0);
+    let kolkata = due("zone=Asia%2FKolkata&cron=30%209%20*%20*%20MON-FRI");
+    assert_eq!(kolkata % 86_400.0, 4.0 * 3_600.0);
+}
+
+#[test]
+fn a_wrong_repetition_is_rejected_with_its_reason() {
+    let scratch = Scratch::new("state-timer-wrong");
+    let proxy = Puppet::alone(&scratch, TIMERS);
+    for (query, reason) in [
+        ("every=0", "at least 10ms"),
+        ("every=soon", "?every=SECONDS"),
+        ("every=1&after=1", "?every=SECONDS"),
+        ("every=1&zone=UTC", "?every=SECONDS"),
+        ("cron=daily", "cannot be read"),
+        ("cron=0+0+30+2+*", "matches no time"),
+        ("cron=@daily&zone=Berlin", "no time zone"),
+    ] {
+        let (mut client, mut handler) = proxy.call("POST /c/ann", "");
+        let response = handler.state("PUT", &format!("/timers/t?{query}"));
+        response.is(400, reason);
+        handler.respond(200, "");
+        assert_ne!(client.read().status(), 200);
+    }
+}
+
+#[test]
+fn a_message_is_posted_with_its_attempt() {
+    let scratch = Scratch::new("state-message-attempt");
+    let proxy = Puppet::alone(&scratch, "--state log --inbox /inbox");
+    let (mut client, mut handler) = proxy.call("POST /c/ann", "");
+    for _ in 0..2 {
+        handler.state("POST", "/send?key=bob").is(204, "");
+    }
+    handler.respond(200, "");
+    client.read().is(200, "");
+    for (attempt, status) in [("1", 500), ("2", 200), ("1", 200)] {
+        let mut message = proxy.next("POST /inbox");
+        assert_eq!(message.request.header("funk-attempt"), Some(attempt));
+        message.respond(status, "");
+    }
+}
