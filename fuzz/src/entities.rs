@@ -27,6 +27,7 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'r', rest @ ..] => round_trip(fuzzing::reencode_record, rest).is_some(),
         [b'v', rest @ ..] => round_trip(fuzzing::reencode_row, rest).is_some(),
         [b'm', rest @ ..] => round_trip(fuzzing::reencode_message, rest).is_some(),
+        [b'j', rest @ ..] => round_trip(fuzzing::reencode_progress, rest).is_some(),
         [b'k', rest @ ..] => round_trip(fuzzing::reencode_key, rest).is_some(),
         [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
         [b'c', rest @ ..] => round_trip(fuzzing::reencode_call, rest).is_some(),

@@ -20,6 +20,7 @@ const RESERVED: &[&str] = &[
     "changes",
     "epoch",
     "executed",
+    "failure",
     "follow",
     "follow-kind",
     "follow-last",

@@ -50,6 +50,7 @@
 //! | read without waiting for the lock | [`Snapshot`] |
 //! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
 //! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
+//! | write a long process as plain code | [`Job::step`], [`Job::wait_for`], [`Entity::signal_job`] |
 //! | delete an entity after a while | [`Entity::expire_after`] |
 //! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
 //! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
@@ -97,6 +98,7 @@ pub use types::error::{Error, ErrorKind};
 pub use types::items::Items;
 pub use types::limits;
 pub use types::position::{Entry, Position, Start};
+pub use types::retry::{GiveUp, RetryPolicy};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,11 +1,14 @@
 //! `funk state timers`, `messages` and `jobs`: the background work that waits or keeps failing.
 
 use funk::ShardId;
+use funk::runtime::Environment;
 use funk_state::{Error, FailingMessage, FailingTimer, JobStatus, WaitingMessages};
 
 use super::kind_and_key;
 use crate::failure::Failure;
 
+/// The end of a wait without a timeout.
+const NEVER_MS: u64 = i64::MAX as u64;
 const UNKNOWN_ERROR: &str = "unknown until its next attempt";
 
 pub(super) fn timer(timer: &FailingTimer) -> String {
@@ -20,8 +23,22 @@ pub(super) fn timer(timer: &FailingTimer) -> String {
 }
 
 pub(super) fn job(job: &JobStatus) -> String {
-    let state = if job.running { "runs" } else { "waits" };
-    let text = format!("{} {:?} {state}", kind_and_key(&job.entity), job.job);
+    let mut text = format!("{} {:?} ", kind_and_key(&job.entity), job.job);
+    if let Some(reason) = &job.failure {
+        text += &format!("has failed for good with {reason:?}, and its handler ");
+    }
+    text += &match (&job.signal, &job.sleep, &job.step) {
+        (Some(signal), ..) => format!("waits for the signal {signal:?}"),
+        (_, Some(sleep), _) => format!("sleeps in {sleep:?}"),
+        (.., Some(step)) if job.running => format!("runs the step {step:?}"),
+        (.., Some(step)) => format!("waits to retry the step {step:?}"),
+        _ if job.running => "runs".to_owned(),
+        _ => "waits".to_owned(),
+    };
+    let now_ms = Environment::current().wall_nanos() / 1_000_000;
+    if (now_ms + 1_000..NEVER_MS).contains(&job.due_ms) && !job.running {
+        text += &format!(" ({} s left)", (job.due_ms - now_ms) / 1_000);
+    }
     if job.failures == 0 && job.last_error.is_none() {
         return text;
     }
@@ -73,6 +90,16 @@ pub(super) async fn print<T: serde::Serialize>(
         }
     }
     Ok(0)
+}
+
+/// The result of `retry --job` or `cancel`.
+pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
+    match was_found.map_err(Failure::error)? {
+        true => crate::write_out(text),
+        false => Err(Failure::error(
+            "the entity has no such job; see `funk state jobs`",
+        )),
+    }
 }
 
 /// The result of `retry` or `discard`.

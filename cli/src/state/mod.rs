@@ -23,7 +23,7 @@ Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
   funk state timers                        the timers that fail, and why
-  funk state jobs                          the jobs that run, wait or fail, and why
+  funk state jobs                          where each job is, and why it fails; see retry and cancel
   funk state messages                      the messages that block an inbox; see retry and discard
   funk state messages --waiting            how many messages wait for each receiver, delayed ones included
   funk state discard cart ann --all        deletes all messages that wait for one receiver
@@ -102,8 +102,13 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Print the jobs that run, wait or fail, with their last error
+    /// Print the jobs that run, wait or fail, with their step and their last error
     Jobs {
+        /// Print only those of one entity: the name of its kind
+        #[arg(requires = "key")]
+        kind: Option<String>,
+        /// The key of that entity
+        key: Option<String>,
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
@@ -126,12 +131,27 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Retry the first message of an entity's inbox at once
+    /// Retry the first message of an entity's inbox at once, or one of its jobs
     Retry {
         /// Name of its kind
         kind: String,
         /// Its key
         key: String,
+        /// Retry this job instead; the results of its steps stay
+        #[arg(long, value_name = "NAME")]
+        job: Option<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Cancel a job of an entity, and delete its steps; no handler runs
+    Cancel {
+        /// Name of its kind
+        kind: String,
+        /// Its key
+        key: String,
+        /// Name of the job
+        #[arg(long, value_name = "NAME")]
+        job: String,
         #[command(flatten)]
         connection: Connection,
     },
@@ -211,6 +231,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Messages { connection, .. }
     | Command::Usage { connection, .. }
     | Command::Retry { connection, .. }
+    | Command::Cancel { connection, .. }
     | Command::Discard { connection, .. }
     | Command::Backup { connection, .. }
     | Command::Restore { connection, .. }
@@ -292,6 +313,15 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             )
             .await
         }
+        Command::Jobs {
+            kind: Some(kind),
+            key: Some(key),
+            json,
+            ..
+        } => {
+            let find = async |_| entities.jobs_of(kind, key.clone()).await;
+            failing::print(1, find, failing::job, *json).await
+        }
         Command::Jobs { json, .. } => {
             let find = async |shard| entities.jobs(shard).await;
             failing::print(shards, find, failing::job, *json).await
@@ -318,6 +348,19 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             )
             .await
         }
+        Command::Retry {
+            kind,
+            key,
+            job: Some(job),
+            ..
+        } => failing::job_repaired(
+            entities.retry_job(kind, key.clone(), job).await,
+            "the job is retried now\n",
+        ),
+        Command::Cancel { kind, key, job, .. } => failing::job_repaired(
+            entities.cancel_job(kind, key.clone(), job).await,
+            "the job was cancelled\n",
+        ),
         Command::Retry { kind, key, .. } => failing::repaired(
             entities.retry_message(kind, key.clone()).await,
             "the message is retried now\n",

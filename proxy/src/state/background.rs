@@ -2,19 +2,22 @@
 
 use std::sync::Arc;
 
+use crate::upstream::own_headers::ESCAPED;
 use bytes::Bytes;
 use funk::runtime::Environment;
+use funk_http::EXECUTED;
 use funk_http::internal::identity::boxed;
-use funk_state::internal::blob::Admission;
-use http::Request;
+use funk_state::internal::blob::{Admission, Attempt, Failed};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use percent_encoding::utf8_percent_encode;
 
 use super::fault::Fault;
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{ATTEMPT, JOB, TIMER};
+use super::{ATTEMPT, FAILURE, JOB, TIMER};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::upstream::extensions::FromProxy;
@@ -25,7 +28,7 @@ const MAX_REASON_BYTES: usize = 1 << 10;
 pub(super) enum Work {
     Timer(String),
     Message(Bytes),
-    Job(String),
+    Job(Arc<Attempt>),
 }
 
 impl Work {
@@ -39,12 +42,26 @@ impl Work {
     }
 }
 
+/// How an attempt has failed, if this is the proxy's own response in place of the program's (rule W3).
+fn failure_of<B>(response: &Response<B>) -> Option<Failed> {
+    match (
+        response.headers().get(EXECUTED)?.as_bytes(),
+        response.status(),
+    ) {
+        (b"no", _) => Some(Failed::Excusably),
+        (_, StatusCode::BAD_GATEWAY) => Some(Failed::WithProgram),
+        _ => None,
+    }
+}
+
 impl Program {
     pub(super) async fn post(
         self: Arc<Self>,
         admission: Admission,
         work: Work,
     ) -> Result<(), String> {
+        let job = admission.job.clone();
+        let fails = |how| job.iter().for_each(|job| job.fails(how));
         let (flag, path, (header, value), body) = match &work {
             Work::Timer(name) => (
                 "--timer",
@@ -58,19 +75,27 @@ impl Program {
                 (CONTENT_TYPE, "application/octet-stream"),
                 body.clone(),
             ),
-            Work::Job(name) => ("--job", &self.job_path, (JOB, name.as_str()), Bytes::new()),
+            Work::Job(job) => (
+                "--job",
+                &self.job_path,
+                (JOB, job.name.as_str()),
+                Bytes::new(),
+            ),
         };
         let entity = &admission.entity;
         let (trace, body) = match &work {
             Work::Timer(name) => (Trace::load(entity, &trace::timer(name)).await, body),
-            Work::Job(name) => (Trace::load(entity, &trace::job(name)).await, body),
+            Work::Job(job) => (Trace::load(entity, &trace::job(&job.name)).await, body),
             Work::Message(_) => Trace::unwrap(entity.kind(), body),
         };
         let path = path
             .as_deref()
             .or(entity.kind().unless_default().map(|_| HANDLERS))
             .ok_or_else(|| format!("this proxy was started without {flag}"))?;
-        let guard = admission.entity.guard().ok_or("the shard is moving")?;
+        let Some(guard) = admission.entity.guard() else {
+            fails(Failed::Excusably);
+            return Err("the shard is moving".to_owned());
+        };
         let shard = funk_http::internal::proxy::shard(guard, admission.entity.key().clone());
         let request = Request::post(path)
             .header(CALLER, work.caller())
@@ -86,16 +111,23 @@ impl Program {
         if let Some(attempt) = admission.attempt() {
             request.headers_mut().insert(ATTEMPT, attempt.into());
         }
+        if let Some(reason) = job.as_ref().and_then(|job| job.failure.as_ref()) {
+            let reason = utf8_percent_encode(reason, ESCAPED).to_string();
+            let reason = reason.parse().expect("it is percent-encoded");
+            request.headers_mut().insert(FAILURE, reason);
+        }
         let (mut session, is_job) = (self.session(admission, shard), matches!(work, Work::Job(_)));
         session.phase = if is_job { Phase::Stream } else { Phase::Single };
         // It reads a successful response to its end, because the program may send the head before it does its work.
         let attempt = async {
             let attempt = self.attempt(session, request).await;
             let (mut session, status) = (attempt.session, attempt.response.status());
+            failure_of(&attempt.response).into_iter().for_each(fails);
             let mut body = attempt.response.into_body();
             while status.is_success()
                 && let Some(frame) = session.serve_until(body.frame()).await
             {
+                let frame = frame.inspect_err(|_| fails(Failed::WithProgram));
                 frame.map_err(|_| Fault::incomplete())?;
             }
             let mut reason = String::new();
@@ -117,19 +149,22 @@ impl Program {
                 .await
                 .ok_or("the program did not respond within --lock-timeout")?,
         };
+        if let Some(reason) = job.as_ref().and_then(|job| job.given_up()) {
+            return Err(reason);
+        }
         let (mut session, status, reason) = attempt.map_err(|fault| fault.text)?;
         if !status.is_success() {
             return Err(format!("POST {path} failed with {status}{reason}"));
         }
         // Locking removes a timer, and any commit consumes a message.
         let blob = session.lock().await.map_err(|fault| fault.text)?;
-        if let Work::Job(name) = &work {
-            blob.end_job(name);
+        if let Some(job) = &job {
+            blob.end_job(&job.name);
         }
         // Unless the handler has set it again.
         let ended = match &work {
             Work::Timer(name) if blob.timer(name).is_none() => Some(trace::timer(name)),
-            Work::Job(name) if !blob.has_job(name) => Some(trace::job(name)),
+            Work::Job(job) if !blob.has_job(&job.name) => Some(trace::job(&job.name)),
             _ => None,
         };
         let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));

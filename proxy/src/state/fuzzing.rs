@@ -33,12 +33,14 @@ pub fn parse_state_request(bytes: &[u8]) -> bool {
             Operation::Put(_)
             | Operation::Delete
             | Operation::Change(_)
+            | Operation::Signal(..)
             | Operation::SetTimer(..)
             | Operation::RepeatTimer(..)
             | Operation::CancelTimer(_),
         ) => {
             assert!(matches!(method, "PUT" | "POST" | "DELETE"));
         }
+        Ok(Operation::Step(step)) if step.commits() => assert!(matches!(method, "PUT" | "POST")),
         _ => {}
     }
     let batch = json!([with_body(json!({"method": method, "path": target}), body)]);

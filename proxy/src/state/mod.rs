@@ -5,6 +5,7 @@
 //! | [`urls`] | the loopback listener: turns the program's requests into operations |
 //! | [`protocol`] | their syntax |
 //! | [`collections`] | those on maps, logs, messages and jobs |
+//! | [`steps`] | those on the steps and waits of a job |
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
 //! | [`background`] | posts timers, messages and jobs |
@@ -32,6 +33,7 @@ mod request;
 mod serial;
 mod session;
 mod slots;
+mod steps;
 mod store;
 mod trace;
 mod urls;
@@ -77,6 +79,8 @@ const TIMER: HeaderName = HeaderName::from_static("funk-timer");
 const ATTEMPT: HeaderName = HeaderName::from_static("funk-attempt");
 /// Request header: the name of the job that is to run.
 const JOB: HeaderName = HeaderName::from_static("funk-job");
+/// Request header: why the job has failed for good, percent-encoded.
+const FAILURE: HeaderName = HeaderName::from_static("funk-failure");
 /// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
 /// Response header: a batch of operations.
@@ -272,8 +276,8 @@ impl State {
             .blob_inbox(Arc::new(move |message, body| {
                 Box::pin(messages.clone().post(message, Work::Message(body)))
             }))
-            .blob_jobs(Arc::new(move |job, name| {
-                Box::pin(jobs.clone().post(job, Work::Job(name)))
+            .blob_jobs(Arc::new(move |job, attempt| {
+                Box::pin(jobs.clone().post(job, Work::Job(attempt)))
             }))
             .build();
         let mode = Mode::Durable(Arc::new(Durable {

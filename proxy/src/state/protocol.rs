@@ -9,13 +9,14 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::internal::blob::{BlobRef, Calling, KindName};
 use funk_state::limits::MIN_TIMER_INTERVAL;
-use funk_state::{Items, Position, Repeat};
+use funk_state::{Items, Position, Repeat, RetryPolicy};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::fault::Fault;
+use super::steps::{Step, retry_policy};
 use super::trace::Trace;
 
 /// The largest transaction fits, in Base64.
@@ -23,8 +24,8 @@ pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
 const MAX_BATCH_OPERATIONS: usize = 4_096;
 const DEFAULT_LIMIT: usize = 100;
 const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/jobs/NAME or URL/expiry, \
-                     or POST on URL/logs/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
-const TIME_USAGE: &str =
+                     or POST on URL/logs/NAME, URL/steps/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
+pub(super) const TIME_USAGE: &str =
     "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
 const TIMER_USAGE: &str = "give the time as ?after=SECONDS, ?at=SECONDS since 1970, ?every=SECONDS or ?cron=EXPRESSION&zone=ZONE, \
                            and without a body";
@@ -44,6 +45,9 @@ pub(super) enum Operation {
     RepeatTimer(String, Repeat),
     CancelTimer(String),
     Change(Change),
+    Step(Step),
+    /// To a job: its name, and the name and the value of the signal.
+    Signal(String, String, Bytes),
     Commit,
     Rollback,
     /// Whether more changes are due before a success may commit.
@@ -77,7 +81,7 @@ pub(super) enum Change {
     ClearLog(String),
     Send(KindName, Vec<u8>, Bytes, Duration),
     Expiry(Option<Duration>),
-    StartJob(String),
+    StartJob(String, Option<RetryPolicy>),
     CancelJob(String),
 }
 
@@ -86,6 +90,8 @@ pub(super) enum Reply {
     Value(Option<Bytes>),
     Appended(Position),
     Json(String),
+    /// Another success than 200 and 204, with its text.
+    Status(StatusCode, String),
     Batch(Vec<Reply>),
     /// The caller, and its mark as waiting if it holds the lock. The program does not see this.
     Calling(BlobRef, Trace, Option<Calling>),
@@ -163,7 +169,7 @@ pub(super) fn duration(seconds: &str) -> Option<Duration> {
 }
 
 /// The time since 1970 that a query names.
-fn due_time(query: &str, now: Duration) -> Option<Duration> {
+pub(super) fn due_time(query: &str, now: Duration) -> Option<Duration> {
     match query.split_once('=')? {
         ("after", seconds) => now.checked_add(duration(seconds)?),
         ("at", seconds) => duration(seconds),
@@ -278,6 +284,9 @@ impl Handlers {
                     Err(_) => Operation::RepeatTimer(timer.to_owned(), repeat(query, &body)?),
                 }
             }
+            (_, "steps" | "waits" | "sleeps" | "fail", _) => {
+                Operation::Step(Step::parse(method, path, query, body, now)?)
+            }
             ("PUT", "expiry", None) => {
                 Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))
             }
@@ -286,6 +295,12 @@ impl Handlers {
                 let operation = match (method, resource, rest) {
                     ("GET", "expiry", None) => Operation::GetExpiry,
                     ("GET", "jobs", Some(job)) => Operation::GetJob(name(job)?),
+                    ("PUT", "jobs", Some(rest)) if rest.contains('/') => {
+                        let [job, "signals", signal] = Vec::from_iter(rest.split('/'))[..] else {
+                            return Err(Fault::invalid("expected URL/jobs/JOB/signals/NAME"));
+                        };
+                        Operation::Signal(name(job)?, name(signal)?, body.into())
+                    }
                     ("GET", "snapshot", rest) => {
                         Operation::Snapshot(rest.map(|path| read(path, &mut query)).transpose()?)
                     }
@@ -337,7 +352,7 @@ impl Handlers {
                     body.is_empty(),
                     "a job has no body; store its input in the same transaction",
                 )?;
-                Change::StartJob(name(job)?)
+                Change::StartJob(name(job)?, retry_policy(query)?)
             }
             ("DELETE", ["jobs", job]) => Change::CancelJob(name(job)?),
             _ => return Err(Fault::invalid(USAGE)),
@@ -436,6 +451,7 @@ impl Reply {
             Self::Value(None) => json!({"status": 404}),
             Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
             Self::Json(text) => json!({"status": 200, "text": text}),
+            Self::Status(status, text) => json!({"status": status.as_u16(), "text": text}),
             Self::Batch(replies) => replies.iter().map(Self::in_batch).collect(),
         }
     }
@@ -451,6 +467,7 @@ impl IntoResponse for Reply {
             Self::Value(None) => StatusCode::NOT_FOUND.into_response(),
             Self::Value(Some(value)) => value.into_response(),
             Self::Json(text) => ([(CONTENT_TYPE, "application/json")], text).into_response(),
+            Self::Status(status, text) => (status, text).into_response(),
             Self::Batch(_) => Self::Json(self.in_batch().to_string()).into_response(),
         }
     }

@@ -14,11 +14,13 @@ use funk_http::Shard;
 use funk_state::internal::blob::{Admission, Blob, KindName, Upload};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
+use http::StatusCode;
 use tokio::sync::oneshot;
 
 use super::collections::{self, hash};
 use super::fault::Fault;
 use super::protocol::{Change, Operation, Read, Reply, version};
+use super::steps::Step;
 use super::trace::{self, Trace};
 use super::urls::Url;
 
@@ -293,8 +295,11 @@ impl Session {
         operation: Operation,
         cancelled: Option<impl Future<Output = ()>>,
     ) -> Option<Result<Reply, Fault>> {
-        let is_end = matches!(operation, Operation::Commit | Operation::Rollback);
-        let is_commit = matches!(operation, Operation::Commit);
+        let is_commit = match &operation {
+            Operation::Step(step) => step.commits(),
+            other => matches!(other, Operation::Commit),
+        };
+        let is_end = is_commit || matches!(operation, Operation::Rollback);
         // Writes wait only before they change anything, so cancelling them has no effect. The others release the lock.
         let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
         let result = tokio::select! {
@@ -308,7 +313,8 @@ impl Session {
                 false => Transaction::Failed(fault.clone()),
             };
         }
-        if is_end {
+        // A wait that has begun leaves its transaction to the response.
+        if is_end && !self.is_locked() {
             (self.known, self.has_ended) = (None, true);
             self.known_rows.clear();
             self.expects_changes = false;
@@ -369,6 +375,14 @@ impl Session {
             // Boxed, to keep the future of every request small.
             Operation::Read(read) => return Box::pin(self.read(read)).await,
             Operation::Change(change) => return Box::pin(self.change(change)).await,
+            Operation::Step(step) => return Box::pin(self.step(step)).await,
+            Operation::Signal(job, name, value) => {
+                let blob = self.lock().await?;
+                return Ok(match Box::pin(blob.signal(&job, &name, value)).await? {
+                    true => Reply::Done,
+                    false => Reply::Value(None),
+                });
+            }
             Operation::Snapshot(read) => {
                 let snapshot = Box::pin(self.admission.entity.snapshot()).await?;
                 return Ok(match read {
@@ -435,6 +449,29 @@ impl Session {
             if self.phase == Phase::Request && self.known_rows.len() < MAX_KNOWN_ROWS {
                 self.known_rows.insert(hash((map, item)), hash(value));
             }
+        }
+        Ok(reply)
+    }
+
+    async fn step(&mut self, step: Step) -> Result<Reply, Fault> {
+        let job = self.admission.job.clone();
+        let job = job.ok_or_else(|| {
+            Fault::invalid("only a job has steps and waits, and can fail for good")
+        })?;
+        let finished = match &step {
+            Step::Finish(name, _) => Some(name.clone()),
+            _ => None,
+        };
+        let commits = step.commits();
+        let reply = step.apply(self.lock().await?, &job).await?;
+        // Committing a wait here would close the job's connection before the program has the reply.
+        if commits
+            && !matches!(reply, Reply::Status(StatusCode::ACCEPTED, _))
+            && let Some(blob) = self.end()?
+            && let Err(error) = self.admission.commit(blob).await
+        {
+            finished.iter().for_each(|name| job.unmark(name));
+            return Err(error.into());
         }
         Ok(reply)
     }

@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use funk::typed::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::api::client::{Ask, EntityClient};
 use crate::api::collections::{Readable, Writable, to_json};
@@ -18,8 +20,10 @@ use crate::format::json;
 use crate::format::record::{Content, State};
 use crate::shell::access::{Read, Reader, Write, Writer};
 use crate::shell::changes::Changes;
+use crate::shell::steps::Steps;
 use crate::shell::transaction::{Draft, Transaction};
 use crate::types::error::{Error, ErrorKind};
+use crate::types::retry::RetryPolicy;
 
 /// The state of the request's key, locked for this request. It dereferences to `T`.
 ///
@@ -226,17 +230,50 @@ impl<T: EntityState> Entity<T> {
 
     /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
     pub fn start_job(&mut self, name: &str) {
-        let id = self.transaction.shell.new_id();
-        self.writer()
-            .content
-            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+        self.writer().start_job(name, None);
     }
 
-    /// Cancels a job, which can then commit nothing more. Returns whether there was one.
+    /// Starts a job as [`start_job`](Self::start_job) does, with a policy for its retries.
+    pub fn start_job_with(&mut self, name: &str, policy: RetryPolicy) {
+        self.writer().start_job(name, Some(policy));
+    }
+
+    /// Cancels a job, which can then commit nothing more, and deletes its steps. Returns whether there was one.
     pub fn cancel_job(&mut self, name: &str) -> bool {
-        self.writer()
-            .content
-            .edit_head(|head| head.jobs.remove(name).is_some())
+        self.writer().end_job(name)
+    }
+
+    /// Sends one of this entity's jobs a value, which its [`wait_for`](crate::Job::wait_for) with this name returns, now or later.
+    ///
+    /// Returns `false`, and sends nothing, if there is no such job, it has failed for good, it has a signal of this name already, or
+    /// its wait has timed out. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// If the value cannot be stored as JSON, a limit is exceeded, the store is unavailable, or some node runs a release without steps.
+    pub async fn signal_job<V: Serialize + DeserializeOwned>(
+        &mut self,
+        job: &str,
+        name: &str,
+        value: &V,
+    ) -> Result<bool, Error> {
+        let value = to_json(value, super::steps::VERSION)?;
+        self.steps().signal(job, name, value).await
+    }
+
+    pub(super) fn steps(&mut self) -> Steps<'_> {
+        self.is_changed = true;
+        Steps {
+            writer: Writer {
+                shell: &self.transaction.shell,
+                key: &self.lock.key,
+                content: &mut self.content,
+                changes: &mut self.changes,
+            },
+            owned: self.transaction.request.owned,
+            lock: &self.lock,
+            transaction: Some(&self.transaction),
+        }
     }
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.

@@ -10,6 +10,7 @@ use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
 use crate::shell::Shell;
+use crate::shell::attempt::Attempt;
 use crate::shell::locking::Outcome;
 use crate::shell::transaction::{Reply, Request};
 use crate::types::error::Error;
@@ -19,7 +20,7 @@ use crate::types::error::Error;
 /// Its future is dropped when the job is cancelled, its shard moves, its node has no lease for 5 s, or the store stays down. From then on it
 /// can commit nothing. During a shorter expiry of the lease it is not polled.
 ///
-/// Unless it was cancelled, a new attempt starts from the beginning, so read the saved progress first.
+/// Unless it was cancelled, a new attempt starts from the beginning, so read the saved progress first, or use [steps](Self::step).
 ///
 /// ```
 /// use funk_state::{BoxError, Job};
@@ -41,13 +42,13 @@ use crate::types::error::Error;
 pub struct Job<T> {
     pub(crate) shell: Arc<Shell>,
     pub(crate) request: Request,
-    pub(crate) name: String,
+    pub(crate) attempt: Arc<Attempt>,
     pub(crate) state: PhantomData<fn() -> T>,
 }
 
 impl<T> fmt::Debug for Job<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Job({:?} of {:?})", self.name, self.request.key)
+        write!(f, "Job({:?} of {:?})", self.attempt.name, self.request.key)
     }
 }
 
@@ -66,7 +67,12 @@ impl<R> Reply for Updated<R> {
 impl<T: EntityState> Job<T> {
     /// The name under which it was started.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.attempt.name
+    }
+
+    /// The number of this attempt, from 1. It rises with each failure or crash, but not with a move. After a wait it is 1 again.
+    pub fn attempt(&self) -> u32 {
+        self.attempt.number
     }
 
     /// Its entity's key.
@@ -99,7 +105,8 @@ impl<T: EntityState> Job<T> {
         match self
             .shell
             .execute(self.request.clone(), move || handler.take())
-            .await?
+            .await
+            .map_err(|error| self.attempt.excuse(error))?
         {
             Outcome::New(Updated(result)) => result,
             Outcome::Replayed(_) => unreachable!("the request has no identity"),

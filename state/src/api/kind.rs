@@ -16,11 +16,10 @@ use crate::api::collections::{Log, from_json};
 use crate::api::entity::Entity;
 use crate::api::job::Job;
 use crate::api::snapshot::Snapshot;
+use crate::api::steps::Jobs;
 use crate::format::json::{self, Problem};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
-use crate::shell::registry::{
-    Fire, Handle, Handled, Handler, Registered, Registry, RunJob, Schema,
-};
+use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, Schema};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::wire::message::{UNSUPPORTED, encode_reply};
@@ -74,7 +73,7 @@ pub struct Kind<T> {
     schema: Schema,
     handlers: Vec<(&'static str, Handler)>,
     fire: Option<Box<Fire>>,
-    job: Option<Box<RunJob>>,
+    jobs: Jobs<T>,
     published: Vec<String>,
     state: PhantomData<fn() -> T>,
 }
@@ -102,7 +101,7 @@ impl<T: EntityState> Kind<T> {
         );
         Self {
             schema: Schema::new(name),
-            job: None,
+            jobs: Jobs::new(),
             published: Vec::new(),
             handlers: Vec::new(),
             fire: None,
@@ -213,20 +212,49 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
-    /// Runs the [jobs](Entity::start_job) of this kind. A job ends when the handler returns `Ok`. After an error or a panic it starts again,
-    /// with the backoff of a timer.
+    /// Runs the [jobs](Entity::start_job) of this kind that have no [handler of their own](Self::job). A job ends when the handler returns
+    /// `Ok`. After an error or a panic it starts again, as its [`RetryPolicy`](crate::RetryPolicy) says.
     pub fn on_job<F>(mut self, handler: impl Fn(Job<T>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        self.job = Some(Box::new(move |shell, request, name| {
-            let attempt = handler(Job {
-                shell,
-                request,
-                name,
-                state: PhantomData,
-            });
-            Box::pin(async { attempt.await.map_err(|error| error.to_string()) })
+        self.jobs.others = Some(Box::new(move |job| Box::pin(handler(job))));
+        self
+    }
+
+    /// Runs the jobs with this name, as [`on_job`](Self::on_job) runs the others.
+    ///
+    /// # Panics
+    ///
+    /// If the name has a handler already.
+    pub fn job<F>(
+        mut self,
+        name: &str,
+        handler: impl Fn(Job<T>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let named = &mut self.jobs.named;
+        let old = named.insert(name.to_owned(), Box::new(move |job| Box::pin(handler(job))));
+        assert!(old.is_none(), "two handlers run the job {name:?}");
+        self
+    }
+
+    /// Continues a job that has failed for good: by [`GiveUp`](crate::GiveUp), or in its last attempt. The handler gets the reason.
+    ///
+    /// It can read the [results](Job::result) of the job's steps, and take further steps to compensate. It is retried without end, and
+    /// the job ends when it returns `Ok`. Without this handler, such a job just ends.
+    pub fn on_job_failed<F>(
+        mut self,
+        handler: impl Fn(Job<T>, String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        self.jobs.failed = Some(Box::new(move |job| {
+            let reason = job.attempt.failure.clone().unwrap_or_default();
+            Box::pin(handler(job, reason))
         }));
         self
     }
@@ -381,7 +409,7 @@ impl Registry {
                 "two handlers take a message called {message:?}; give one type another `Message::name`"
             );
         }
-        self.jobs.extend(kind.job.map(|job| (name.clone(), job)));
+        self.jobs.insert(name.clone(), kind.jobs.erase());
         self.published
             .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
         let unhandled = |_: &str, _| -> Handled {

@@ -8,4 +8,5 @@ pub(crate) mod job;
 pub(crate) mod kind;
 pub(crate) mod repeat;
 pub(crate) mod snapshot;
+mod steps;
 pub(crate) mod subscription;

@@ -10,7 +10,7 @@ use funk::mutants::{Mutant, mutated};
 use super::write::change;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Head;
-use crate::format::keys::{JOB, Owner, successor};
+use crate::format::keys::{Owner, successor};
 use crate::format::record::{Record, RecordKey, Timer};
 use crate::store::batch::Change;
 use crate::store::scan::Scan;
@@ -167,7 +167,7 @@ fn shorten(range: &mut Range<Bytes>, scan: &Scan, rows: &[Row]) {
     }
 }
 
-/// What must be committed with a new head: a record for each new job, and the deletion of the rows that it no longer covers.
+/// What must be committed with a new head: the records of its jobs, and the deletion of the rows that it no longer covers.
 pub(super) fn consequences(entity: &RecordKey, old: &Head, new: &Head, now_ms: u64) -> Vec<Change> {
     let task = |key: RecordKey| {
         let mut record = Record::default();
@@ -177,13 +177,7 @@ pub(super) fn consequences(entity: &RecordKey, old: &Head, new: &Head, now_ms: u
             .insert(ONLY.to_owned(), Timer::at(now_ms));
         change(&key, &record)
     };
-    let started = new
-        .jobs
-        .iter()
-        .filter(|(name, id)| old.jobs.get(*name) != Some(id));
-    let mut changes: Vec<_> = started
-        .map(|(_, id)| task(entity.part(JOB, &id.to_be_bytes())))
-        .collect();
+    let mut changes = super::jobs::records(entity, old, new, now_ms);
     for (old, new) in [(&old.maps, &new.maps), (&old.logs, &new.logs)] {
         for (name, old) in old.iter().filter(|(_, old)| old.len() > 0) {
             let kept = new.get(name).filter(|new| new.id == old.id);
@@ -227,7 +221,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Sets when an inbox, a job or garbage is next due. `None` ends a job or garbage.
+    /// Sets when an inbox or garbage is next due. `None` ends garbage.
     pub(crate) fn reschedule(&mut self, hold: &Hold, due_ms: Option<u64>) -> Result<(), Reset> {
         let slot = self.held(hold)?;
         slot.record

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
+use crate::format::steps::Wait;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES, MAX_REPEATING_TIMERS};
 
@@ -45,8 +46,11 @@ pub(crate) struct Head {
     pub(crate) indexes: BTreeMap<String, Terms>,
     pub(crate) maps: BTreeMap<String, Collection>,
     pub(crate) logs: BTreeMap<String, Collection>,
-    /// The id of each job, which is new for each start.
+    /// The id of each job, which is new for each start, and after each wait.
     pub(crate) jobs: BTreeMap<String, u64>,
+    /// What jobs wait for, by their names. A job's id changes whenever its entry here does.
+    #[serde(skip)]
+    pub(crate) waits: BTreeMap<String, Wait>,
     /// Milliseconds since 1970.
     pub(crate) expires_ms: Option<u64>,
     /// The timers that repeat, by name.
@@ -59,6 +63,7 @@ static EMPTY: Head = Head {
     maps: BTreeMap::new(),
     logs: BTreeMap::new(),
     jobs: BTreeMap::new(),
+    waits: BTreeMap::new(),
     expires_ms: None,
     repeats: BTreeMap::new(),
 };
@@ -69,6 +74,7 @@ impl Head {
             .keys()
             .chain(self.logs.keys())
             .chain(self.jobs.keys())
+            .chain(self.waits.values().map(|wait| &wait.name))
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -79,10 +85,13 @@ impl Head {
     }
 
     pub(crate) fn check_limits(&self) -> Result<(), Error> {
-        let longest = self.names().map(String::len).max().unwrap_or(0);
+        // The steps of a job count as a part of it.
+        let names = self.names().filter(|name| !self.is_steps(name));
+        let longest = names.map(String::len).max().unwrap_or(0);
+        let maps = self.maps.keys().filter(|name| !self.is_steps(name));
         Error::check_size(
             "the number of maps and logs",
-            self.maps.len() + self.logs.len(),
+            maps.count() + self.logs.len(),
             MAX_COLLECTIONS,
         )?;
         Error::check_size("the number of jobs", self.jobs.len(), MAX_JOBS)?;

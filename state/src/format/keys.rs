@@ -18,6 +18,8 @@ pub(crate) const REST: u8 = 3;
 pub(crate) const ARRIVAL: u8 = 4;
 pub(crate) const INBOX: u8 = 5;
 pub(crate) const JOB: u8 = 6;
+/// A job that sleeps or waits for a signal. Kept apart, so that the surveys of the backlog do not read it.
+pub(crate) const WAITING: u8 = 13;
 // These are followed by an `Owner`, and the id of a collection.
 pub(crate) const ROW: u8 = 7;
 /// Names a range of rows that is to be deleted.
@@ -129,7 +131,7 @@ impl RecordKey {
 
     /// The inverse of [`part`](Self::part): the entity and the suffix.
     pub(crate) fn as_part(&self) -> Option<(Self, &[u8])> {
-        let [REST..=JOB, high, low, rest @ ..] = &self.0[..] else {
+        let [REST..=JOB | WAITING, high, low, rest @ ..] = &self.0[..] else {
             return None;
         };
         let (name, suffix) = rest.split_at_checked(u16::from_be_bytes([*high, *low]).into())?;

@@ -6,3 +6,4 @@ pub(crate) mod keys;
 pub(crate) mod record;
 pub(crate) mod repeat;
 mod sections;
+pub(crate) mod steps;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::head::Head;
-use crate::format::keys::{GARBAGE, INBOX, JOB};
+use crate::format::keys::{GARBAGE, INBOX, JOB, WAITING};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
     MAX_KEY_BYTES, MAX_KIND_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES,
@@ -127,7 +127,7 @@ impl fmt::Display for RecordKey {
             Some((kind, key)) => write!(f, "{kind} {}", shown_key(&key)),
             None => match (self.tag(), self.as_part()) {
                 (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),
-                (Some(JOB), Some((entity, _))) => write!(f, "a job of {entity}"),
+                (Some(JOB | WAITING), Some((entity, _))) => write!(f, "a job of {entity}"),
                 (Some(GARBAGE), _) => f.write_str("a deleted collection"),
                 _ => f.write_str("a receipt"),
             },

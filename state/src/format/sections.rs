@@ -32,6 +32,7 @@ sections! {
     // 1 to 9: indexes.
     1 => indexes,
     // 10 to 19: jobs.
+    10 => waits,
 
     // 20 to 29: timers and messages.
     20 => repeats,

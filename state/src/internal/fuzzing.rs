@@ -5,6 +5,7 @@
 
 use crate::format::head::StoredMessage;
 use crate::format::record::{Record, RecordKey, State};
+use crate::format::steps::Progress;
 use crate::operator::export::Exported;
 use crate::types::position::Position;
 use crate::wire::{Call, encode};
@@ -27,6 +28,11 @@ pub fn reencode_row(bytes: &[u8]) -> Option<Vec<u8>> {
 /// A durable message.
 pub fn reencode_message(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(encode(&StoredMessage::decode(bytes).ok()?).into())
+}
+
+/// The progress in the record of a job.
+pub fn reencode_progress(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(Progress::decode(bytes)?.encode()?.data.into())
 }
 
 /// A key in a store. Returns the one under which it is scheduled.

@@ -1,12 +1,14 @@
-//! The jobs of a shard, for `funk state jobs`.
+//! Where jobs are, and their repair: `funk state jobs`, `retry` and `cancel`.
 
+use bytes::Bytes;
 use funk::ShardId;
 use serde::Serialize;
 
 use super::export::Exported;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
-use crate::format::keys::{JOB, prefixed};
+use crate::format::keys::{JOB, WAITING, prefixed};
+use crate::format::record::RecordKey;
 use crate::types::error::Error;
 use crate::wire::{Inspect, JobReport};
 
@@ -21,35 +23,119 @@ pub struct JobStatus {
     pub job: String,
     /// Whether an attempt is running.
     pub running: bool,
-    /// How many attempts have failed.
+    /// The number of that attempt, or of the next.
+    pub attempt: u32,
+    /// The step that is running, or in which the last attempt has failed.
+    pub step: Option<String>,
+    /// The signal that it waits for.
+    pub signal: Option<String>,
+    /// The sleep that it is in.
+    pub sleep: Option<String>,
+    /// Why it has failed for good. The other fields then describe the handler of that failure.
+    pub failure: Option<String>,
+    /// How many attempts have failed since it started or last waited, including those that found the store or the program unavailable.
     pub failures: u32,
-    /// When its next attempt is due, or the running one was, in milliseconds since 1970.
+    /// When its wait ends, its next attempt is due, or the running one was, in milliseconds since 1970.
     pub due_ms: u64,
-    /// Why it has last failed. Only the node that made the attempt knows that, and only for its last 4,096 failures.
+    /// Why it has last failed. Until all nodes have steps, only the node that made the attempt knows that.
     pub last_error: Option<String>,
 }
 
+impl JobStatus {
+    fn new(report: JobReport) -> Self {
+        let wait = |takes_signal| {
+            let wait = report.wait.clone();
+            wait.filter(|wait| wait.takes_signal == takes_signal)
+                .map(|wait| wait.name)
+        };
+        Self {
+            entity: line(&report.entity, None),
+            signal: wait(true),
+            sleep: wait(false),
+            job: report.name,
+            running: report.is_running,
+            attempt: report.attempt,
+            step: report.step,
+            failure: report.failure,
+            failures: report.timer.failures,
+            due_ms: report.timer.due_ms,
+            last_error: report.last_error,
+        }
+    }
+}
+
+/// These need an operator's certificate too.
 impl EntityClient {
-    /// Lists the jobs of a shard, whether they run, wait or fail. It needs an operator's certificate.
+    /// Lists the jobs of a shard, whether they run, wait or fail. It may miss or repeat one that begins or ends a wait meanwhile.
     ///
     /// # Errors
     ///
     /// If the store is unavailable, or the owner runs a release before 0.1.2.
     pub async fn jobs(&self, shard: ShardId) -> Result<Vec<JobStatus>, Error> {
-        let (mut range, mut jobs) = (prefixed(vec![JOB].into()), Vec::new());
-        while !range.is_empty() {
-            let reports: Vec<JobReport>;
-            (reports, range) = self
-                .inspect(&Address::Shard(shard), Inspect::Jobs(range))
-                .await?;
-            jobs.extend(reports.into_iter().map(|report| JobStatus {
-                entity: line(&report.entity, None),
-                job: report.name,
-                running: report.is_running,
-                failures: report.timer.failures,
-                due_ms: report.timer.due_ms,
-                last_error: report.last_error,
-            }));
+        let prefixes = [JOB, WAITING].map(|tag| vec![tag].into());
+        self.list_jobs(Address::Shard(shard), prefixes).await
+    }
+
+    /// The same for one entity.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable, or the owner runs a release before 0.1.2.
+    pub async fn jobs_of(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+    ) -> Result<Vec<JobStatus>, Error> {
+        let key = key.into();
+        let entity = RecordKey::checked(kind, &key)?;
+        let prefixes = [JOB, WAITING].map(|tag| entity.part(tag, b"").0);
+        self.list_jobs(Address::Key(key), prefixes).await
+    }
+
+    /// Starts the next attempt of a job at once, with the number 1, and ends one that is running. Returns whether there is such a job.
+    ///
+    /// Its steps and signals stay, so a job that waits continues to wait.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.2.
+    pub async fn retry_job(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+        job: &str,
+    ) -> Result<bool, Error> {
+        let call = Inspect::RetryJob(kind.to_owned(), job.to_owned());
+        self.inspect(&Address::Key(key.into()), call).await
+    }
+
+    /// Cancels a job as [`Entity::cancel_job`](crate::Entity::cancel_job) does, so no handler runs. Returns whether there was one.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.2.
+    pub async fn cancel_job(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+        job: &str,
+    ) -> Result<bool, Error> {
+        let call = Inspect::CancelJob(kind.to_owned(), job.to_owned());
+        self.inspect(&Address::Key(key.into()), call).await
+    }
+
+    async fn list_jobs(
+        &self,
+        address: Address,
+        prefixes: [Bytes; 2],
+    ) -> Result<Vec<JobStatus>, Error> {
+        let mut jobs = Vec::new();
+        for mut range in prefixes.map(prefixed) {
+            while !range.is_empty() {
+                let reports: Vec<JobReport>;
+                (reports, range) = self.inspect(&address, Inspect::Jobs(range)).await?;
+                jobs.extend(reports.into_iter().map(JobStatus::new));
+            }
         }
         Ok(jobs)
     }

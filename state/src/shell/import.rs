@@ -11,12 +11,14 @@ use super::Shell;
 use super::access::Writer;
 use super::changes::Changes;
 use super::locking::Outcome;
+use super::steps::FEATURE;
 use crate::engine::rows::Outgoing;
 use crate::engine::schedule::Id;
 use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{GARBAGE, prefixed};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
+use crate::format::steps::job_of;
 use crate::later;
 use crate::store::{Scan, Store};
 use crate::types::error::Error;
@@ -66,6 +68,15 @@ impl Shell {
             Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
             view => view?.content,
         };
+        if let Import::Map { name, .. } = &import
+            && job_of(name).is_some()
+        {
+            self.check_sections(FEATURE)?;
+            // Steps without their job would never be deleted (rule W5).
+            if !content.head().is_steps(name) {
+                return Ok(());
+            }
+        }
         // An entity's first collection splits its record, which writes a large state again. That may not fit beside the rows.
         if let Import::Map { name, .. } = &import
             && content.head.is_none()
@@ -199,7 +210,10 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
                 repeats: named.repeats,
                 ..Head::default()
             };
-            new.maps.retain(|name, _| named.maps.contains_key(name));
+            new.maps.retain(|name, _| {
+                let has_owner = job_of(name).is_none_or(|job| named.jobs.contains_key(job));
+                named.maps.contains_key(name) && has_owner
+            });
             for (name, log) in named.logs {
                 let kept = old
                     .logs

@@ -7,12 +7,16 @@ use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
 use super::Shell;
+use super::access::Reader;
 use super::reads::Layers;
+use super::steps::JobsTransaction;
+use crate::engine::jobs::JobRecord;
 use crate::engine::rows::{ONLY, Row};
 use crate::engine::{Access, Write};
 use crate::format::head::Head;
-use crate::format::keys::{ARRIVAL, INBOX, JOB, REST, last_number, prefixed};
-use crate::format::record::{Content, Record, RecordKey, Timer};
+use crate::format::keys::{ARRIVAL, INBOX, JOB, REST, WAITING, last_number, prefixed};
+use crate::format::record::{Content, Record, RecordKey};
+use crate::lock;
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
@@ -52,6 +56,14 @@ impl Shell {
                     .await?;
                 Ok(encode(&discarded))
             }
+            Inspect::RetryJob(kind, job) => {
+                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, false)
+                    .await
+            }
+            Inspect::CancelJob(kind, job) => {
+                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, true)
+                    .await
+            }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::ImportEntity(kind, content, head) => {
                 self.check_sections("repeating timers and indexes")?;
@@ -84,31 +96,75 @@ impl Shell {
         Ok((rows, scan.range))
     }
 
-    /// `None` if the job was cancelled. Its record stays until it is next due.
+    /// `None` if the job has lost the id of this record.
     async fn report_job(
         &self,
         owned: OwnedShard,
         (key, value): Row,
     ) -> Result<Option<JobReport>, Error> {
         let job = RecordKey(key);
-        let Some((entity, _)) = job.as_part().filter(|_| job.tag() == Some(JOB)) else {
+        let is_job = matches!(job.tag(), Some(JOB | WAITING));
+        let Some((entity, _)) = job.as_part().filter(|_| is_job) else {
             return Ok(None);
         };
-        let (name, unreadable) = match self.snapshot(owned, &entity).await {
-            Ok(content) => (content.head().job_name(last_number(&job.0)).cloned(), None),
+        let record = JobRecord::of(&Record::decode(&value).unwrap_or_default().content);
+        let running = self.node().survey.attempt(&job);
+        let mut report = JobReport {
+            entity: entity.clone(),
+            name: String::new(),
+            timer: record.timer,
+            is_running: running.is_some(),
+            attempt: record.attempt(),
+            step: running.map_or(record.progress.step, |running| {
+                lock(&running.notes).step.clone()
+            }),
+            wait: None,
+            failure: None,
+            last_error: record.progress.error,
+        };
+        let named = async {
+            let content = self.snapshot(owned, &entity).await?;
+            let Some(name) = content.head().job_name(last_number(&job.0)) else {
+                return Ok(false);
+            };
+            let reader = Reader::unlocked(self, owned, &entity, &content);
+            report.name = name.clone();
+            report.wait = content.head().waits.get(name).cloned();
+            report.failure = reader.failure(name).await?;
+            Ok::<_, Error>(true)
+        };
+        match named.await {
+            Ok(false) => return Ok(None),
+            Ok(true) if report.last_error.is_some() => {}
+            Ok(true) => report.last_error = self.timer_errors.last(&job, ONLY),
             Err(error) if error.kind() == ErrorKind::Unreadable => {
-                (Some(String::new()), Some(error.to_string()))
+                report.last_error = Some(error.to_string());
             }
             Err(error) => return Err(error),
-        };
-        let timers = Record::decode(&value).unwrap_or_default().content.timers;
-        Ok(name.map(|name| JobReport {
-            entity,
-            name,
-            timer: timers.get(ONLY).copied().unwrap_or(Timer::at(0)),
-            is_running: self.node().survey.running_since(&job).is_some(),
-            last_error: unreadable.or_else(|| self.timer_errors.last(&job, ONLY)),
-        }))
+        }
+        Ok(Some(report))
+    }
+
+    async fn repair_job(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        job: &str,
+        cancels: bool,
+    ) -> Result<Bytes, Error> {
+        let mut transaction = JobsTransaction::open(self, owned, entity, None).await?;
+        if !transaction.view.content.head().jobs.contains_key(job) {
+            return Ok(encode(&false));
+        }
+        match cancels {
+            true => _ = transaction.steps().writer.end_job(job),
+            false => transaction.steps().writer.renew_job(job, None),
+        }
+        transaction.commit().await?;
+        if cancels {
+            tracing::warn!(node = %self.node().name, %entity, job, "an operator has cancelled a job");
+        }
+        Ok(encode(&true))
     }
 
     async fn unblock(

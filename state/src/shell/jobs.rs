@@ -1,144 +1,274 @@
-//! Runs jobs (rule E19). A job is a name and an id in its entity's head, and a record that stays due while it runs.
+//! Runs jobs (rules E19, W3 and W4). A job is a name and an id in its entity's head, and a record that stays due while it runs.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
 use funk::{OwnedShard, ShardGuard};
 use futures_util::FutureExt;
 
 use super::Shell;
+use super::access::{Reader, Writer};
+use super::attempt::Attempt;
 use super::locking::Held;
 use super::registry::Background;
+use super::steps::{FEATURE, JobsTransaction};
+use super::survey::RECOVERED_AFTER;
 use super::timers::owned;
 use super::transaction::Request;
 use super::work::Count;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
+use crate::engine::jobs::{Failed, JobRecord};
 use crate::engine::rows::ONLY;
-use crate::engine::{Access, Due, Write};
-use crate::format::keys::last_number;
+use crate::format::keys::{WAITING, last_number};
 use crate::format::record::RecordKey;
-use crate::later;
-use crate::types::error::ErrorKind;
+use crate::format::steps::Progress;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_FAILURE_BYTES;
+use crate::types::retry::RetryPolicy;
+use crate::{later, lock};
 
-/// How long a job waits while too many are due on its node, or its entity cannot be read.
+/// How long a job waits while too many are due on its node, or its entity cannot be read or changed.
 const DEFERRAL: Duration = Duration::from_secs(10);
+const LOST: &str = "its node crashed or was cut off during the attempt";
+
+/// The owner's work on the record of a job. `None`, from all its methods: the store or the shard was not available.
+struct Run<'a> {
+    shell: &'a Arc<Shell>,
+    owned: OwnedShard,
+    entity: RecordKey,
+    record: &'a Held,
+    id: u64,
+}
 
 impl Shell {
-    /// Runs one attempt.
-    pub(super) async fn run_job(
-        self: &Arc<Self>,
-        guard: &ShardGuard,
-        job: &Held,
-        due: Due,
-    ) -> Option<()> {
-        let (node, owned, id) = (self.node(), owned(guard), last_number(&job.hold.key.0));
-        let entity = job.hold.key.as_part()?.0;
-        let reschedule = |due_ms| job.step(|shard, hold| shard.reschedule(hold, due_ms)).ok();
-        let defer = || reschedule(Some(later(self.now_ms(), DEFERRAL)));
+    /// Takes the next step for a job whose record is due. That is usually an attempt.
+    pub(super) async fn run_job(self: &Arc<Self>, guard: &ShardGuard, job: &Held) -> Option<()> {
+        let run = Run {
+            shell: self,
+            owned: owned(guard),
+            entity: job.hold.key.as_part()?.0,
+            record: job,
+            id: last_number(&job.hold.key.0),
+        };
         // A scan can find the record before this node knows that its commit has succeeded.
         job.sync_shard().await.ok()?;
-        let name = match self.snapshot(owned, &entity).await {
-            Ok(content) => content.head().job_name(id).cloned(),
-            Err(error) if error.kind() == ErrorKind::Unreadable => return defer(),
-            Err(_) => return None,
-        };
-        let Some(name) = name else {
-            return reschedule(None);
-        };
-        let Ok(_place) = node.work.due_jobs.try_acquire() else {
-            return defer();
-        };
-        let attempt = async {
-            let _permit = node.work.jobs.acquire().await;
-            let _paced = self.kinds.pace(Background::Job).await;
-            // An import may have begun while it waited (rule O7).
-            if self.custody.standing.borrow().pause().is_some() {
-                return None;
-            }
-            node.work.count(Count::JobStarted);
-            let _running = node.survey.run(&job.hold.key, self.now().lease);
-            Some(self.attempt(owned, &entity, job, &name).await)
-        };
-        let result = tokio::select! {
-            biased;
-            () = guard.draining() => return None,
-            removed = self.job_removed(owned, &entity, job) => return removed.and_then(|()| reschedule(None)),
-            result = attempt => result?,
-        };
-        let Err(reason) = result else {
-            return self
-                .complete(owned, &entity, id)
-                .await
-                .and_then(|()| reschedule(None));
-        };
-        self.timer_errors.record(&job.hold.key, ONLY, &reason);
-        let (random, now) = (node.environment.next_seed(), self.now());
-        let failures = job
-            .step(|shard, hold| shard.postpone(hold, &due, Duration::ZERO, random, now))
-            .ok()??;
-        node.work.count(Count::JobFailed);
-        if failures.is_power_of_two() {
-            tracing::warn!(node = %node.name, %entity, job = name, failures, reason, "a job failed and will be retried");
+        match run.prepare().await {
+            Ok(Some(attempt)) => run.advance(guard, attempt).await,
+            Ok(None) => run.delete(),
+            Err(error) if error.kind() == ErrorKind::Unreadable => run.defer(),
+            Err(_) => None,
+        }
+    }
+}
+
+impl Run<'_> {
+    fn read(&self) -> Option<JobRecord> {
+        self.record.step(|shard, hold| shard.job(hold)).ok()
+    }
+
+    fn write(&self, job: Option<&JobRecord>) -> Option<()> {
+        self.record
+            .step(|shard, hold| shard.set_job(hold, job))
+            .ok()
+    }
+
+    fn delete(&self) -> Option<()> {
+        self.write(None)
+    }
+
+    fn defer(&self) -> Option<()> {
+        let mut job = self.read()?;
+        job.timer.due_ms = later(self.shell.now_ms(), DEFERRAL);
+        self.write(Some(&job))
+    }
+
+    /// Whether all nodes know the progress in a job's record.
+    fn keeps_progress(&self) -> bool {
+        self.shell.check_sections(FEATURE).is_ok()
+    }
+
+    /// Changes the progress, and waits until that is durable.
+    async fn note(&self, change: impl FnOnce(&mut Progress)) -> Option<()> {
+        let old = self.read()?;
+        let mut job = old.clone();
+        change(&mut job.progress);
+        if job != old && self.keeps_progress() {
+            self.write(Some(&job))?;
+            self.record.sync().await.ok()?;
         }
         Some(())
     }
 
-    async fn attempt(
-        self: &Arc<Self>,
-        owned: OwnedShard,
-        entity: &RecordKey,
-        job: &Held,
-        name: &str,
-    ) -> Result<(), String> {
-        let (kind, key) = entity.as_entity().ok_or("its key is corrupt")?;
-        let run = self
-            .kinds
+    /// The next attempt, unless the entity has lost the job.
+    async fn prepare(&self) -> Result<Option<Attempt>, Error> {
+        let content = self.shell.snapshot(self.owned, &self.entity).await?;
+        let Some(name) = content.head().job_name(self.id) else {
+            return Ok(None);
+        };
+        let reader = Reader::unlocked(self.shell, self.owned, &self.entity, &content);
+        let failure = reader.failure(name).await?;
+        let job = self.read().ok_or_else(|| self.shell.unavailable())?;
+        Ok(Some(Attempt {
+            name: name.clone(),
+            number: job.attempt(),
+            failure,
+            id: self.id,
+            notes: Default::default(),
+        }))
+    }
+
+    async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
+        let (node, progress) = (self.shell.node(), self.read()?.progress);
+        if self.record.hold.key.tag() == Some(WAITING) {
+            return self.replace(|job, name| job.renew_job(name, None)).await;
+        }
+        if progress.is_final {
+            let reason = progress.error.unwrap_or_default();
+            return self.replace(|job, name| job.fail_job(name, reason)).await;
+        }
+        // Under its own epoch, only a reset, a suspension or an expired lease can have cut an attempt off.
+        let epoch = self.owned.epoch.0;
+        if progress.running.is_some_and(|begun| begun != epoch)
+            && !mutated(Mutant::CrashIsNoAttempt)
+        {
+            attempt.fails(Failed::WithNode);
+            return self.failed(&attempt, LOST).await;
+        }
+        let Ok(_place) = node.work.due_jobs.try_acquire() else {
+            return self.defer();
+        };
+        let attempt = Arc::new(attempt);
+        let ended = tokio::select! {
+            biased;
+            () = guard.draining() => None,
+            removed = self.removed() => return removed.and_then(|()| self.delete()),
+            result = self.attempt(&attempt) => Some(result?),
+        };
+        match ended {
+            // A move is no failure, so the next owner must not take it for a crash.
+            None => self.note(|job| job.running = None).await.and(None),
+            Some(Ok(())) => self.replace(|job, name| _ = job.end_job(name)).await,
+            Some(Err(reason)) => self.failed(&attempt, &reason).await,
+        }
+    }
+
+    async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
+        let (shell, node) = (self.shell, self.shell.node());
+        let _permit = node.work.jobs.acquire().await;
+        let _paced = shell.kinds.pace(Background::Job).await;
+        // An import may have begun while it waited (rule O7).
+        if shell.custody.standing.borrow().pause().is_some() {
+            return None;
+        }
+        self.note(|job| job.running = Some(self.owned.epoch.0))
+            .await?;
+        node.work.count(Count::JobStarted);
+        let (key, now) = (&self.record.hold.key, shell.now().lease);
+        let _running = node.survey.run(key, now, attempt.clone());
+        let has_crashed = self.read()?.progress.crashes > 0;
+        let recovery = async {
+            if has_crashed {
+                node.environment.sleep(RECOVERED_AFTER).await;
+                self.note(|job| job.crashes = 0).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = self.call_handler(attempt) => Some(result),
+            never = recovery => never,
+        }
+    }
+
+    async fn call_handler(&self, attempt: &Arc<Attempt>) -> Result<(), String> {
+        let kinds = &self.shell.kinds;
+        let (kind, key) = self.entity.as_entity().ok_or("its key is corrupt")?;
+        let run = kinds
             .jobs
-            .get(self.kinds.registered_as(kind))
+            .get(kinds.registered_as(kind))
             .ok_or("its kind has no `on_job` handler")?;
-        let request = Request::background(owned, key, None, Some(Duty::Job(job.hold.clone())));
-        let attempt = AssertUnwindSafe(async { run(self.clone(), request, name.to_owned()).await });
-        attempt
+        let duty = Duty::Job(self.record.hold.clone());
+        let request = Request::background(self.owned, key, None, Some(duty));
+        AssertUnwindSafe(async { run(self.shell.clone(), request, attempt.clone()).await })
             .catch_unwind()
             .await
             .map_err(|_| "the job panicked")?
     }
 
-    /// Completes once the entity has durably lost the job, or with `None` after a reset.
-    async fn job_removed(&self, owned: OwnedShard, entity: &RecordKey, job: &Held) -> Option<()> {
+    /// Rule W3: records a failure, unless the attempt had ended already.
+    async fn failed(&self, attempt: &Attempt, reason: &str) -> Option<()> {
+        let (shell, node) = (self.shell, self.shell.node());
+        self.record.sync_shard().await.ok()?;
+        let content = shell.snapshot(self.owned, &self.entity).await.ok()?;
+        if content.head().job_name(self.id).is_none() {
+            return self.delete();
+        }
+        let (mut how, step) = {
+            let notes = lock(&attempt.notes);
+            (notes.failed, notes.step.clone())
+        };
+        let mut policy = RetryPolicy::default();
+        // The handler of a failure must succeed in the end (rule W4).
+        if attempt.failure.is_none() && self.keeps_progress() {
+            let reader = Reader::unlocked(shell, self.owned, &self.entity, &content);
+            policy = reader.retry_policy(&attempt.name).await.ok()?;
+        } else if how == Failed::ForGood {
+            how = Failed::Retryably;
+        }
+        let reason = &reason[..reason.floor_char_boundary(MAX_FAILURE_BYTES)];
+        let mut job = self.read()?;
+        job.fail(how, policy, node.environment.next_seed(), shell.now_ms());
+        (job.progress.step, job.progress.error) = (step, Some(reason.to_owned()));
+        if !self.keeps_progress() {
+            job.progress = Progress::default();
+            shell
+                .timer_errors
+                .record(&self.record.hold.key, ONLY, reason);
+        }
+        self.write(Some(&job))?;
+        node.work.count(Count::JobFailed);
+        if matches!(how, Failed::WithNode | Failed::WithProgram) {
+            node.work.count(Count::JobCrashed);
+        }
+        let (entity, name, failures) = (&self.entity, &attempt.name, job.timer.failures);
+        if job.progress.is_final {
+            node.work.count(Count::JobGivenUp);
+            tracing::warn!(node = %node.name, %entity, job = name, failures, reason, "a job has failed for good");
+        } else if failures.is_power_of_two() && (how != Failed::WithNode || failures > 1) {
+            tracing::warn!(node = %node.name, %entity, job = name, failures, reason, "a job failed and will be retried");
+        }
+        Some(())
+    }
+
+    /// Completes once the entity has durably lost the job's id, or with `None` after a reset.
+    async fn removed(&self) -> Option<()> {
         let mut seen = Seen::default();
         loop {
-            let topics = job.shard.await_news(&mut seen).await;
-            job.step(|shard, hold| shard.check(hold)).ok()?;
-            if topics.is_none_or(|topics| topics.contains(&entity.topic())) {
-                let content = self.snapshot(owned, entity).await.ok()?;
-                if content
-                    .head()
-                    .job_name(last_number(&job.hold.key.0))
-                    .is_none()
-                {
+            let topics = self.record.shard.await_news(&mut seen).await;
+            self.record.step(|shard, hold| shard.check(hold)).ok()?;
+            if topics.is_none_or(|topics| topics.contains(&self.entity.topic())) {
+                let content = self.shell.snapshot(self.owned, &self.entity).await.ok()?;
+                if content.head().job_name(self.id).is_none() {
                     return Some(());
                 }
             }
         }
     }
 
-    async fn complete(&self, owned: OwnedShard, entity: &RecordKey, id: u64) -> Option<()> {
-        let lock = self.hold(owned, entity, Access::Lock).await.ok()?;
-        let mut view = lock.read(self).ok()?.ok()?;
-        view.content
-            .edit_head(|head| head.jobs.retain(|_, job| *job != id));
-        let content = Some((&lock.hold, view.content, view.is_own));
-        let committed = self.commit(
-            &lock,
-            Write {
-                content,
-                ..Write::default()
-            },
-        );
-        drop(lock);
-        committed.await.ok()?.ok()
+    /// Commits a change that takes this id from the job, unless it has lost it meanwhile.
+    async fn replace(&self, change: impl FnOnce(&mut Writer<'_>, &str)) -> Option<()> {
+        let opened = JobsTransaction::open(self.shell, self.owned, &self.entity, None);
+        let mut transaction = opened.await.ok()?;
+        if let Some(name) = transaction.view.content.head().job_name(self.id).cloned() {
+            change(&mut transaction.steps().writer, &name);
+        }
+        match transaction.commit().await {
+            Ok(()) => self.delete(),
+            Err(error) if error.kind() == ErrorKind::Full => self.defer(),
+            Err(_) => None,
+        }
     }
 }

@@ -10,6 +10,7 @@
 //! | [`survey`] | measures the timers, messages and jobs that wait or fail |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
 //! | [`changes`], [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
+//! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W5 |
 //! | [`clock`] | compares the wall clock with those of other nodes |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
 //! | [`service`] | the calls that other nodes and clients make, and the node's hooks |
@@ -17,6 +18,7 @@
 //! | [`registry`] | the program's handlers, without their types |
 
 pub(crate) mod access;
+pub(crate) mod attempt;
 pub(crate) mod changes;
 mod clock;
 mod commits;
@@ -35,6 +37,7 @@ pub(crate) mod reads;
 pub(crate) mod registry;
 pub(crate) mod service;
 mod shards;
+pub(crate) mod steps;
 mod survey;
 mod timer_errors;
 mod timers;

@@ -9,6 +9,7 @@ use funk::transport::BoxFuture;
 use serde_json::Value;
 
 use super::Shell;
+use super::attempt::Attempt;
 use super::transaction::Request;
 use crate::engine::Due;
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
@@ -19,9 +20,10 @@ use crate::types::kind_name::KindName;
 pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
 /// Gets the name of the kind, and the timer.
 pub(crate) type Fire = dyn Fn(&str, Due) -> Handled + Send + Sync;
-/// Starts an attempt of the job with this name.
-pub(crate) type RunJob =
-    dyn Fn(Arc<Shell>, Request, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+/// Starts an attempt of a job.
+pub(crate) type RunJob = dyn Fn(Arc<Shell>, Request, Arc<Attempt>) -> BoxFuture<'static, Result<(), String>>
+    + Send
+    + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
 type Migrate =

@@ -11,6 +11,7 @@ use funk::time::Time;
 use funk::{NodeId, ShardId};
 
 use super::Shell;
+use super::attempt::Attempt;
 use super::reads::SCANS_PER_REQUEST;
 use crate::engine::Shard;
 use crate::engine::backlog::{Ages, Background, Backlog, Failure, MIN_FAILURES};
@@ -18,6 +19,7 @@ use crate::engine::rows::ONLY;
 use crate::format::head::Collection;
 use crate::format::keys::{ARRIVAL, INBOX, JOB, successor};
 use crate::format::record::{Record, RecordKey};
+use crate::format::steps::Progress;
 use crate::lock;
 use crate::store::{Pending, Scan};
 
@@ -34,14 +36,14 @@ const RECORDS_PER_SCAN: usize = 1_024;
 /// Longer than the timeout of a handler, and than a failover.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 /// A job no longer counts as failing once an attempt has run for so long.
-const RECOVERED_AFTER: Duration = Duration::from_secs(600);
+pub(super) const RECOVERED_AFTER: Duration = Duration::from_secs(600);
 
 type Backlogs = [Backlog; Background::ALL.len()];
 
 pub(super) struct Survey {
     latest: Mutex<Backlogs>,
-    /// The records of the jobs that run, and since when.
-    running: Mutex<BTreeMap<RecordKey, Time>>,
+    /// The records of the jobs that run, since when, and their attempts.
+    running: Mutex<BTreeMap<RecordKey, (Time, Arc<Attempt>)>>,
     /// The backlog and its age.
     #[cfg(feature = "metrics")]
     gauges: [[metrics::Gauge; 2]; Background::ALL.len()],
@@ -81,13 +83,17 @@ impl Survey {
         }
     }
 
-    pub(super) fn run(&self, job: &RecordKey, now: Time) -> Running<'_> {
-        lock(&self.running).insert(job.clone(), now);
+    pub(super) fn run(&self, job: &RecordKey, now: Time, attempt: Arc<Attempt>) -> Running<'_> {
+        lock(&self.running).insert(job.clone(), (now, attempt));
         Running(self, job.clone())
     }
 
-    pub(super) fn running_since(&self, job: &RecordKey) -> Option<Time> {
-        lock(&self.running).get(job).copied()
+    fn running_since(&self, job: &RecordKey) -> Option<Time> {
+        lock(&self.running).get(job).map(|(since, _)| *since)
+    }
+
+    pub(super) fn attempt(&self, job: &RecordKey) -> Option<Arc<Attempt>> {
+        Some(lock(&self.running).get(job)?.1.clone())
     }
 
     fn publish(&self, backlogs: Backlogs) {
@@ -210,8 +216,10 @@ impl Shell {
         let (content, failures, reason) = match Record::decode(value) {
             Ok(Record { content, .. }) => {
                 let failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
-                let reason = content.state.as_ref();
-                let reason = reason.map(|reason| String::from_utf8_lossy(&reason.data).into());
+                let reason = match (key.tag(), &content.state) {
+                    (Some(INBOX), Some(text)) => Some(String::from_utf8_lossy(&text.data).into()),
+                    _ => Progress::of(&content).error,
+                };
                 (content, failures, reason)
             }
             Err(reason) => (Default::default(), MIN_FAILURES, Some(reason)),

@@ -18,7 +18,7 @@ use super::transaction::Request;
 use super::{MAX_HOLD, Shell};
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
 use crate::engine::{Access, Due, MIN_BACKOFF, Now, Schedule, Shard};
-use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB};
+use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB, WAITING};
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
 
@@ -190,7 +190,9 @@ impl Shell {
         let (due, now) = self.due_timer(owned(guard), held).await?;
         match (due, step) {
             // These two take no place of a timer.
-            (Some(due), _) if tag == Some(JOB) => Box::pin(self.run_job(guard, held, due)).await?,
+            (Some(_), _) if matches!(tag, Some(JOB | WAITING)) => {
+                Box::pin(self.run_job(guard, held)).await?
+            }
             (Some(_), _) if tag == Some(GARBAGE) => {
                 Box::pin(self.sweep_rows(owned(guard), held)).await?
             }

@@ -17,12 +17,16 @@ pub(super) enum Count {
     MessageFailed,
     JobStarted,
     JobFailed,
+    JobCrashed,
+    JobGivenUp,
+    StepStored,
+    WaitBegun,
     EntryPublished,
 }
 
 /// In the order of [`Count`].
 #[cfg(feature = "metrics")]
-const COUNTERS: [(&str, &str); 5] = [
+const COUNTERS: [(&str, &str); 9] = [
     (
         "funk_entities_messages_total",
         "Durable messages that were handled.",
@@ -38,6 +42,22 @@ const COUNTERS: [(&str, &str); 5] = [
     (
         "funk_entities_job_failures_total",
         "Attempts of jobs that failed.",
+    ),
+    (
+        "funk_entities_job_crashes_total",
+        "Attempts of jobs that ended with the loss of their node or program.",
+    ),
+    (
+        "funk_entities_jobs_given_up_total",
+        "Jobs that failed for good.",
+    ),
+    (
+        "funk_entities_job_steps_total",
+        "Steps of jobs that ran to their end.",
+    ),
+    (
+        "funk_entities_job_waits_total",
+        "Times that a job began to sleep or to wait for a signal.",
     ),
     (
         "funk_entities_published_total",

@@ -56,5 +56,10 @@ pub const MAX_NAME_BYTES: usize = 128;
 pub const MAX_READ_BYTES: usize = 4 << 20;
 /// Maximum number of jobs of one entity.
 pub const MAX_JOBS: usize = 64;
+/// Maximum number of steps, waits and signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
+/// [`MAX_ROW_BYTES`].
+pub const MAX_STEPS: usize = 10_000;
+/// The reason why a job has failed is cut at this length, in bytes.
+pub const MAX_FAILURE_BYTES: usize = 1 << 10;
 /// Maximum number of jobs that run on one node. Further ones wait.
 pub const MAX_RUNNING_JOBS: usize = 1_024;

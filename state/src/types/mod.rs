@@ -6,3 +6,4 @@ pub(crate) mod items;
 pub(crate) mod kind_name;
 pub mod limits;
 pub(crate) mod position;
+pub(crate) mod retry;

@@ -16,6 +16,7 @@ use crate::engine::custody::StoreId;
 use crate::engine::durable::Seen;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
+use crate::format::steps::Wait;
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
@@ -204,6 +205,9 @@ pub(crate) enum Inspect {
     Check(Vec<(RecordKey, Content)>),
     /// Like `Import` of an entity, with the bytes of [`Head::encode`] for a head that has sections.
     ImportEntity(String, Content, Bytes),
+    /// With the name of a job. Both respond with whether it exists.
+    RetryJob(String, String),
+    CancelJob(String, String),
 }
 
 /// A job as its owner knows it.
@@ -213,6 +217,10 @@ pub(crate) struct JobReport {
     pub(crate) name: String,
     pub(crate) timer: Timer,
     pub(crate) is_running: bool,
+    pub(crate) attempt: u32,
+    pub(crate) step: Option<String>,
+    pub(crate) wait: Option<Wait>,
+    pub(crate) failure: Option<String>,
     pub(crate) last_error: Option<String>,
 }
 

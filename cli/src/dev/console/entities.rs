@@ -1,8 +1,8 @@
-//! Bounded views of the stored state, read as `funk state` reads it.
+//! Bounded views of the stored state, and the repair of jobs, as `funk state` has them.
 
 use std::sync::Arc;
 
-use axum::extract::{RawQuery, State};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
@@ -68,37 +68,67 @@ pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Re
     ))
 }
 
+fn parameter(query: Option<&str>, wanted: &str) -> Option<String> {
+    form_urlencoded::parse(query?.as_bytes())
+        .find_map(|(name, value)| (name == wanted && !value.is_empty()).then(|| value.into_owned()))
+}
+
+fn invalid(reason: impl Into<String>) -> Rejection {
+    Rejection(StatusCode::BAD_REQUEST, reason.into())
+}
+
+fn kind_and_key(query: Option<&str>) -> Result<(KindName, String), Rejection> {
+    let key = parameter(query, "key")
+        .ok_or_else(|| invalid("name the entity: /entity?kind=KIND&key=KEY"))?;
+    let kind = parameter(query, "kind");
+    let kind = kind.as_deref().unwrap_or(KIND).parse::<KindName>();
+    Ok((kind.map_err(invalid)?, key))
+}
+
 pub(super) async fn entity(
     State(fleet): State<Arc<Fleet>>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, Rejection> {
-    let query = query.unwrap_or_default();
-    let parameter = |wanted: &str| {
-        form_urlencoded::parse(query.as_bytes()).find_map(|(name, value)| {
-            (name == wanted && !value.is_empty()).then(|| value.into_owned())
-        })
-    };
-    let invalid = |reason| Rejection(StatusCode::BAD_REQUEST, reason);
-    let key = parameter("key")
-        .ok_or_else(|| invalid("name the entity: /entity?kind=KIND&key=KEY".to_owned()))?;
-    let kind: KindName = parameter("kind")
-        .as_deref()
-        .unwrap_or(KIND)
-        .parse()
-        .map_err(invalid)?;
+    let (kind, key) = kind_and_key(query.as_deref())?;
     let (client, shards) = connect(&fleet).await?;
     let view = view(&client.clone().into(), kind.as_str(), &key, shards).await;
     client.close().await;
     Ok(respond(&view.map_err(Rejection::unavailable)?))
 }
 
-/// The line of `funk state get`, with `parts`, `messages`, and why the first of these fails.
+pub(super) async fn repair_job(
+    State(fleet): State<Arc<Fleet>>,
+    Path(action): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<StatusCode, Rejection> {
+    let (kind, key) = kind_and_key(query.as_deref())?;
+    let job = parameter(query.as_deref(), "job")
+        .filter(|_| matches!(action.as_str(), "retry" | "cancel"))
+        .ok_or_else(|| {
+            invalid("expected /job/retry or /job/cancel, with ?kind=KIND&key=KEY&job=NAME")
+        })?;
+    let (client, _) = connect(&fleet).await?;
+    let entities = EntityClient::from(client.clone());
+    let was_found = match action.as_str() {
+        "retry" => entities.retry_job(kind.as_str(), key, &job).await,
+        _ => entities.cancel_job(kind.as_str(), key, &job).await,
+    };
+    client.close().await;
+    let missing = || Rejection(StatusCode::NOT_FOUND, "there is no such job".to_owned());
+    let was_found = was_found.map_err(Rejection::unavailable)?;
+    was_found
+        .then_some(StatusCode::NO_CONTENT)
+        .ok_or_else(missing)
+}
+
+/// The line of `funk state get`, with `job_statuses`, `parts`, `messages`, and why the first of these fails.
 async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Result<Value, Error> {
     let bytes = Bytes::from(key.to_owned());
     let entity = entities.get(kind, bytes.clone()).await?;
     let mut view = entity.map_or(json!({"kind": kind, "key": key}), |entity| {
         clip(json!(entity), MAX_VALUE_BYTES)
     });
+    view["job_statuses"] = json!(entities.jobs_of(kind, bytes.clone()).await?);
     let (mut parts, mut messages) = (Vec::new(), Vec::new());
     let visit = |part: ExportedPart| {
         let rows: Vec<_> = part

@@ -75,6 +75,7 @@ pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
         .route("/nodes/{name}/{action}", post(act))
         .route("/keys", get(entities::keys))
         .route("/entity", get(entities::entity))
+        .route("/job/{action}", post(entities::repair_job))
         .layer(from_fn(same_origin))
         .with_state(fleet)
 }

@@ -4,6 +4,10 @@ const STATUS_INTERVAL = 500;
 const ENTITY_INTERVAL = 2000;
 const KEYS_INTERVAL = 5000;
 const TIMELINE_ENTRIES = 30;
+/** Begins the name of the map with a job's steps. */
+const STEPS = 'funk.job ';
+/** The latest time that a `Date` can hold. A wait without a timeout ends after it. */
+const MAX_TIME = 8.64e15;
 
 const byId = (id) => document.getElementById(id);
 const time = (ms) => new Date(ms).toLocaleString();
@@ -102,7 +106,7 @@ function table(title, rows, remark = '') {
 function collection(entity, { map, log, rows }) {
   const cells = rows.map((row) => [row.index ?? row.key ?? `0x${row.key_hex}`, stored(row)]);
   const count = (end, total) => (total > rows.length ? `the ${end} ${rows.length} of ${total}` : rows.length);
-  if (map !== undefined) return table(`Map ${map}`, cells, count('first', entity.maps?.[map]));
+  if (map !== undefined) return table(map.startsWith(STEPS) ? `Steps of ${map.slice(STEPS.length)}` : `Map ${map}`, cells, count('first', entity.maps?.[map]));
   const range = entity.logs?.[log];
   return table(`Log ${log}`, cells.reverse(), count('newest', range && range.end - range.start));
 }
@@ -112,6 +116,26 @@ function repetition(repeat) {
   return repeat.cron ? `${repeat.cron} in ${repeat.zone}` : `every ${repeat.every / 1000} s`;
 }
 
+async function repair(entity, name, action) {
+  const { error } = await call(`job/${action}?${new URLSearchParams({ kind: entity.kind, key: entity.key, job: name })}`, 'POST');
+  byId('failure').textContent = error ?? '';
+  await showEntity();
+}
+
+function whereabouts({ running, attempt, step, signal, sleep, due_ms: due }) {
+  const until = due < MAX_TIME ? ` until ${time(due)}` : '';
+  if (signal !== null) return `waits for the signal ${signal}${until}`;
+  if (sleep !== null) return `sleeps in ${sleep}${until}`;
+  const place = step === null ? '' : ` in the step ${step}`;
+  return running ? `runs attempt ${attempt}${place}` : `waits${until} for attempt ${attempt}${place}`;
+}
+
+function job(entity, status) {
+  const notes = [status.failure !== null && `has failed for good: ${status.failure}`, status.last_error];
+  const actions = ['retry', 'cancel'].map((action) => button(action, () => repair(entity, status.job, action)));
+  return [status.job, make('span', {}, whereabouts(status), note(notes.filter(Boolean).join('; '))), make('div', { className: 'acts' }, ...actions)];
+}
+
 function sections(entity) {
   if (entity.error) return [problem(entity.error)];
   const messages = entity.messages.map((message) => [message.due ? time(message.due) : 'due', stored(message)]);
@@ -119,7 +143,7 @@ function sections(entity) {
     ...table('Value', 'text' in entity || 'base64' in entity ? [[stored(entity)]] : []),
     ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => [name, time(due), repetition(entity.repeats?.[name])])),
     ...table('Expiry', entity.expires ? [[time(entity.expires)]] : []),
-    ...table('Jobs', (entity.jobs ?? []).map((name) => [name])),
+    ...table('Jobs', entity.job_statuses.map((status) => job(entity, status))),
     ...table('Pending messages', messages, `${messages.length < entity.max_rows ? '' : 'the first '}${messages.length}`),
     ...(entity.message_error ? [problem(`The first message fails: ${entity.message_error}`)] : []),
     ...entity.parts.flatMap((part) => collection(entity, part)),

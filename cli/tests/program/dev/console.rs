@@ -103,6 +103,32 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
 }
 
 #[test]
+fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
+    let _alone = heavy();
+    let (Some(project), Some((_browser, at))) = (Project::new("dev-job"), browser()) else {
+        return;
+    };
+    let dev = project.start(&["--job", "/missing", "--nodes", "1"], SERVER);
+    let changes = [
+        change("PUT", "", "order"),
+        change("PUT", "/jobs/fulfil?backoff=3600", ""),
+        change("PUT", "/jobs/fulfil/signals/payment", "paid"),
+    ];
+    store(&dev, "ann", &changes);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let page =
+            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
+        press(page, "#keys", "ann").await;
+        for text in ["for attempt 2", "Steps of fulfil", "signal/payment"] {
+            shows(page, "#entity", text).await;
+        }
+        press(page, "#entity", "cancel").await;
+        page.until("!document.querySelector('#entity').textContent.includes('fulfil')")
+            .await;
+    });
+}
+
+#[test]
 fn the_view_of_a_large_entity_is_bounded() {
     let Some(project) = Project::new("dev-large") else {
         return;

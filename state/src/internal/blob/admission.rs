@@ -1,5 +1,6 @@
 //! A request on its way through the program: its idempotency key, its wait for timers, its locks and its commits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use funk_http::Body;
 use http::Response;
 use http::request::Parts;
 
-use super::{Blob, BlobRef, Gathered, Upload, check};
+use super::{Attempt, Blob, BlobRef, Gathered, Upload, check};
 use crate::api::entities::Entities;
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Write};
@@ -118,6 +119,8 @@ pub(super) struct Arrival {
 pub struct Admission {
     /// Its entity.
     pub entity: BlobRef,
+    /// The attempt, if it is a job.
+    pub job: Option<Arc<Attempt>>,
     /// The lock of its idempotency key, until it [finishes](Self::finish).
     pub(super) receipt: Option<(Held, Subject)>,
     pub(super) arrival: Option<Arrival>,
@@ -129,6 +132,7 @@ impl From<BlobRef> for Admission {
     fn from(entity: BlobRef) -> Self {
         Self {
             entity,
+            job: None,
             receipt: None,
             arrival: None,
             timer: None,
@@ -143,10 +147,13 @@ impl Admission {
         self.receipt.is_some()
     }
 
-    /// The attempt of its timer or message, from 1.
+    /// The attempt of its timer, message or job, from 1.
     pub fn attempt(&self) -> Option<u32> {
         let timer = self.timer.as_ref().map(Due::attempt);
-        timer.or_else(|| self.duty.as_ref()?.message_attempt())
+        let job = self.job.as_ref().map(|job| job.number);
+        timer
+            .or(job)
+            .or_else(|| self.duty.as_ref()?.message_attempt())
     }
 
     /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
@@ -154,7 +161,8 @@ impl Admission {
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
         let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
         let (held, view) = loop {
-            let held = shell.hold(self.entity.owned, &key, Access::Lock).await?;
+            let held = shell.hold(self.entity.owned, &key, Access::Lock).await;
+            let held = held.map_err(|error| self.excuse(error))?;
             held.delay_expiry();
             // What another process reads has left the node, so it must be durable (rule E2).
             if let Ok(view) = held.read(shell)
@@ -191,7 +199,15 @@ impl Admission {
 
     /// Commits a transaction before the response, and waits until it is durable.
     pub async fn commit(&self, blob: Blob) -> Result<(), Error> {
-        self.write(Some(blob), false, None).await
+        let written = self.write(Some(blob), false, None).await;
+        written.map_err(|error| self.excuse(error))
+    }
+
+    fn excuse(&self, error: Error) -> Error {
+        match &self.job {
+            Some(job) => job.excuse(error),
+            None => error,
+        }
     }
 
     /// Commits the last transaction, if there is one, with the [recorded](IdempotencyKey::record) response. Duplicates then proceed.
@@ -207,7 +223,7 @@ impl Admission {
         };
         let result = self.write(blob, is_success, response).await;
         self.receipt = None;
-        result
+        result.map_err(|error| self.excuse(error))
     }
 
     /// Unlike a handler, the program runs again after a failed commit only for an idempotency key (rule E6a).

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 
-use super::{Admission, Admitted, BlobRef, KIND, KindName, Pace, check};
+use super::{Admission, Admitted, Attempt, BlobRef, KIND, KindName, Pace, check};
 use crate::api::entities::EntitiesBuilder;
 use crate::engine::Due;
 use crate::engine::inbox::Duty;
@@ -21,6 +21,10 @@ pub type OnTimer =
 /// Gets a durable message. Its first commit consumes it, so it calls [`Admission::finish`] before it returns `Ok`, or the message stays.
 pub type OnMessage =
     dyn Fn(Admission, Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// Gets an attempt, which is also [in the admission](Admission::job).
+pub type OnJob =
+    dyn Fn(Admission, Arc<Attempt>) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 /// The name of the messages of [`KIND`]. Part of the stored format.
 pub(super) const MESSAGE: &str = "funk.bytes";
@@ -75,10 +79,10 @@ impl EntitiesBuilder {
         self
     }
 
-    /// Runs the jobs of the kind [`KIND`]. The handler gets a job's name, and is dropped when the attempt ends.
+    /// Runs the jobs of the kind [`KIND`]. The handler is dropped when the attempt ends.
     #[doc(hidden)]
-    pub fn blob_jobs(mut self, on_job: Arc<OnTimer>) -> Self {
-        let run = move |shell, request: crate::shell::transaction::Request, name| {
+    pub fn blob_jobs(mut self, on_job: Arc<OnJob>) -> Self {
+        let run = move |shell, request: crate::shell::transaction::Request, job: Arc<Attempt>| {
             let entity = BlobRef {
                 shell,
                 kind: kind_of(&request),
@@ -88,9 +92,10 @@ impl EntitiesBuilder {
             on_job(
                 Admission {
                     duty: request.duty,
+                    job: Some(job.clone()),
                     ..entity.into()
                 },
-                name,
+                job,
             )
         };
         self.kinds.jobs.insert(KIND.to_owned(), Box::new(run));

@@ -16,6 +16,7 @@ use crate::shell::access::{self, Reader, Write as _, Writer};
 use crate::shell::changes::Changes;
 use crate::shell::locking::Held;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::retry::RetryPolicy;
 
 /// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
 pub struct Blob {
@@ -104,10 +105,8 @@ impl Blob {
     }
 
     /// Starts a job, in place of one with that name.
-    pub fn start_job(&mut self, name: &str) {
-        let id = self.entity.shell.new_id();
-        self.content
-            .edit_head(|head| head.jobs.insert(name.to_owned(), id));
+    pub fn start_job(&mut self, name: &str, policy: Option<RetryPolicy>) {
+        self.writer().start_job(name, policy);
     }
 
     /// Whether a job of this name has neither ended nor been cancelled.
@@ -117,10 +116,10 @@ impl Blob {
 
     /// Cancels a job, if there is one.
     pub fn cancel_job(&mut self, name: &str) {
-        self.content.edit_head(|head| head.jobs.remove(name));
+        self.writer().end_job(name);
     }
 
-    /// Cancels a job, unless this transaction has started it anew.
+    /// Cancels a job, unless this transaction has started it anew, or has made it wait.
     pub fn end_job(&mut self, name: &str) {
         if self.content.head().jobs.get(name) == self.stored.head().jobs.get(name) {
             self.cancel_job(name);

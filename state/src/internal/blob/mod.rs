@@ -5,6 +5,7 @@
 mod admission;
 mod handlers;
 mod locked;
+mod steps;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,6 +19,7 @@ use http::Response;
 
 use crate::api::collections::Readable;
 use crate::api::entities::Entities;
+pub use crate::engine::jobs::Failed;
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
@@ -27,14 +29,16 @@ use crate::http::following::grant;
 pub use crate::http::read_ahead::{Upload, Uploads};
 pub use crate::http::{is_success, respond, statuses};
 use crate::shell::access::{self, Reader};
+pub use crate::shell::attempt::Attempt;
 pub use crate::shell::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
+pub use crate::shell::steps::{Step, Waited};
 use crate::shell::transaction::Transaction;
 use crate::shell::{MAX_HOLD, Shell};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
 pub use admission::{Admission, Admitted, IdempotencyKey};
-pub use handlers::{OnMessage, OnTimer};
+pub use handlers::{OnJob, OnMessage, OnTimer};
 pub use locked::Blob;
 
 /// The name of the default kind. Part of the stored format.

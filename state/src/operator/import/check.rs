@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::Options;
 use super::lines::Line;
 use crate::format::record::{Content, RecordKey, State};
+use crate::format::steps::job_of;
 use crate::types::error::Error;
 use crate::types::limits::{MAX_COLLECTIONS, MAX_ITEM_BYTES, MAX_NAME_BYTES, MAX_ROW_BYTES};
 use crate::wire::{Import, MAX_IMPORTED_INDEX};
@@ -145,7 +146,7 @@ impl Plan {
             Import::Entity(content, head) => {
                 content.check_limits()?;
                 plan.collections.clear();
-                for name in head.maps.keys() {
+                for name in head.maps.keys().filter(|name| !head.is_steps(name)) {
                     plan.collection(name, false)?;
                 }
                 for (name, log) in &head.logs {
@@ -160,7 +161,9 @@ impl Plan {
             }
             Import::Map { name, rows, .. } => {
                 plan.has_rows = true;
-                plan.collection(&name, false)?;
+                if job_of(&name).is_none() {
+                    plan.collection(&name, false)?;
+                }
                 rows.iter()
                     .try_for_each(|(key, value)| check_row(key, value))?;
             }

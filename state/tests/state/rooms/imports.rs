@@ -25,7 +25,7 @@ impl World {
         environment.scope(import).await
     }
 
-    async fn import(&self, lines: &[String]) -> Summary {
+    pub(super) async fn import(&self, lines: &[String]) -> Summary {
         self.import_with(lines, Options::default()).await.unwrap()
     }
 

@@ -9,6 +9,7 @@ mod messages;
 mod operators;
 mod processes;
 mod space;
+mod steps;
 mod subscriptions;
 
 use std::cell::RefCell;
@@ -97,7 +98,7 @@ fn kind() -> Kind<Room> {
 }
 
 fn rooms() -> EntitiesBuilder {
-    Entities::builder().kind(kind())
+    Entities::builder().kind(steps::with_handlers(kind()))
 }
 
 /// Runs a test on the log, and on a slow external store with nothing cached.

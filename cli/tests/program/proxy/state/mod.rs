@@ -16,6 +16,7 @@ mod puppet;
 mod receipts;
 mod released;
 mod repairs;
+mod steps;
 mod streams;
 mod timers;
 mod upgrade;

@@ -1,0 +1,154 @@
+//! The steps, waits and retries of jobs in the state protocol, and `funk state jobs`.
+
+use super::collections::{change, request, respond_with};
+use super::postgres_server::Postgres;
+use super::puppet::{Handler, Puppet};
+use crate::common::{Ran, Scratch, until};
+
+fn state(scratch: &Scratch, proxy: &Puppet, arguments: &str) -> Ran {
+    let arguments = format!("state {arguments} --connect {}", proxy.node.addr);
+    scratch.funk(&Vec::from_iter(arguments.split(' ')))
+}
+
+#[track_caller]
+fn attempt(proxy: &Puppet, number: &str, failure: Option<&str>) -> Handler {
+    let job = proxy.next("POST /job");
+    assert_eq!(job.request.header("funk-attempt"), Some(number));
+    assert_eq!(job.request.header("funk-failure"), failure);
+    job
+}
+
+fn an_order_is_fulfilled(scratch: &Scratch, store: &str) {
+    let arguments = format!(
+        "--state {store} --job /job --data-dir {}",
+        scratch.join("n1")
+    );
+    let proxy = Puppet::alone(scratch, &arguments);
+    request(&proxy, "k", &["PUT /jobs/order"], 200);
+    let job = attempt(&proxy, "1", None);
+    let id = job.state("POST", "/steps/reserve");
+    id.is(201, "");
+    // A step holds no lock.
+    proxy.value("k").is(404, "");
+    let jobs = |proxy: &Puppet| state(scratch, proxy, "jobs proxy k").succeeds().to_owned();
+    assert_eq!(
+        jobs(&proxy),
+        "proxy k \"order\" runs the step \"reserve\"\n"
+    );
+    drop(proxy);
+
+    let proxy = Puppet::alone(scratch, &arguments);
+    let mut job = attempt(&proxy, "2", None);
+    job.state("POST", "/steps/reserve").is(201, &id.text());
+    change(&job, &["PUT  reserved", "PUT /steps/reserve hold"]);
+    proxy.value("k").is(200, "reserved");
+    job.state("POST", "/waits/payment").is(202, "");
+    job.respond(200, "");
+    let waits = "proxy k \"order\" waits for the signal \"payment\"\n";
+    until(|| jobs(&proxy), |jobs| jobs == waits);
+
+    let (mut client, mut handler) = proxy.call("POST /c/k", "");
+    change(&handler, &["PUT /jobs/order/signals/payment paid"]);
+    let again = handler.state("PUT", "/jobs/order/signals/payment");
+    again.is(404, "");
+    handler.respond(200, "");
+    client.read().is(200, "");
+    for status in [202, 204] {
+        let mut job = attempt(&proxy, "1", None);
+        job.state("POST", "/steps/reserve").is(200, "hold");
+        job.state("POST", "/waits/payment").is(200, "paid");
+        job.state("POST", "/sleeps/pause?after=2").is(status, "");
+        job.respond(200, "");
+    }
+    until(|| jobs(&proxy), String::is_empty);
+    let line = state(scratch, &proxy, "get proxy k").json().remove(0);
+    assert!(line["jobs"].is_null() && line["maps"].is_null(), "{line}");
+}
+
+#[test]
+fn steps_and_waits_continue_after_a_crash() {
+    an_order_is_fulfilled(&Scratch::new("state-steps"), "log");
+}
+
+#[test]
+fn steps_and_waits_continue_after_a_crash_with_postgres() {
+    let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-steps-pg")) else {
+        return;
+    };
+    postgres.start(&[]);
+    an_order_is_fulfilled(&scratch, &postgres.url());
+}
+
+#[test]
+fn steps_that_fail_for_good_are_posted_with_the_reason() {
+    let scratch = Scratch::new("state-steps-fail");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    request(&proxy, "k", &["PUT /jobs/a?attempts=2&backoff=0.01"], 200);
+    attempt(&proxy, "1", None).respond(500, "");
+    // The program cannot pass its failure off as the proxy's.
+    respond_with(&mut attempt(&proxy, "2", None), 503, "funk-executed: no");
+    let reason = "POST%20%2Fjob%20failed%20with%20503%20Service%20Unavailable";
+    let mut job = attempt(&proxy, "1", Some(reason));
+    change(&job, &["PUT /jobs/b"]);
+    job.respond(200, "");
+
+    let mut job = attempt(&proxy, "1", None);
+    let steps = [
+        "PUT /steps/reserve hold",
+        "PUT  lost",
+        "POST /fail no stock",
+    ];
+    change(&job, &steps);
+    job.respond(200, "");
+    let mut job = attempt(&proxy, "1", Some("no%20stock"));
+    job.state("GET", "/steps/reserve").is(200, "hold");
+    job.state("GET", "").is(404, "");
+    job.state("PUT", "/steps/reserve").is(500, "has a result");
+    job.respond(500, "");
+    let _hanging = attempt(&proxy, "2", Some("no%20stock"));
+    let job = state(&scratch, &proxy, "jobs --json").json().remove(0);
+    assert_eq!(job["failure"], "no stock");
+
+    state(&scratch, &proxy, "retry proxy k --job b").succeeds();
+    let _hanging = attempt(&proxy, "1", Some("no%20stock"));
+    state(&scratch, &proxy, "cancel proxy k --job b").succeeds();
+    state(&scratch, &proxy, "cancel proxy k --job b").fails(1, &["no such job"]);
+    assert_eq!(state(&scratch, &proxy, "jobs").succeeds(), "");
+}
+
+#[test]
+fn steps_that_kill_their_program_count_as_crashes() {
+    let scratch = Scratch::new("state-steps-crash");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    request(&proxy, "k", &["PUT /jobs/a?backoff=0.001"], 200);
+    for number in ["1", "2", "3", "4"] {
+        drop(attempt(&proxy, number, None));
+    }
+    let jobs = || state(&scratch, &proxy, "jobs").succeeds().to_owned();
+    until(jobs, |jobs| {
+        jobs.contains("s left), and has failed 4 times")
+    });
+}
+
+#[test]
+fn steps_that_are_used_wrongly_are_rejected() {
+    let scratch = Scratch::new("state-steps-wrong");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    for (method, path, text) in [
+        ("POST", "/steps/a", "only a job"),
+        ("POST", "/sleeps/a", "?after="),
+        ("POST", "/waits/a?timeout=1", "?after="),
+        ("POST", "/fail", "reason"),
+        ("PUT", "/jobs/a?attempts=0", "at least 1"),
+        ("PUT", "/jobs/a?backoff=soon", "seconds"),
+        ("PUT", "/jobs/a/signal/b", "signals/NAME"),
+    ] {
+        let (_client, mut handler) = proxy.call("POST /c/k", "");
+        handler.state(method, path).is(400, text);
+        handler.respond(500, "");
+    }
+    request(&proxy, "k", &["PUT /jobs/a"], 200);
+    let job = attempt(&proxy, "1", None);
+    change(&job, &["POST /waits/a?after=0"]);
+    job.state("POST", "/steps/a").is(500, "twice");
+}
