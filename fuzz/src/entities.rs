@@ -29,6 +29,8 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'm', rest @ ..] => round_trip(fuzzing::reencode_message, rest).is_some(),
         [b'j', rest @ ..] => round_trip(fuzzing::reencode_progress, rest).is_some(),
         [b'k', rest @ ..] => round_trip(fuzzing::reencode_key, rest).is_some(),
+        [b't', rest @ ..] => round_trip(fuzzing::reencode_term, rest).is_some(),
+        [b'x', rest @ ..] => round_trip(fuzzing::reencode_catalog, rest).is_some(),
         [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
         [b'c', rest @ ..] => round_trip(fuzzing::reencode_call, rest).is_some(),
         [b'h', rest @ ..] => round_trip(fuzzing::reencode_response, rest).is_some(),

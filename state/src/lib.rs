@@ -47,6 +47,7 @@
 //! | call another entity | [`Entity::ask`] |
 //! | change another entity exactly once | [`Entity::send`] |
 //! | keep more than one value | [`Map`], [`Log`] |
+//! | list keys, or find entities by their content | [`EntityClient::keys`], [`Index`] |
 //! | read without waiting for the lock | [`Snapshot`] |
 //! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
 //! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
@@ -79,15 +80,17 @@ pub use api::client::{Ask, EntityClient};
 pub use api::collections::{Log, Map, Readable, Writable};
 pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
+pub use api::index::Index;
 pub use api::job::Job;
 pub use api::kind::{BoxError, EntityState, Kind};
+pub use api::query::{Found, Page, Query};
 pub use api::repeat::Repeat;
 pub use api::snapshot::Snapshot;
 pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
 pub use api::subscription::events::Follow;
 pub use operator::backup;
-pub use operator::export::{Exported, FailingTimer};
+pub use operator::export::{Exported, ExportedTerm, FailingTimer};
 pub use operator::import;
 pub use operator::jobs::JobStatus;
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
@@ -95,10 +98,12 @@ pub use operator::repeats::ExportedRepeat;
 pub use operator::usage::{KeyUsage, Space, Usage};
 pub use operator::waiting::WaitingMessages;
 pub use types::error::{Error, ErrorKind};
+pub use types::index_status::{IndexState, IndexStatus};
 pub use types::items::Items;
 pub use types::limits;
 pub use types::position::{Entry, Position, Start};
 pub use types::retry::{GiveUp, RetryPolicy};
+pub use types::term::{Term, ToTerm};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -4,6 +4,7 @@ mod backup;
 mod connection;
 mod failing;
 mod import;
+mod indexes;
 mod usage;
 
 use std::path::PathBuf;
@@ -22,6 +23,8 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
+  funk state find order status --term new  the keys with a term in an index
+  funk state indexes                       the indexes, and how far each is built
   funk state timers                        the timers that fail, and why
   funk state jobs                          where each job is, and why it fails; see retry and cancel
   funk state messages                      the messages that block an inbox; see retry and discard
@@ -68,6 +71,34 @@ enum Command {
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Print the keys that an index finds, or those of a kind in order
+    Find {
+        #[command(flatten)]
+        query: indexes::FindArgs,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Print each index and listing with its state, and the progress of its build
+    Indexes {
+        /// Print each as a line of JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Delete an index that the program no longer declares, or a listing
+    DropIndex {
+        /// Name of its kind
+        kind: String,
+        /// Its name
+        #[arg(required_unless_present = "listing")]
+        name: Option<String>,
+        /// Delete the listing of the kind instead
+        #[arg(long, conflicts_with = "name")]
+        listing: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -239,6 +270,9 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Resume(connection)
     | Command::UseStore(connection)
     | Command::List { connection, .. }
+    | Command::Find { connection, .. }
+    | Command::Indexes { connection, .. }
+    | Command::DropIndex { connection, .. }
     | Command::Export { connection, .. }
     | Command::Import { connection, .. }) = &command;
     let (client, addresses) = connection.start()?;
@@ -278,6 +312,11 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 "there is no {kind} {key:?}; `funk state list {kind}` shows the keys"
             ))),
         },
+        Command::Find { query, .. } => query.print(entities).await,
+        Command::Indexes { json, .. } => indexes::print(entities, shards, *json).await,
+        Command::DropIndex { kind, name, .. } => {
+            indexes::remove(entities, kind, name.as_deref()).await
+        }
         Command::Export { kind, .. } => {
             print_all(entities, shards, kind.as_deref(), true, &line).await
         }

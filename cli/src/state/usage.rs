@@ -26,6 +26,7 @@ struct Report {
     kinds: BTreeMap<String, Sum>,
     largest: Vec<KeyUsage>,
     deleted_bytes: u64,
+    index_bytes: u64,
 }
 
 impl Report {
@@ -38,6 +39,7 @@ impl Report {
             }
         }
         self.deleted_bytes += shard.deleted_bytes;
+        self.index_bytes += shard.index_bytes;
         self.largest.extend(shard.keys);
         self.largest.sort_by_key(|key| Reverse(key.space.total()));
         self.largest.truncate(top);
@@ -71,6 +73,10 @@ impl Report {
         }
         for key in &self.largest {
             text += &sizes(&key.space, &super::kind_and_key(&key.entity));
+        }
+        if self.index_bytes > 0 {
+            let indexes = HumanBytes(self.index_bytes);
+            text += &format!("\n{indexes} of listings and indexes; see `funk state indexes`\n");
         }
         if self.deleted_bytes > 0 {
             let deleted = HumanBytes(self.deleted_bytes);

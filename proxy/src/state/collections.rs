@@ -71,6 +71,7 @@ pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<R
     match change {
         Change::Row(name, item, Some(value)) => map(&name).put(blob, item, &value),
         Change::Row(name, item, None) => map(&name).delete(blob, item),
+        Change::Terms(name, change) => change.apply(blob, &name)?,
         Change::ClearMap(name) => map(&name).clear(blob),
         Change::Append(name, value) => reply = Reply::Appended(log(&name).append(blob, &value)),
         Change::Trim(name, index) => log(&name).trim(blob, index),

@@ -5,6 +5,7 @@
 //! | [`urls`] | the loopback listener: turns the program's requests into operations |
 //! | [`protocol`] | their syntax |
 //! | [`collections`] | those on maps, logs, messages and jobs |
+//! | [`indexes`] | those on terms, queries, and the post that asks for terms |
 //! | [`steps`] | those on the steps and waits of a job |
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
@@ -26,6 +27,7 @@ mod collections;
 mod detached;
 mod fault;
 pub(crate) mod fuzzing;
+mod indexes;
 mod outside;
 mod pace;
 mod protocol;
@@ -267,8 +269,11 @@ impl State {
                 .map(|limit| limit.is_some()),
             limiter: OnceLock::new(),
         });
-        let paced = pace.clone();
+        let (paced, indexes) = (pace.clone(), program.clone());
         let entities = entities
+            .blob_indexes(Arc::new(move |entity| {
+                Box::pin(indexes.clone().ask_for_terms(entity))
+            }))
             .pace(Box::new(move |kind| Box::pin(paced.clone().admit(kind))))
             .blobs(Arc::new(move |timer, name| {
                 Box::pin(timers.clone().post(timer, Work::Timer(name)))

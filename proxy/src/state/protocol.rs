@@ -16,6 +16,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::fault::Fault;
+use super::indexes::{self, TermChange};
 use super::steps::{Step, retry_policy};
 use super::trace::Trace;
 
@@ -23,7 +24,7 @@ use super::trace::Trace;
 pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
 const MAX_BATCH_OPERATIONS: usize = 4_096;
 const DEFAULT_LIMIT: usize = 100;
-const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/jobs/NAME or URL/expiry, \
+const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/indexes/NAME/TERM, URL/jobs/NAME or URL/expiry, \
                      or POST on URL/logs/NAME, URL/steps/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
 pub(super) const TIME_USAGE: &str =
     "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
@@ -37,6 +38,7 @@ pub(super) enum Operation {
     Delete,
     GetTimer(String),
     GetExpiry,
+    GetTerms(String),
     GetJob(String),
     Read(Read),
     /// Without the lock. `None` reads the value.
@@ -75,6 +77,7 @@ pub(super) enum Read {
 pub(super) enum Change {
     Row(String, Vec<u8>, Option<Bytes>),
     ClearMap(String),
+    Terms(String, TermChange),
     Append(String, Bytes),
     Trim(String, u64),
     KeepLast(String, u64),
@@ -293,6 +296,9 @@ impl Handlers {
             _ => {
                 let mut query = Query::new(query)?;
                 let operation = match (method, resource, rest) {
+                    ("GET", "indexes", Some(index)) if !index.contains('/') => {
+                        Operation::GetTerms(name(index)?)
+                    }
                     ("GET", "expiry", None) => Operation::GetExpiry,
                     ("GET", "jobs", Some(job)) => Operation::GetJob(name(job)?),
                     ("PUT", "jobs", Some(rest)) if rest.contains('/') => {
@@ -325,6 +331,10 @@ impl Handlers {
                 percent_decode_str(item).collect(),
                 (method == "PUT").then_some(body),
             ),
+            ("PUT" | "DELETE", ["indexes", index, term @ ..]) => {
+                let change = indexes::parse(method == "PUT", term.first().copied(), query, &body)?;
+                Change::Terms(name(index)?, change)
+            }
             ("DELETE", ["maps", map]) => Change::ClearMap(name(map)?),
             ("POST", ["logs", log]) => Change::Append(name(log)?, body),
             ("DELETE", ["logs", log]) => match (name(log)?, query.parse("before")?) {

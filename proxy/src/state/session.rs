@@ -366,6 +366,9 @@ impl Session {
                 return Ok(Reply::Value(value));
             }
             Operation::GetTimer(name) => return Ok(seconds(self.lock().await?.timer(&name))),
+            Operation::GetTerms(name) => {
+                return Ok(super::indexes::terms(self.lock().await?, &name));
+            }
             Operation::GetExpiry => return Ok(seconds(self.lock().await?.expiry())),
             Operation::GetJob(name) => {
                 return Ok(Reply::Value(

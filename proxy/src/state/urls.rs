@@ -199,7 +199,9 @@ async fn respond(
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     // These are no part of a transaction, and do not hold up its operations.
     match (parts.method.as_str(), path, token) {
-        ("GET", "/outcome" | "/wait" | "/end", _) | ("POST", "/call", _) if is_over_limit => {
+        ("GET", "/outcome" | "/wait" | "/find" | "/end", _) | ("POST", "/call", _)
+            if is_over_limit =>
+        {
             return failure(Fault::no_files());
         }
         ("GET", "/outcome", Some(token)) => {
@@ -207,6 +209,10 @@ async fn respond(
             return outcome.map_or_else(failure, Reply::into_response);
         }
         _ if session.is_none() && !is_secret => return gone(),
+        ("GET", "/find", _) => {
+            let page = Box::pin(super::indexes::find(&outside.client, query)).await;
+            return page.map_or_else(failure, Reply::into_response);
+        }
         ("GET", "/wait", _) => {
             let entries = Box::pin(waits::entries(&outside.client, query)).await;
             return entries.map_or_else(failure, Reply::into_response);

@@ -181,6 +181,21 @@ impl EntityClient {
         }
     }
 
+    /// A shard of the client's own node, if it has one, for a call that any owner can answer.
+    pub(crate) fn nearest_shard(&self) -> funk::ShardId {
+        let own = |cluster: &Cluster| {
+            let map = cluster.shard_map();
+            let first = map.owned_by(cluster.instance()).next();
+            first.map(|(shard, _)| shard)
+        };
+        let shard = match &self.0.route {
+            Route::Cluster(cluster) => own(cluster),
+            Route::Shell(shell) => shell.cluster().ok().as_ref().and_then(own),
+            Route::Client(_) => None,
+        };
+        shard.unwrap_or(funk::ShardId(0))
+    }
+
     /// Completes when the client's own node has left or stopped.
     pub(crate) async fn departed(&self) {
         match &self.0.route {

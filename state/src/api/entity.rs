@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::client::{Ask, EntityClient};
 use crate::api::collections::{Readable, Writable, to_json};
+use crate::api::index::Derivations;
 use crate::api::kind::EntityState;
 use crate::api::repeat::Repeat;
 use crate::engine::{Due, Hold, View};
@@ -359,11 +360,12 @@ impl<T: EntityState> Drop for Entity<T> {
                 .then(|| std::mem::take(&mut self.value));
             let (content, version, is_own) =
                 (std::mem::take(&mut self.content), self.version, self.is_own);
+            let indexes = self.transaction.shell.kinds.derivations::<T>();
             Box::new(move || match value {
                 None => Ok((content, is_own)),
                 Some(value) => {
                     let encoded = catch_unwind(AssertUnwindSafe(|| {
-                        encode(&value, content, version, is_own)
+                        encode(&value, content, version, is_own, indexes.as_deref())
                     }));
                     encoded.unwrap_or_else(|_| panicked())
                 }
@@ -378,6 +380,7 @@ fn encode<T: EntityState>(
     mut content: Content,
     version: u32,
     is_own: bool,
+    indexes: Option<&Derivations<T>>,
 ) -> Result<(Content, bool), Error> {
     let foreign = content
         .state
@@ -394,5 +397,7 @@ fn encode<T: EntityState>(
     // Without the spare capacity, which the memory budget would not see.
     let data = data.into_boxed_slice().into();
     content.state = Some(State { version, data });
+    let derived = indexes.map(|indexes| indexes.derive(value)).transpose()?;
+    content.set_derived(derived.unwrap_or_default());
     Ok((content, is_own))
 }

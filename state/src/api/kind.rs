@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::api::collections::{Log, from_json};
 use crate::api::entity::Entity;
+use crate::api::index::{Derivations, Index};
 use crate::api::job::Job;
 use crate::api::snapshot::Snapshot;
 use crate::api::steps::Jobs;
@@ -22,6 +23,7 @@ use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, Schema};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
+use crate::types::term::ToTerm;
 use crate::wire::message::{UNSUPPORTED, encode_reply};
 
 /// An error of any type.
@@ -71,6 +73,7 @@ impl Schema {
 #[must_use]
 pub struct Kind<T> {
     schema: Schema,
+    indexes: Derivations<T>,
     handlers: Vec<(&'static str, Handler)>,
     fire: Option<Box<Fire>>,
     jobs: Jobs<T>,
@@ -101,6 +104,7 @@ impl<T: EntityState> Kind<T> {
         );
         Self {
             schema: Schema::new(name),
+            indexes: Derivations::new(),
             jobs: Jobs::new(),
             published: Vec::new(),
             handlers: Vec::new(),
@@ -203,6 +207,27 @@ impl<T: EntityState> Kind<T> {
         let (_, handler) = found.expect("`message_version` follows the `on` of its message");
         handler.schema.version = version;
         handler.schema.migrate = Some(Box::new(migrate));
+        self
+    }
+
+    /// Declares an index. `terms` returns those of a state: none, one or several, as an array, an `Option` or a `Vec`. They are committed
+    /// with each change of the state, and the entities that exist already get theirs in the background.
+    ///
+    /// `terms` must depend on the state alone. Raise the index's [version](Index::version) when you change it.
+    ///
+    /// # Panics
+    ///
+    /// If the index names another kind, its name is taken, or there are more than [`MAX_INDEXES`](crate::limits::MAX_INDEXES).
+    pub fn index<I: IntoIterator<Item: ToTerm>>(
+        mut self,
+        index: Index,
+        terms: impl Fn(&T) -> I + Send + Sync + 'static,
+    ) -> Self {
+        assert!(
+            index.kind == self.schema.name,
+            "{index:?} is no index of {self:?}"
+        );
+        self.indexes.add(index, terms);
         self
     }
 
@@ -402,6 +427,7 @@ impl Registry {
             "{} is the state of two kinds; wrap it in a new type for each",
             type_name::<T>()
         );
+        self.add_indexes(&schema, kind.indexes);
         for (message, handler) in kind.handlers {
             let is_new = self.handlers.insert(message, handler).is_none();
             assert!(

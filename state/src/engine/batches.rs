@@ -15,7 +15,8 @@ const MAX_UNSENT_BATCHES: usize = 8;
 #[derive(Default)]
 struct Unsent {
     changes: BTreeMap<Bytes, Change>,
-    deliveries: Vec<(ShardId, Change)>,
+    /// By key, which determines the shard. An entity can change a row of an index several times in one batch.
+    deliveries: BTreeMap<Bytes, (ShardId, Change)>,
     bytes: usize,
 }
 
@@ -95,7 +96,10 @@ impl Batches {
         }
         let batch = self.unsent.back_mut().expect("there is one now");
         batch.bytes += added;
-        batch.deliveries.extend(deliveries);
+        for delivery in deliveries {
+            let replaced = batch.deliveries.insert(delivery.1.key.clone(), delivery);
+            batch.bytes -= replaced.map_or(0, |(_, old)| old.bytes());
+        }
         for change in changes {
             let replaced = batch.changes.insert(change.key.clone(), change);
             batch.bytes -= replaced.map_or(0, |old| old.bytes());
@@ -121,7 +125,7 @@ impl Batches {
             shard,
             fence,
             changes: batch.changes.into_values().collect(),
-            deliveries: batch.deliveries,
+            deliveries: batch.deliveries.into_values().collect(),
         })
     }
 }
@@ -147,7 +151,7 @@ impl Batches {
         }
         let mut visits = 0;
         for batch in &self.unsent {
-            let deliveries = batch.deliveries.iter().map(|(_, change)| change);
+            let deliveries = batch.deliveries.values().map(|(_, change)| change);
             let changes = batch.changes.values().chain(deliveries);
             let bytes: usize = changes.map(Change::bytes).sum();
             assert_eq!(batch.bytes, bytes, "a batch's size is out of date");
@@ -163,6 +167,18 @@ mod tests {
 
     fn change(key: &'static str, bytes: usize) -> Change {
         Change::new(key.into(), Some(vec![0; bytes].into()), None)
+    }
+
+    #[test]
+    fn a_batch_has_only_the_last_delivery_of_a_key() {
+        let mut batches = Batches::default();
+        batches.acknowledge();
+        for bytes in [1, 2] {
+            batches.append(vec![], vec![(ShardId(0), change("a", bytes))]);
+        }
+        batches.check_invariants();
+        let batch = batches.take(ShardId(1), &mut 1_000).unwrap();
+        assert_eq!(batch.deliveries, [(ShardId(0), change("a", 2))]);
     }
 
     #[test]

@@ -172,7 +172,10 @@ impl Shard {
             slot.record.content.head(),
             now_ms,
         ));
-        let batch = self.append(changes);
+        let terms = self
+            .catalog
+            .deliveries(&hold.key, &old, &Content::default());
+        let batch = self.append_with(changes, terms);
         self.unsaved
             .add_content(batch, &hold.key, old, Notice::Deleted);
     }

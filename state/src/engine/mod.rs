@@ -17,6 +17,7 @@
 //! | [`durable`] | expiry, snapshots, and news for subscribers: E15, E16, E18 |
 //! | [`grant`] | how long a client may follow a log: E24 |
 //! | [`inbox`] | durable messages, and which attempt of a job may commit: E17, E19 |
+//! | [`index`] | the rows of indexes: X1, X3 and X4 of `docs/internals/indexes.md` |
 //! | [`jobs`] | the records of jobs, and how they count attempts: W2, W3 of `docs/internals/steps.md` |
 //! | [`window`] | a subscriber's cursor: E18 |
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
@@ -35,6 +36,7 @@ pub(crate) mod durable;
 pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod inbox;
+mod index;
 mod invariants;
 pub(crate) mod jobs;
 pub(crate) mod resend;

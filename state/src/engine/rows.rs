@@ -42,6 +42,8 @@ pub(crate) struct Outgoing {
 pub(crate) struct Edits {
     pub(crate) rows: Layer,
     pub(crate) sends: Vec<Outgoing>,
+    /// The rows of indexes, which the engine derives from the content.
+    pub(super) terms: Vec<(ShardId, Change)>,
     /// Whether it has deleted the entity, even if it then creates another with that key (rule E24).
     pub(crate) deletes_entity: bool,
     /// An upper bound of their size in a commit.

@@ -33,7 +33,11 @@ impl Shard {
     ) -> Result<Balance, Reset> {
         let record = |content: &Content| match content.is_empty() {
             true => 0,
-            false => row_bytes(&lock.key.0, &[]) + content.bytes(),
+            false => {
+                row_bytes(&lock.key.0, &[])
+                    + content.bytes()
+                    + content.head().term_row_bytes(&lock.key)
+            }
         };
         let slot = self.held(lock)?;
         let old = match slot.corrupt.as_deref() {

@@ -110,6 +110,9 @@ impl Shard {
         if let Some(Err(error)) = write.duty.map(|duty| self.check_duty(duty)) {
             return Ok(Err(error));
         }
+        if let Some((hold, new, _)) = &mut write.content {
+            self.index(hold, new, &mut write.edits);
+        }
         let mut growth = std::cmp::Ordering::Equal;
         if let Some((hold, new, _)) = &write.content {
             let balance = self.balance(hold, new, &write.edits, write.duty)?;
@@ -199,7 +202,8 @@ impl Shard {
                 .into_iter()
                 .map(|(key, value)| Change::new(key, value, None)),
         );
-        let deliveries = self.address(&hold.key, write.edits.sends, now);
+        let mut deliveries = self.address(&hold.key, write.edits.sends, now);
+        deliveries.extend(write.edits.terms);
         let batch = self.append_with(all, deliveries);
         self.unsaved.add_content(batch, &hold.key, old, notice);
         Ok(())

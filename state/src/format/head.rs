@@ -94,6 +94,7 @@ impl Head {
             maps.count() + self.logs.len(),
             MAX_COLLECTIONS,
         )?;
+        self.check_terms()?;
         Error::check_size("the number of jobs", self.jobs.len(), MAX_JOBS)?;
         let what = "the number of repeating timers";
         Error::check_size(what, self.repeats.len(), MAX_REPEATING_TIMERS)?;

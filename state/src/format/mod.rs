@@ -1,6 +1,7 @@
 //! The stored format of entities: records, their keys, and states as JSON.
 
 pub(crate) mod head;
+pub(crate) mod index;
 pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod record;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::head::Head;
+use crate::format::index;
 use crate::format::keys::{GARBAGE, INBOX, JOB, WAITING};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
@@ -57,6 +58,7 @@ pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
         [ENTITY, ..] => 0,
         [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
         [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
+        [index::TERM..=index::CATALOG, ..] => return Some(index::SHARD),
         _ => return crate::format::keys::shard_of(key, shards),
     };
     let key = key.get(2 + usize::from(*key.get(1)?)..key.len().checked_sub(suffix)?)?;
@@ -129,6 +131,7 @@ impl fmt::Display for RecordKey {
                 (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),
                 (Some(JOB | WAITING), Some((entity, _))) => write!(f, "a job of {entity}"),
                 (Some(GARBAGE), _) => f.write_str("a deleted collection"),
+                (Some(index::CATALOG), _) => f.write_str("the catalog of indexes"),
                 _ => f.write_str("a receipt"),
             },
         }
@@ -200,6 +203,7 @@ impl Content {
         self.state
             .as_ref()
             .filter(|state| self.head.is_some() && state.data.len() > MAX_UNSPLIT_BYTES)
+            .filter(|_| !self.head().has_only_terms())
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -208,6 +212,7 @@ impl Content {
             .keys()
             .map(|name| name.len() + size_of::<Timer>());
         self.state.as_ref().map_or(0, |state| state.data.len())
+            + self.head().term_bytes()
             + timers.sum::<usize>()
             + self.head.as_deref().map_or(0, Head::bytes)
     }

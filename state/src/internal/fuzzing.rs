@@ -4,6 +4,7 @@
 //! Not covered by semantic versioning.
 
 use crate::format::head::StoredMessage;
+use crate::format::index::{Catalog, IndexId};
 use crate::format::record::{Record, RecordKey, State};
 use crate::format::steps::Progress;
 use crate::operator::export::Exported;
@@ -44,6 +45,22 @@ pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
     let unit = key.unit().0;
     assert_eq!(Some(shard(bytes)?), shard(&unit));
     Some(unit.into())
+}
+
+/// The key of a row of an index.
+pub fn reencode_term(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (id, _) = IndexId::of(bytes)?;
+    let (term, key) = id.parse(&bytes.to_vec().into())?;
+    let row = id.row(&term, &key);
+    assert!(row[1..] == bytes[1..] && id.equal(&term).contains(&row));
+    Some(row.into())
+}
+
+/// The record of the catalog of indexes.
+pub fn reencode_catalog(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut record = Record::default();
+    record.content.state = Some(Catalog::decode(bytes).ok()?.to_state());
+    Some(record.encode()?.into())
 }
 
 /// A `Last-Event-ID`.

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::api::client::EntityClient;
-use crate::format::head::{Collection, Head};
+use crate::format::head::{Collection, Head, Terms};
+use crate::format::index::EXPLICIT;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
@@ -58,6 +59,9 @@ pub struct Exported {
     /// When it expires, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
+    /// Its terms in each index whose terms the program sets one by one. Those of declared indexes are derived again after an import.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: BTreeMap<String, Vec<ExportedTerm>>,
     /// The number of rows of each map. An import keeps the maps and logs that the line names, and deletes the others.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maps: BTreeMap<String, u64>,
@@ -78,7 +82,58 @@ pub struct Exported {
     pub error: Option<String>,
 }
 
+/// A term in a line of an export.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+#[non_exhaustive]
+pub enum ExportedTerm {
+    /// One that is UTF-8.
+    Text(String),
+    /// Any other.
+    Bytes {
+        /// Its bytes, in Base64.
+        base64: String,
+    },
+}
+
+impl ExportedTerm {
+    fn new(term: &Bytes) -> Self {
+        match str::from_utf8(term) {
+            Ok(text) => Self::Text(text.to_owned()),
+            Err(_) => Self::Bytes {
+                base64: BASE64_STANDARD.encode(term),
+            },
+        }
+    }
+
+    fn bytes(&self) -> Result<Bytes, Error> {
+        match self {
+            Self::Text(text) => Ok(text.clone().into()),
+            Self::Bytes { base64 } => {
+                BASE64_STANDARD
+                    .decode(base64)
+                    .map(Bytes::from)
+                    .map_err(|error| {
+                        Error::invalid(format!("the `base64` of a term cannot be read: {error}"))
+                    })
+            }
+        }
+    }
+}
+
 impl Exported {
+    fn terms(&self) -> Result<BTreeMap<String, Terms>, Error> {
+        let (mut indexes, version) = (BTreeMap::new(), EXPLICIT);
+        for (name, terms) in self.indexes.iter().filter(|(_, terms)| !terms.is_empty()) {
+            let terms = terms
+                .iter()
+                .map(ExportedTerm::bytes)
+                .collect::<Result<_, _>>()?;
+            indexes.insert(name.clone(), Terms { version, terms });
+        }
+        Ok(indexes)
+    }
+
     /// Whether the line has only a kind and a key, so that importing it deletes its entity.
     pub fn is_empty(&self) -> bool {
         self.part.is_none() && self.content().is_ok_and(|content| content.is_empty())
@@ -97,6 +152,18 @@ impl Exported {
         }
         let filled = content.and_then(|content| {
             let head = content.head().clone();
+            let explicit = head
+                .indexes
+                .iter()
+                .filter(|(_, own)| own.version == EXPLICIT);
+            exported.indexes = explicit
+                .map(|(name, own)| {
+                    (
+                        name.clone(),
+                        own.terms.iter().map(ExportedTerm::new).collect(),
+                    )
+                })
+                .collect();
             exported.maps = head
                 .maps
                 .into_iter()
@@ -207,6 +274,7 @@ impl Exported {
             repetition.map(|repetition| (name.clone(), repetition))
         });
         let head = Head {
+            indexes: self.terms()?,
             maps: self
                 .maps
                 .iter()

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::export::Exported;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
+use crate::format::index::{CATALOG, TERM};
 use crate::format::keys::{ARRIVAL, INBOX, Owner, ROW_PREFIX_BYTES};
 use crate::format::record::{Record, RecordKey};
 use crate::store::batch::row_bytes;
@@ -67,6 +68,8 @@ pub struct Usage {
     pub keys: Vec<KeyUsage>,
     /// Deleted rows that have not been removed yet, in bytes. The owner removes them in the background.
     pub deleted_bytes: u64,
+    /// The rows of listings and indexes, in bytes. Shard 0 has those of all entities.
+    pub index_bytes: u64,
 }
 
 /// Takes a shard's rows in the order of their keys, so it knows a collection before its rows.
@@ -76,13 +79,16 @@ struct Tally {
     /// By the prefix of its rows: each collection's entity, and whether it is an inbox.
     collections: BTreeMap<Bytes, (RecordKey, bool)>,
     deleted_bytes: u64,
+    index_bytes: u64,
 }
 
 impl Tally {
     fn add(&mut self, key: RecordKey, value: &[u8]) {
         let bytes = row_bytes(&key.0, value) as u64;
         let part_of = key.as_part().map(|(entity, _)| entity);
-        if let Some(entity) = key.receipt_owner() {
+        if matches!(key.tag(), Some(TERM..=CATALOG)) {
+            self.index_bytes += bytes;
+        } else if let Some(entity) = key.receipt_owner() {
             self.keys.entry(entity).or_default().receipt_bytes += bytes;
         } else if let Some(entity) = part_of.or_else(|| key.as_entity().map(|_| key.clone())) {
             self.add_record(entity, key, value, bytes);
@@ -153,6 +159,7 @@ impl EntityClient {
         Ok(Usage {
             keys: keys.collect(),
             deleted_bytes: tally.deleted_bytes,
+            index_bytes: tally.index_bytes,
         })
     }
 }

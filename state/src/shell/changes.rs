@@ -16,6 +16,9 @@ pub(crate) struct Changes {
     pub(super) error: Option<Error>,
     /// Whether rows that were read existed before the transaction, so that changing them needs no second read.
     pub(super) existed: Mutex<BTreeMap<Bytes, bool>>,
+    /// The declared indexes whose terms the proxy's program has set (rule X4).
+    #[cfg(feature = "http")]
+    pub(crate) derived: std::collections::BTreeSet<String>,
 }
 
 impl Changes {

@@ -16,6 +16,7 @@ use crate::engine::rows::Outgoing;
 use crate::engine::schedule::Id;
 use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head, StoredMessage};
+use crate::format::index::EXPLICIT;
 use crate::format::keys::{GARBAGE, prefixed};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
 use crate::format::steps::job_of;
@@ -79,7 +80,7 @@ impl Shell {
         }
         // An entity's first collection splits its record, which writes a large state again. That may not fit beside the rows.
         if let Import::Map { name, .. } = &import
-            && content.head.is_none()
+            && content.split_state().is_none()
         {
             let (mut split, id) = (content.clone(), self.new_id());
             let empty = Collection {
@@ -96,7 +97,7 @@ impl Shell {
                 self.commit(&held, write).await.map_err(failed)??;
             }
         }
-        let mut changes = Changes::default();
+        let (mut changes, is_entity) = (Changes::default(), matches!(import, Import::Entity(..)));
         apply(
             import,
             Writer {
@@ -106,6 +107,9 @@ impl Shell {
                 changes: &mut changes,
             },
         )?;
+        if is_entity {
+            self.derive_imported(key, &mut content);
+        }
         let write = Write {
             edits: changes
                 .settle(self, owned, &held.hold, &mut content, None)
@@ -210,6 +214,12 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
                 repeats: named.repeats,
                 ..Head::default()
             };
+            // Derived terms may not fit a state that was edited.
+            new.indexes = named.indexes;
+            new.indexes.retain(|_, own| own.version == EXPLICIT);
+            if !new.indexes.is_empty() {
+                shell.check_indexes()?;
+            }
             new.maps.retain(|name, _| {
                 let has_owner = job_of(name).is_none_or(|job| named.jobs.contains_key(job));
                 named.maps.contains_key(name) && has_owner

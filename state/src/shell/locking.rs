@@ -46,6 +46,12 @@ impl Held {
         self.step(|shard, _| shard.check_duty(duty).is_ok())
     }
 
+    /// The version of an index that the shard's changes conform to.
+    #[cfg(feature = "http")]
+    pub(crate) fn index_version(&self, kind: &str, name: &str) -> Option<u32> {
+        self.step(|shard, _| shard.catalog().version(kind, name))
+    }
+
     /// Makes the entity's expiry wait for this lock (rule E15a).
     #[cfg(feature = "http")]
     pub(crate) fn delay_expiry(&self) {

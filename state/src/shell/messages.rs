@@ -42,6 +42,7 @@ impl Shell {
         let mut deliveries = batches
             .iter()
             .flat_map(|batch| &batch.deliveries)
+            .filter(|(_, change)| change.key.first() == Some(&ARRIVAL))
             .peekable();
         let Some(cluster) = deliveries.peek().and_then(|_| self.cluster().ok()) else {
             return;

@@ -10,6 +10,7 @@
 //! | [`survey`] | measures the timers, messages and jobs that wait or fail |
 //! | [`custody`] | checks that the store is the cluster's; suspensions, backups and restores |
 //! | [`changes`], [`access`], [`reads`], [`messages`], [`publishing`], [`jobs`], [`work`] | rules E14 to E19, and their metrics |
+//! | [`indexes`] | queries, and the tasks that build indexes |
 //! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W5 |
 //! | [`clock`] | compares the wall clock with those of other nodes |
 //! | [`cycles`] | the search of rule E8, from owner to owner |
@@ -25,6 +26,7 @@ mod commits;
 pub(crate) mod custody;
 pub(crate) mod cycles;
 mod import;
+mod indexes;
 mod inspection;
 mod jobs;
 pub(crate) mod locking;
@@ -88,6 +90,7 @@ pub(crate) struct Node {
     environment: Environment,
     pub(crate) call_ids: Arc<CallIds>,
     clock: Arc<Clock>,
+    indexes: indexes::Indexes,
     metrics: Metrics,
     survey: survey::Survey,
     tasks: Arc<Tasks>,
@@ -181,6 +184,7 @@ impl Shell {
             environment: cluster.environment().clone(),
             call_ids: CallIds::new(cluster.environment()),
             clock: Clock::new(cluster),
+            indexes: indexes::Indexes::new(name),
             metrics: Metrics::new(name),
             survey: survey::Survey::new(name),
             work: work::Work::new(name, self.settings.job_concurrency),
@@ -215,6 +219,7 @@ impl Shell {
             Box::pin(self.clone().evict()),
             Box::pin(self.clone().survey_backlogs()),
             Box::pin(self.clone().report()),
+            Box::pin(self.clone().maintain_indexes()),
         ];
         for task in tasks {
             let ended = cluster.ended();

@@ -14,6 +14,7 @@ use super::shards::SharedShard;
 use crate::engine::Load;
 use crate::engine::health::Report;
 use crate::engine::schedule::Input;
+use crate::format::index::Catalog;
 use crate::lock;
 use crate::store::{Fence, Pending, StoreError, control};
 use crate::types::error::{Error, ErrorKind};
@@ -152,13 +153,17 @@ impl Shell {
             }
             let accepted = self.request(self.claim(&claims, is_open)).await;
             is_open = accepted.is_ok();
-            let accepted = accepted.unwrap_or_else(|_| vec![false; claims.len()]);
+            let (accepted, catalog) =
+                accepted.unwrap_or_else(|_| (vec![false; claims.len()], Arc::default()));
             for ((shard, (_, claim)), is_accepted) in shards.into_iter().zip(&claims).zip(&accepted)
             {
                 match is_accepted {
-                    true => shard.step(|shard| shard.claimed(*claim)),
+                    true => shard.step(|shard| shard.claimed_with(*claim, &catalog)),
                     false => _ = self.node().tasks.claims.send(shard),
                 }
+            }
+            if !catalog.kinds.is_empty() {
+                self.node().indexes.wake();
             }
             if accepted.contains(&true) && !mutated(Mutant::TimersLostInTakeover) {
                 self.schedule(Input::DueAt(0));
@@ -184,7 +189,7 @@ impl Shell {
         &self,
         claims: &[(ShardId, Fence)],
         is_open: bool,
-    ) -> Result<Vec<bool>, StoreError> {
+    ) -> Result<(Vec<bool>, Arc<Catalog>), StoreError> {
         let is_served = || self.custody.standing.borrow().closure().is_none();
         // Before, because a claim would fence another cluster out (rule O2), and would hide a rollback (O3).
         self.check(!is_open).await?;
@@ -195,13 +200,15 @@ impl Shell {
                 .map(|(shard, fence)| (*shard, fence.offset(offset)))
                 .collect();
             let accepted = each(claims.len(), self.store.claim(&claims)).await?;
-            // And after, to learn of an operation that has only reached the former owner (O4).
+            // After the claim, to learn of an index that only the former owner has learnt of (rule X3).
+            let catalog = self.catalog_after_claim().await?;
+            // The same for an operation that has only reached the former owner (O4).
             self.check(false).await?;
             if is_served() {
-                return Ok(accepted);
+                return Ok((accepted, catalog));
             }
         }
-        Ok(vec![false; claims.len()])
+        Ok((vec![false; claims.len()], Arc::default()))
     }
 
     pub(super) fn has_database(&self) -> bool {

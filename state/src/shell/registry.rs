@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use funk::OwnedShard;
 use funk::transport::BoxFuture;
 use serde_json::Value;
 
@@ -12,6 +13,7 @@ use super::Shell;
 use super::attempt::Attempt;
 use super::transaction::Request;
 use crate::engine::Due;
+use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::types::error::Error;
 use crate::types::kind_name::KindName;
@@ -79,12 +81,32 @@ pub(crate) struct Registered {
     pub(crate) check: Box<Check>,
 }
 
+type Derive = dyn Fn(&RecordKey, &State) -> Result<Derived, Error> + Send + Sync;
+type ToCurrent = dyn Fn(&RecordKey, State) -> Result<Bytes, Error> + Send + Sync;
+type AskForTerms = dyn Fn(Arc<Shell>, OwnedShard, RecordKey) -> BoxFuture<'static, Result<(), String>>
+    + Send
+    + Sync;
+
+/// What indexes need of a typed kind.
+pub(crate) struct Indexer {
+    pub(crate) versions: Vec<(&'static str, u32)>,
+    pub(crate) derive: Box<Derive>,
+    /// Returns the JSON of a state in the kind's version.
+    pub(crate) migrate: Box<ToCurrent>,
+}
+
 /// The kinds of a program.
 #[derive(Default)]
 pub(crate) struct Registry {
     kinds: BTreeMap<String, Registered>,
     /// How each type of state is read and written. Only the typed API looks inside.
     pub(crate) schemas: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
+    /// The same for the indexes of each type that has any.
+    pub(crate) derivations: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
+    /// By kind.
+    pub(crate) indexers: BTreeMap<String, Indexer>,
+    /// Has the proxy's program derive an entity's terms, and commit them.
+    pub(crate) ask_for_terms: Option<Box<AskForTerms>>,
     pub(crate) handlers: BTreeMap<&'static str, Handler>,
     /// By kind.
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
@@ -98,6 +120,37 @@ pub(crate) struct Registry {
 impl Registry {
     pub(crate) async fn pace(&self, kind: Background) -> Option<Box<dyn Send>> {
         Some(self.pace.as_ref()?(kind).await)
+    }
+
+    /// The version in which this program has an index.
+    pub(crate) fn index_version(&self, id: &IndexId) -> Option<u32> {
+        let mut versions = self.indexers.get(&id.kind)?.versions.iter();
+        let found = versions.find(|(name, _)| *name == id.name);
+        found
+            .map(|(_, version)| *version)
+            .or(id.is_listing().then_some(1))
+    }
+
+    fn indexer(&self, entity: &RecordKey) -> Option<&Indexer> {
+        self.indexers.get(entity.as_entity()?.0)
+    }
+
+    /// An entity's terms in the indexes that this program has.
+    pub(crate) fn derive(&self, entity: &RecordKey, content: &Content) -> Result<Derived, Error> {
+        match (self.indexer(entity), &content.state) {
+            (Some(indexer), Some(state)) if !indexer.versions.is_empty() => {
+                (indexer.derive)(entity, state)
+            }
+            _ => Ok(Derived::new()),
+        }
+    }
+
+    /// A stored state as a query returns it.
+    pub(crate) fn current_value(&self, entity: &RecordKey, state: State) -> Result<Bytes, Error> {
+        match self.indexer(entity) {
+            Some(indexer) => (indexer.migrate)(entity, state),
+            None => Ok(state.data),
+        }
     }
 
     pub(crate) fn register(&mut self, registered: Registered) {

@@ -134,6 +134,7 @@ impl Shell {
                 Call::Page(_)
                     | Call::Operate(_)
                     | Call::FailingTimers(_)
+                    | Call::Index(_)
                     | Call::Wake(_)
                     | Call::Inspect(Inspect::Scan(_) | Inspect::Jobs(_))
             )
@@ -154,6 +155,7 @@ impl Shell {
                 Box::pin(self.serve_subscriber(&call.guard, &call.key, follow, true)).await
             }
             Call::Inspect(inspect) => Box::pin(self.inspect(owned, &call.key, inspect)).await,
+            Call::Index(index) => Box::pin(self.serve_index(owned, index)).await,
             Call::Wake(wake) => {
                 self.wake(wake);
                 Ok(Bytes::new())
@@ -219,12 +221,13 @@ impl Shell {
         owned: OwnedShard,
         kind: &str,
         key: &[u8],
-        new: Option<Content>,
+        mut new: Option<Content>,
     ) -> Result<Content, Error> {
         let (key, kind) = (RecordKey::checked(kind, key)?, self.kinds.by_name(kind));
-        if let Some(content) = new.as_ref().filter(|content| !content.is_empty()) {
+        if let Some(content) = new.as_mut().filter(|content| !content.is_empty()) {
             content.check_limits()?;
             (kind.clone()?.check)(&key, content)?;
+            self.derive_imported(&key, content);
         }
         // Operators see an entity as it is, so they do not wait for its timers.
         let held = self.hold(owned, &key, Access::Lock).await?;

@@ -43,7 +43,7 @@ impl Fence {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Change {
-    /// At most 1,400 bytes.
+    /// At most 1,400 bytes, except in a store that [has indexes](super::Store::has_indexes).
     pub key: Bytes,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
@@ -76,7 +76,8 @@ pub struct Batch {
     /// The changes.
     pub changes: Vec<Change>,
     /// New rows for any shards, whatever their fences. They are applied with the changes, or not at all. No other batch has their
-    /// keys. Empty unless the store [has rows](super::Store::has_rows).
+    /// keys. Empty unless the store [has rows](super::Store::has_rows). If it [has indexes](super::Store::has_indexes), they may also
+    /// replace or delete a row that an earlier batch of this shard has delivered.
     ///
     /// Serde skips this field, so that the encoding of a batch stays the same.
     #[serde(skip)]

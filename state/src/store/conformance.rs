@@ -12,7 +12,7 @@ use funk::{Epoch, ShardId};
 use futures_util::future::{join, join_all};
 
 use super::{Batch, Change, Fence, Scan, Store};
-use crate::types::limits::MAX_COMMIT_BYTES;
+use crate::types::limits::{MAX_COMMIT_BYTES, MAX_INDEX_KEY_BYTES};
 
 const CLUSTER: &str = "conformance";
 const SHARDS: u32 = 16;
@@ -52,6 +52,10 @@ pub(crate) async fn check_data(store: &dyn Store) {
     if store.has_rows() {
         scans(Shard(store, ShardId(12))).await;
         deliveries(Shard(store, ShardId(13)), Shard(store, ShardId(14))).await;
+    }
+    if store.has_indexes() {
+        assert!(store.has_rows(), "indexes need rows");
+        index_rows(Shard(store, ShardId(10)), ShardId(11)).await;
     }
 }
 
@@ -328,6 +332,47 @@ async fn deliveries(sender: Shard<'_>, receiver: Shard<'_>) {
             "deliveries are applied exactly if their batch is"
         );
         assert_eq!(shard.load(b"applied").await, Some("m".into()));
+    }
+}
+
+/// Each batch moves a row from one key to the other, as a change of a term does.
+async fn index_rows(sender: Shard<'_>, index: ShardId) {
+    let noise =
+        (1..MAX_INDEX_KEY_BYTES).map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) as u8);
+    let keys = [1, 2].map(|first| Bytes::from_iter([first].into_iter().chain(noise.clone())));
+    let scans = [1, 2].map(|first| Scan::new(index, vec![first].into()..vec![first + 1].into(), 9));
+    let loads = keys.clone().map(|key| (index, key));
+    assert!(sender.claim(fence(1, 0)).await);
+    for round in 0..RACES {
+        let (at, value) = (round as usize % 2, round.to_le_bytes());
+        let mut batch = Batch::new(sender.1, fence(1, round), Vec::new());
+        let removal = Change::new(keys[1 - at].clone(), None, None);
+        let changes = [put(&keys[at], &value), removal, put(b"\x03", &value)];
+        batch.deliveries = changes.map(|change| (index, change)).into();
+        let reads = join(sender.0.scan(&scans), sender.0.load(&loads));
+        let ((scanned, loaded), applied) = join(reads, sender.0.commit(&[batch])).await;
+        assert_eq!(applied, Ok(vec![true]), "a batch may have only deliveries");
+        let scanned = scanned.expect("the scan fails").into_iter();
+        let counts = [
+            scanned.map(|scanned| scanned.rows.len()).sum(),
+            loaded.expect("the load fails").iter().flatten().count(),
+        ];
+        assert!(
+            round == 0 || counts == [1, 1],
+            "a request reads one point in time"
+        );
+        for (key, expected) in [
+            (&keys[at][..], Some(&value[..])),
+            (&keys[1 - at][..], None),
+            (&[3][..], Some(&value[..])),
+        ] {
+            let found = Shard(sender.0, index).load(key).await;
+            assert_eq!(
+                found.as_deref(),
+                expected,
+                "deliveries replace and delete rows"
+            );
+        }
     }
 }
 

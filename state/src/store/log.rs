@@ -193,6 +193,10 @@ impl Store for LogStore {
         true
     }
 
+    fn has_indexes(&self) -> bool {
+        true
+    }
+
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
         Box::pin(ready(Ok(lock(&self.0.table).scan(scans))))
     }

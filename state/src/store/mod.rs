@@ -4,6 +4,7 @@
 //! writes of former owners (rules E4 and E5 in `docs/internals/entities.md`).
 
 pub(crate) mod batch;
+mod chunks;
 pub mod conformance;
 pub(crate) mod control;
 pub(crate) mod log;
@@ -90,6 +91,15 @@ pub trait Store: Send + Sync + 'static {
                 "the store does not implement `scan`".to_owned(),
             ))
         })
+    }
+
+    /// Whether the store can hold listings and indexes. Not by default. It must [have rows](Self::has_rows), and:
+    ///
+    /// - let a [delivery](Batch::deliveries) replace or delete a row, with a key of up to
+    ///   [`MAX_INDEX_KEY_BYTES`](crate::limits::MAX_INDEX_KEY_BYTES);
+    /// - read all ranges of one `scan` at one point in time, and likewise all keys of one `load`.
+    fn has_indexes(&self) -> bool {
+        false
     }
 
     /// Whether changes that enlarge the state are to be rejected for now. Never by default.

@@ -220,6 +220,10 @@ impl Store for SimulatedStore {
         true
     }
 
+    fn has_indexes(&self) -> bool {
+        true
+    }
+
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
         let scans = scans.to_vec();
         self.request(move |table| table.scan(&scans))

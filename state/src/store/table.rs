@@ -10,6 +10,7 @@ use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::batch::row_bytes;
+use super::chunks::Chunks;
 use super::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD, Snapshot, Swap};
 use super::{Batch, Change, Fence, Pending, Scan, Scanned, StoreError};
 use crate::format::record::budgeted_bytes;
@@ -18,10 +19,10 @@ use crate::format::record::budgeted_bytes;
 struct ShardRows {
     fence: Fence,
     /// The value of each key, and when it is due.
-    rows: BTreeMap<Bytes, (Bytes, Option<u64>)>,
+    rows: Chunks<(Bytes, Option<u64>)>,
 }
 
-/// The part that a snapshot holds. Cheap to clone: a shard is copied when it is next written.
+/// The part that a snapshot holds. Cheap to clone: a chunk of rows is copied when it is next written.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Shards(BTreeMap<ShardId, Arc<ShardRows>>);
 
@@ -46,7 +47,7 @@ impl Shards {
     fn rows_after<'a>(&'a self, (first, after): &'a Position) -> impl Iterator<Item = Row> + 'a {
         self.0.range(first..).flat_map(move |(shard, rows)| {
             let start = Bound::Excluded(if shard == first { &after[..] } else { &[] });
-            let rows = rows.rows.range::<[u8], _>((start, Bound::Unbounded));
+            let rows = rows.rows.range(start, Bound::Unbounded);
             rows.map(|(key, (value, due_ms))| {
                 (
                     *shard,
@@ -125,7 +126,7 @@ impl Table {
     pub(super) fn of(shards: Shards) -> Self {
         let mut table = Self::default();
         for (shard, rows) in &shards.0 {
-            for (key, (value, due_ms)) in &rows.rows {
+            for (key, (value, due_ms)) in rows.rows.iter() {
                 table.bytes += row_bytes(key, value);
                 table.reply_bytes += budgeted_bytes(key, value);
                 table
@@ -186,7 +187,13 @@ impl Table {
         let rows = Arc::make_mut(self.shards.0.entry(shard).or_default());
         for change in changes {
             let key = &change.key;
-            if let Some((value, due_ms)) = rows.rows.remove(key) {
+            let old = match &change.value {
+                Some(value) => rows
+                    .rows
+                    .insert(key.clone(), (value.clone(), change.due_ms)),
+                None => rows.rows.remove(key),
+            };
+            if let Some((value, due_ms)) = old {
                 self.bytes -= row_bytes(key, &value);
                 self.reply_bytes -= budgeted_bytes(key, &value);
                 if let Some(due_ms) = due_ms {
@@ -198,8 +205,6 @@ impl Table {
                 self.reply_bytes += budgeted_bytes(key, value);
                 self.due
                     .extend(change.due_ms.map(|due_ms| (due_ms, shard, key.clone())));
-                rows.rows
-                    .insert(key.clone(), (value.clone(), change.due_ms));
             }
         }
     }
@@ -209,7 +214,10 @@ impl Table {
             let shard = self.shards.0.get(&scan.shard)?;
             let rows = shard
                 .rows
-                .range(scan.range.clone())
+                .range(
+                    Bound::Included(&scan.range.start),
+                    Bound::Excluded(&scan.range.end),
+                )
                 .map(|(key, (value, _))| (key.clone(), value.clone()));
             Some(Scanned::new(shard.fence.epoch, scan.select(rows)))
         };
@@ -242,10 +250,7 @@ impl Table {
 
     pub(super) fn list(&self, shard: ShardId, after: &[u8], limit: usize) -> Vec<Bytes> {
         let rows = self.shards.0.get(&shard).into_iter();
-        let rows = rows.flat_map(|rows| {
-            rows.rows
-                .range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded))
-        });
+        let rows = rows.flat_map(|rows| rows.rows.range(Bound::Excluded(after), Bound::Unbounded));
         rows.take(limit).map(|(key, _)| key.clone()).collect()
     }
 }

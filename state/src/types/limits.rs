@@ -54,6 +54,20 @@ pub const MAX_COLLECTIONS: usize = 128;
 pub const MAX_NAME_BYTES: usize = 128;
 /// A read of a map or a log returns no further rows once it has this size, in bytes.
 pub const MAX_READ_BYTES: usize = 4 << 20;
+/// Maximum length of the name of an index, in bytes.
+pub const MAX_INDEX_NAME_BYTES: usize = 64;
+/// Maximum length of a term, in bytes.
+pub const MAX_TERM_BYTES: usize = 256;
+/// Maximum number of terms of one entity, in all its indexes together.
+pub const MAX_TERMS: usize = 128;
+/// Maximum number of indexes of one kind, and of one entity.
+pub const MAX_INDEXES: usize = 16;
+/// Maximum number of declared indexes and listings of one cluster.
+pub const MAX_DECLARED_INDEXES: usize = 256;
+/// Maximum length of the key of an index's row in a [store](crate::store::Store::has_indexes), in bytes.
+pub const MAX_INDEX_KEY_BYTES: usize = 1_700;
+/// Maximum number of entries in a page of a query.
+pub const MAX_PAGE_KEYS: usize = 1_000;
 /// Maximum number of jobs of one entity.
 pub const MAX_JOBS: usize = 64;
 /// Maximum number of steps, waits and signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most

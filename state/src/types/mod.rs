@@ -2,8 +2,10 @@
 
 pub(crate) mod cron;
 pub(crate) mod error;
+pub(crate) mod index_status;
 pub(crate) mod items;
 pub(crate) mod kind_name;
 pub mod limits;
 pub(crate) mod position;
 pub(crate) mod retry;
+pub(crate) mod term;

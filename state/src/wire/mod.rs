@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod access_tests;
 pub(crate) mod call_ids;
+pub(crate) mod index;
 pub(crate) mod message;
 
 use std::collections::BTreeSet;
@@ -102,6 +103,8 @@ pub(crate) enum Call<'a> {
     Wake(Wake),
     Follow(Follow),
     Inspect(Inspect),
+    /// Since protocol version 6.
+    Index(index::IndexCall),
 }
 
 /// Each with its entity, its name and its last error, and where the next page starts.

@@ -10,6 +10,7 @@ mod counter;
 mod custody;
 mod evolution;
 mod http;
+mod indexes;
 mod lapses;
 mod postgres;
 mod processes;

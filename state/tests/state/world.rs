@@ -67,6 +67,8 @@ pub(crate) struct Tap {
     /// Scans of ranges find nothing, so messages are not taken in.
     pub(crate) hides_rows: Arc<AtomicBool>,
     pub(crate) lacks_rows: bool,
+    pub(crate) has_indexes: bool,
+    pub(crate) delivered: Arc<AtomicUsize>,
     planned: Arc<Mutex<VecDeque<Mishap>>>,
     delayed: Arc<Mutex<Vec<Batch>>>,
 }
@@ -104,6 +106,8 @@ impl Store for Tap {
         self.written
             .fetch_add(values.map(Bytes::len).sum(), Relaxed);
         self.commits.fetch_add(1, Relaxed);
+        let deliveries = batches.iter().map(|batch| batch.deliveries.len());
+        self.delivered.fetch_add(deliveries.sum(), Relaxed);
         let mishap = self.planned.lock().unwrap().pop_front();
         Box::pin(async move {
             match mishap {
@@ -129,6 +133,10 @@ impl Store for Tap {
 
     fn has_rows(&self) -> bool {
         !self.lacks_rows
+    }
+
+    fn has_indexes(&self) -> bool {
+        self.has_indexes
     }
 
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {

@@ -241,6 +241,7 @@ impl Admission {
         let (mut entity, mut content, mut edits) = (None, None, Default::default());
         if let Some(mut blob) = changed {
             blob.check_expiry()?;
+            blob.discard_outdated_terms();
             if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
             {
                 edits = Box::pin(blob.changes.settle(

@@ -6,6 +6,7 @@ mod admission;
 mod handlers;
 mod locked;
 mod steps;
+mod terms;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,6 +41,7 @@ pub use crate::types::kind_name::KindName;
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer};
 pub use locked::Blob;
+pub use terms::OnIndex;
 
 /// The name of the default kind. Part of the stored format.
 pub const KIND: &str = PROXY_KIND;

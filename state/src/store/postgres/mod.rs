@@ -288,6 +288,10 @@ impl Store for PostgresStore {
         true
     }
 
+    fn has_indexes(&self) -> bool {
+        true
+    }
+
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
         Box::pin(self.scan_ranges(scans))
     }

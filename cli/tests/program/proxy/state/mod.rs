@@ -6,6 +6,7 @@ mod collections;
 mod examples;
 mod following;
 mod handlers;
+mod indexes;
 mod kinds;
 mod lapses;
 mod leaving;

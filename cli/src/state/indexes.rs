@@ -1,0 +1,201 @@
+//! `funk state find`, `indexes` and `drop-index`.
+
+use clap::Args;
+use funk_state::limits::MAX_PAGE_KEYS;
+use funk_state::{EntityClient, Found, IndexState, IndexStatus, Page, Query, Term, ToTerm};
+use serde_json::{Value, json};
+
+use crate::failure::Failure;
+
+#[derive(Args, Debug)]
+pub(super) struct FindArgs {
+    /// Name of the kind
+    kind: String,
+    /// Name of the index; without it the keys are listed, and the conditions apply to them
+    index: Option<String>,
+    /// Only this term
+    #[arg(long, allow_negative_numbers = true)]
+    term: Option<String>,
+    /// Only terms that start with this
+    #[arg(long, value_name = "TERM")]
+    prefix: Option<String>,
+    /// Only this term and greater ones
+    #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
+    from: Option<String>,
+    /// Only greater terms
+    #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
+    after: Option<String>,
+    /// Only this term and lesser ones
+    #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
+    through: Option<String>,
+    /// Only lesser terms
+    #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
+    before: Option<String>,
+    /// Read the terms as JSON: a number, a time as milliseconds since 1970, or a tuple as an array
+    #[arg(long)]
+    typed: bool,
+    /// Begin with the greatest term
+    #[arg(long)]
+    reverse: bool,
+    /// Print at most so many [default: all]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    /// Print each as a line of JSON, with its term
+    #[arg(long)]
+    json: bool,
+    /// Add each entity's value to that line
+    #[arg(long, requires = "json")]
+    values: bool,
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
+    Vec::from_iter(digits).concat()
+}
+
+fn add_field(line: &mut Value, name: &str, bytes: &[u8]) {
+    match str::from_utf8(bytes) {
+        Ok(text) => line[name] = text.into(),
+        Err(_) => line[format!("{name}_hex")] = hex(bytes).into(),
+    }
+}
+
+impl FindArgs {
+    fn query(&self, entities: &EntityClient) -> Result<Query, Failure> {
+        type Condition = fn(Query, Term) -> Query;
+        let mut query = match &self.index {
+            Some(index) => entities.find_by_name(&self.kind, index, None),
+            None => entities.keys(&self.kind),
+        };
+        let conditions: [(_, Condition); 6] = [
+            (&self.term, Query::equal),
+            (&self.prefix, Query::prefix),
+            (&self.from, Query::from),
+            (&self.after, Query::after),
+            (&self.through, Query::through),
+            (&self.before, Query::before),
+        ];
+        for (text, narrow) in conditions {
+            let Some(text) = text else { continue };
+            let value = match self.typed {
+                true => serde_json::from_str(text).map_err(|error| {
+                    Failure::error(format!(
+                        "with --typed a term is JSON, and {text:?} is not: {error}"
+                    ))
+                })?,
+                false => Value::from(text.as_str()),
+            };
+            query = narrow(query, value.to_term().map_err(Failure::error)?);
+        }
+        Ok(if self.reverse { query.reverse() } else { query })
+    }
+
+    fn line<T>(&self, found: &Found<T>, value: Option<&[u8]>) -> String {
+        if self.json {
+            let mut line = json!({"kind": self.kind});
+            add_field(&mut line, "key", &found.key);
+            add_field(&mut line, "term", found.term.as_bytes());
+            if let Some(value) = value {
+                add_field(&mut line, "value", value);
+            }
+            return format!("{line}\n");
+        }
+        match str::from_utf8(&found.key) {
+            // Keys are users' text, and must not control the terminal.
+            Ok(key) if key.contains(char::is_control) => format!("{}\n", key.escape_debug()),
+            Ok(key) => format!("{key}\n"),
+            Err(_) => format!("0x{}\n", hex(&found.key)),
+        }
+    }
+
+    fn lines<T>(
+        &self,
+        page: Page<T>,
+        value: fn(&T) -> Option<&[u8]>,
+    ) -> (Vec<String>, Option<String>) {
+        let lines = page
+            .entries
+            .iter()
+            .map(|found| self.line(found, value(&found.value)));
+        (lines.collect(), page.next)
+    }
+
+    pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
+        let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
+        while left > 0 {
+            let query = self
+                .query(entities)?
+                .limit(left.min(MAX_PAGE_KEYS))
+                .cursor(cursor);
+            let page = match self.values {
+                true => {
+                    (query.values().await).map(|page| self.lines(page, |value| value.as_deref()))
+                }
+                false => query.await.map(|page| self.lines(page, |()| None)),
+            };
+            let (lines, next) = page.map_err(Failure::error)?;
+            if !crate::write_on(&lines.concat())? || next.is_none() {
+                break;
+            }
+            (left, cursor) = (left.saturating_sub(lines.len()), next);
+        }
+        Ok(0)
+    }
+}
+
+fn describe(index: &IndexStatus, shards: u32) -> String {
+    let kind = index.kind.escape_debug();
+    let mut text = match (&index.name, index.version) {
+        (None, _) => format!("the listing of {kind}"),
+        (Some(name), None) => format!("{kind} {name:?}, not declared,"),
+        (Some(name), Some(version)) => format!("{kind} {name:?}, version {version},"),
+    };
+    let progress = format!(
+        "{} of {shards} shards, {} records",
+        index.shards_done, index.visited
+    );
+    text += &match index.state {
+        IndexState::Ready => " is ready".to_owned(),
+        IndexState::Building => format!(" is being built: {progress}"),
+        IndexState::Dropping => format!(" is being dropped: {progress}"),
+        _ => " is stale".to_owned(),
+    };
+    if index.stale > 0 {
+        text += &format!("; at least {} entities wait for their terms", index.stale);
+    }
+    if let Some(error) = &index.last_error {
+        text += &format!("; last error: {}", error.escape_debug());
+    }
+    text
+}
+
+pub(super) async fn print(entities: &EntityClient, shards: u32, json: bool) -> Result<u8, Failure> {
+    let mut text = String::new();
+    for index in entities.indexes().await.map_err(Failure::error)? {
+        text += &match json {
+            true => serde_json::to_string(&index).map_err(Failure::error)?,
+            false => describe(&index, shards),
+        };
+        text.push('\n');
+    }
+    crate::write_out(&text)
+}
+
+pub(super) async fn remove(
+    entities: &EntityClient,
+    kind: &str,
+    name: Option<&str>,
+) -> Result<u8, Failure> {
+    match entities
+        .drop_index(kind, name)
+        .await
+        .map_err(Failure::error)?
+    {
+        true => crate::write_out(
+            "its rows are being deleted; `funk state indexes` shows the progress\n",
+        ),
+        false => Err(Failure::error(
+            "no such index is declared; see `funk state indexes`",
+        )),
+    }
+}

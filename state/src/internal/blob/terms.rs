@@ -1,0 +1,97 @@
+//! The terms of the proxy's entities (`docs/internals/indexes.md`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::transport::BoxFuture;
+
+use super::{Admission, Blob, BlobRef};
+use crate::api::entities::EntitiesBuilder;
+use crate::format::head::Terms;
+use crate::format::index::{EXPLICIT, IndexId, check_version};
+use crate::format::record::RecordKey;
+use crate::types::error::Error;
+
+/// Has the program set the terms of all its declared indexes for an entity, and commits them.
+pub type OnIndex = dyn Fn(Admission) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+/// After an error the transaction cannot be committed.
+impl Blob {
+    /// The entity's terms in an index, with this transaction's changes.
+    pub fn terms(&self, index: &str) -> BTreeSet<Bytes> {
+        let own = self.content.head().indexes.get(index);
+        own.map(|own| own.terms.clone()).unwrap_or_default()
+    }
+
+    /// Replaces the terms in an index that is not declared.
+    pub fn set_terms(&mut self, index: &str, terms: BTreeSet<Bytes>) -> Result<(), Error> {
+        self.entity.shell.check_indexes()?;
+        let version = EXPLICIT;
+        self.content.edit_head(|head| match terms.is_empty() {
+            true => head.indexes.remove(index),
+            false => head
+                .indexes
+                .insert(index.to_owned(), Terms { version, terms }),
+        });
+        self.content.check_limits()
+    }
+
+    /// Sets the terms that this version of an index derives from the transaction's value, and declares the index if it is new.
+    ///
+    /// During an upgrade this succeeds too. The terms are then discarded, and the build asks for them again.
+    pub fn derive_terms(
+        &mut self,
+        index: &str,
+        version: u32,
+        terms: BTreeSet<Bytes>,
+    ) -> Result<(), Error> {
+        check_version(version)?;
+        self.content.edit_head(|head| {
+            head.indexes
+                .insert(index.to_owned(), Terms { version, terms })
+        });
+        self.changes.derived.insert(index.to_owned());
+        self.content.check_limits()?;
+        let kind = self.entity.kind.as_str();
+        if self.held.index_version(kind, index) < Some(version) {
+            let id = IndexId::new(kind, index);
+            self.entity.shell.want_index(id, version);
+        }
+        Ok(())
+    }
+
+    /// Rule X4: if the value has changed, only those derived terms stay that this transaction has set.
+    pub(super) fn discard_outdated_terms(&mut self) {
+        let derived = &self.changes.derived;
+        let is_current =
+            |name: &String, own: &Terms| own.version == EXPLICIT || derived.contains(name);
+        let mut indexes = self.content.head().indexes.iter();
+        let has_others = indexes.any(|(name, own)| !is_current(name, own));
+        if has_others && self.content.state != self.stored.state {
+            self.content
+                .edit_head(|head| head.indexes.retain(|name, own| is_current(name, own)));
+        }
+    }
+}
+
+impl EntitiesBuilder {
+    /// Lets the proxy's program derive the terms of entities that have a mark.
+    #[doc(hidden)]
+    pub fn blob_indexes(mut self, on_index: Arc<OnIndex>) -> Self {
+        self.kinds.ask_for_terms = Some(Box::new(move |shell, owned, entity: RecordKey| {
+            let (kind, key) = entity.as_entity().unwrap_or_default();
+            let entity = kind.parse().map(|kind| BlobRef {
+                shell,
+                owned,
+                kind,
+                key,
+            });
+            match entity {
+                Ok(entity) => on_index(entity.into()),
+                Err(reason) => Box::pin(std::future::ready(Err(reason))),
+            }
+        }));
+        self
+    }
+}

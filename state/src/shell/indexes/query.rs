@@ -1,0 +1,267 @@
+//! Answers queries from the store, on any node (rule X2).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use funk::mutants::{Mutant, mutated};
+
+use super::{Count, catalog_of, one_row};
+use crate::format::index::{CATALOG_KEY, Catalog, IndexId, SHARD, STALE, TERM};
+use crate::format::keys::{REST, prefixed};
+use crate::format::record::{Content, Record, RecordKey};
+use crate::lock;
+use crate::shell::Shell;
+use crate::shell::pipeline::each;
+use crate::store::{Scan, control};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::index_status::{IndexState, IndexStatus};
+use crate::types::limits::{MAX_DECLARED_INDEXES, MAX_PAGE_KEYS, MAX_READ_BYTES};
+use crate::wire::index::{Answer, Find};
+
+/// So many of the largest records fit in memory easily.
+const RECORDS_PER_LOAD: usize = 64;
+const MAX_COUNTED_MARKS: usize = 1_000;
+const SEE_STATUS: &str = "retry later, and see `funk state indexes`";
+
+fn stale(id: &IndexId) -> String {
+    format!(
+        "{id} is incomplete: the program has yet to derive the terms of some entities; {SEE_STATUS}"
+    )
+}
+
+impl Shell {
+    pub(super) async fn find(&self, owned: OwnedShard, find: &Find) -> Result<Answer, Error> {
+        find.id.check()?;
+        self.kinds.by_name(&find.id.kind)?;
+        let claimed = self.await_claim(owned).await?;
+        if !mutated(Mutant::QuerySkipsBarrier) {
+            self.barrier().await?;
+        }
+        let answer = self.read_page(find).await?;
+        // A restore has begun meanwhile, if the shard was reset (rule O6).
+        claimed
+            .step(|shard, hold| shard.check_generation(hold))
+            .map_err(|_| self.unavailable())?;
+        let count = match answer {
+            Answer::Page { .. } => Count::Query,
+            Answer::Incomplete(_) => Count::IncompleteQuery,
+        };
+        self.node().indexes.count(count, 1);
+        Ok(answer)
+    }
+
+    async fn read_page(&self, find: &Find) -> Result<Answer, Error> {
+        let (all, limit) = (
+            find.id.starting_with(b""),
+            find.limit.clamp(1, MAX_PAGE_KEYS),
+        );
+        let range = all.start.max(find.range.start.clone())..all.end.min(find.range.end.clone());
+        let page = Scan {
+            is_reverse: find.is_reverse,
+            max_bytes: MAX_READ_BYTES,
+            // One more tells whether another page follows.
+            ..Scan::new(SHARD, range, limit + 1)
+        };
+        let mut scans = vec![
+            one_row(SHARD, CATALOG_KEY.0),
+            Scan::new(SHARD, find.id.marks(), 1),
+        ];
+        scans.extend((!page.range.is_empty()).then_some(page));
+        // Rule O1: a database that was replaced would seem to have no entities.
+        scans.extend(
+            self.has_database()
+                .then(|| one_row(control::SHARD, control::KEY)),
+        );
+        let mut scanned = self.scan_together(&scans).await?;
+        if self.has_database() {
+            let identity = scanned.pop().and_then(|mut found| found.rows.pop());
+            if !self.is_checked_store(identity.map(|(_, value)| value)) {
+                return Err(self.unavailable());
+            }
+        }
+        let incomplete = self.check_built(find, catalog_of(&scanned[0])?)?;
+        let incomplete = incomplete.or_else(|| scanned[1].rows.first().map(|_| stale(&find.id)));
+        if let Some(reason) = incomplete.filter(|_| !mutated(Mutant::IncompleteIndexAnswers)) {
+            return Ok(Answer::Incomplete(reason));
+        }
+        let rows = scanned.get(2).map_or(&[][..], |page| &page.rows);
+        self.complete_page(find, &rows[..rows.len().min(limit)], rows.len() > limit)
+            .await
+    }
+
+    /// Why the catalog does not let the index answer yet. Has it declared if it is new.
+    fn check_built(&self, find: &Find, mut catalog: Catalog) -> Result<Option<String>, Error> {
+        let id = &find.id;
+        let (stored, own) = (
+            catalog.version(&id.kind, &id.name),
+            self.kinds.index_version(id),
+        );
+        let wanted = find.version.or(stored).or(own);
+        let Some(wanted) = wanted.filter(|wanted| stored == Some(*wanted)) else {
+            return match wanted {
+                Some(wanted) if stored > Some(wanted) => Err(Error::new(
+                    ErrorKind::Unavailable,
+                    format!(
+                        "{id} has a newer version than {wanted}; complete the rollout, or remove it with `funk state drop-index`"
+                    ),
+                )),
+                Some(wanted) if self.kinds.is_proxy || own == Some(wanted) => {
+                    catalog.declare(id, wanted)?;
+                    self.want_index(id.clone(), wanted);
+                    Ok(Some(format!("{id} is being built; {SEE_STATUS}")))
+                }
+                None if catalog.get(&id.kind, &id.name).is_some() => {
+                    Err(Error::invalid(format!("{id} has been dropped")))
+                }
+                None if self.kinds.is_proxy => Ok(None),
+                _ => Err(Error::invalid(format!(
+                    "this program does not declare {id}, or not that version; add it with `Kind::index`"
+                ))),
+            };
+        };
+        let pass = catalog
+            .get(&id.kind, &id.name)
+            .and_then(|own| own.pass.as_ref());
+        Ok(pass.map(|pass| {
+            let shards = pass.shard;
+            format!("{id} is being built in version {wanted}, and {shards} shards are done; {SEE_STATUS}")
+        }))
+    }
+
+    /// Adds the values, and leaves out the entities that have expired. Other rows need no record.
+    async fn complete_page(
+        &self,
+        find: &Find,
+        found: &[(Bytes, Bytes)],
+        has_more: bool,
+    ) -> Result<Answer, Error> {
+        let (id, mut rows, mut bytes) = (&find.id, Vec::<(Bytes, Option<Bytes>)>::new(), 0);
+        let corrupt = || Error::new(ErrorKind::Unreadable, format!("a row of {id} is corrupt"));
+        let needs_record = |value: &Bytes| find.has_values || !value.is_empty();
+        for chunk in found.chunks(RECORDS_PER_LOAD) {
+            let (mut terms, mut entities) = (Vec::new(), Vec::new());
+            for (row, _) in chunk.iter().filter(|(_, value)| needs_record(value)) {
+                let (term, key) = id.parse(row).ok_or_else(corrupt)?;
+                terms.push(term);
+                entities.push(RecordKey::entity(&id.kind, &key)?);
+            }
+            let contents = self.load_contents(&entities).await?;
+            let mut loaded = terms.iter().zip(&entities).zip(contents);
+            for (row, value) in chunk {
+                if bytes >= MAX_READ_BYTES {
+                    let last = rows.last().map(|(row, _)| row.clone());
+                    return Ok(Answer::Page { rows, last });
+                }
+                let mut state = None;
+                if needs_record(value) {
+                    let ((term, entity), content) = loaded.next().expect("each has been loaded");
+                    let own = content.head().indexes.get(&id.name);
+                    if own.is_some_and(|own| own.version == STALE) {
+                        return Ok(Answer::Incomplete(stale(id)));
+                    }
+                    let has_term =
+                        id.is_listing() || own.is_some_and(|own| own.terms.contains(term));
+                    let is_expired =
+                        content.is_expired(self.now_ms()) && !mutated(Mutant::QueryFindsExpired);
+                    // A value must not contradict the term by which it was found.
+                    if content.is_empty() || is_expired || (find.has_values && !has_term) {
+                        continue;
+                    }
+                    let stored = content.state.filter(|_| find.has_values);
+                    let current = stored.map(|stored| self.kinds.current_value(entity, stored));
+                    state = current.transpose()?;
+                }
+                bytes += row.len() + state.as_ref().map_or(0, Bytes::len);
+                rows.push((row.clone(), state));
+            }
+        }
+        let last = found
+            .last()
+            .filter(|_| has_more)
+            .map(|(row, _)| row.clone());
+        Ok(Answer::Page { rows, last })
+    }
+
+    /// The durable contents of entities of any shards.
+    async fn load_contents(&self, entities: &[RecordKey]) -> Result<Vec<Content>, Error> {
+        if entities.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (cluster, mut keys) = (self.cluster()?, Vec::new());
+        for entity in entities {
+            let shard = entity.routing_key().and_then(|key| cluster.shard_of(&key));
+            let shard = shard.ok_or_else(Error::moving)?;
+            keys.extend([(shard, entity.0.clone()), (shard, entity.part(REST, b"").0)]);
+        }
+        let values = self.request(each(keys.len(), self.store.load(&keys))).await;
+        let values = values.map_err(|_| self.unavailable())?;
+        let decode = |(entity, halves): (&RecordKey, &[Option<Bytes>])| {
+            let [Some(value), rest] = halves else {
+                return Ok(Content::default());
+            };
+            let record = match Record::decode_split(value) {
+                Some(state) => Record::join(state, rest.as_deref().unwrap_or_default()),
+                None => Record::decode(value),
+            };
+            record.map(|record| record.content).map_err(|reason| {
+                Error::new(
+                    ErrorKind::Unreadable,
+                    format!("{entity} cannot be read: {reason}"),
+                )
+            })
+        };
+        entities.iter().zip(values.chunks(2)).map(decode).collect()
+    }
+
+    /// On the catalog's owner, which knows the errors.
+    pub(super) async fn index_statuses(
+        &self,
+        owned: OwnedShard,
+    ) -> Result<Vec<IndexStatus>, Error> {
+        let catalog = self
+            .amend_catalog(owned, |catalog, _| Ok(catalog.clone()))
+            .await?;
+        self.barrier().await?;
+        let mut found: BTreeMap<_, _> = catalog.iter().map(|(id, own)| (id, Some(own))).collect();
+        // The catalog lacks the indexes whose terms are set one by one, so skip from one to the next.
+        let mut rest = prefixed(Bytes::from_static(&[TERM]));
+        while found.len() < 2 * MAX_DECLARED_INDEXES {
+            let first = self
+                .scan_unfenced(&Scan::new(SHARD, rest.clone(), 1))
+                .await?;
+            let Some((id, _)) = first.rows.first().and_then(|(row, _)| IndexId::of(row)) else {
+                break;
+            };
+            rest.start = id.starting_with(b"").end;
+            found.entry(id).or_default();
+        }
+        let mut statuses = Vec::new();
+        for (id, declared) in found {
+            let marks = Scan {
+                max_bytes: MAX_READ_BYTES,
+                ..Scan::new(SHARD, id.marks(), MAX_COUNTED_MARKS)
+            };
+            let stale = self.scan_unfenced(&marks).await?.rows.len() as u64;
+            let pass = declared.and_then(|own| own.pass.as_ref());
+            let state = match declared {
+                Some(own) if own.is_dropped => IndexState::Dropping,
+                _ if pass.is_some() => IndexState::Building,
+                _ if stale > 0 => IndexState::Stale,
+                _ => IndexState::Ready,
+            };
+            let error = lock(&self.node().indexes.errors).get(&id).cloned();
+            statuses.push(IndexStatus {
+                name: (!id.is_listing()).then(|| id.name.clone()),
+                kind: id.kind,
+                version: declared.map(|own| own.version),
+                state,
+                shards_done: pass.map_or(0, |pass| pass.shard),
+                visited: pass.map_or(0, |pass| pass.entities),
+                stale,
+                last_error: error.filter(|_| state != IndexState::Ready),
+            });
+        }
+        Ok(statuses)
+    }
+}

@@ -1,0 +1,191 @@
+//! What an entity's owner does for a pass (rule X3), and for a mark (rule X4).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use futures_util::future::try_join_all;
+
+use super::{Count, catalog_of, one_row};
+use crate::engine::{Access, Reset, Write};
+use crate::format::index::{CATALOG_KEY, IndexId, SHARD, STALE};
+use crate::format::keys::prefixed;
+use crate::format::record::{Content, RecordKey};
+use crate::shell::Shell;
+use crate::shell::locking::Held;
+use crate::shell::reads::Layers;
+use crate::shell::registry::Background;
+use crate::store::Scan;
+use crate::types::error::{Error, ErrorKind};
+
+const RECORDS_PER_PAGE: usize = 256;
+/// So many of the largest records fit in memory easily.
+const RECORDS_IN_FLIGHT: usize = 64;
+
+impl Shell {
+    /// Returns the number of records, and where the next page starts, if there is one.
+    pub(super) async fn visit_page(
+        &self,
+        owned: OwnedShard,
+        id: &IndexId,
+        revision: u64,
+        from: Bytes,
+    ) -> Result<(u64, Option<Bytes>), Error> {
+        let claimed = self.await_claim(owned).await?;
+        self.follow_catalog(&claimed, revision).await?;
+        // From here on every change conforms by itself, and the scan finds all earlier ones.
+        self.sync_accepted(&claimed).await?;
+        let all = prefixed(RecordKey::checked(&id.kind, b"")?.0);
+        let mut scan =
+            Scan::new(owned.shard, all.start.max(from)..all.end, RECORDS_PER_PAGE).keys_only();
+        if scan.range.is_empty() {
+            return Ok((0, None));
+        }
+        let records = self.read_step(owned, &mut scan, Layers::default()).await?;
+        let version = claimed.step(|shard, _| shard.catalog().version(&id.kind, &id.name));
+        for chunk in records.chunks(RECORDS_IN_FLIGHT) {
+            if version.is_some() && self.store.is_full() {
+                return Err(Error::full());
+            }
+            let mut visits = Vec::new();
+            for (key, _) in chunk {
+                visits.push(self.visit(owned, id, RecordKey(key.clone())));
+            }
+            try_join_all(visits).await?;
+        }
+        self.sync_accepted(&claimed).await?;
+        let count = records.len() as u64;
+        self.node().indexes.count(Count::Visited, count);
+        Ok((count, (!scan.range.is_empty()).then_some(scan.range.start)))
+    }
+
+    /// Makes the shard follow this revision of the catalog, or a later one.
+    async fn follow_catalog(&self, claimed: &Held, revision: u64) -> Result<(), Error> {
+        let is_known = || claimed.step(|shard, _| shard.catalog().revision >= revision);
+        // A copy of the log has the revision nearly always, without a barrier for each shard.
+        for needs_barrier in [false, true] {
+            if is_known() {
+                break;
+            }
+            if needs_barrier {
+                self.barrier().await?;
+            }
+            let catalog = catalog_of(&self.scan_unfenced(&one_row(SHARD, CATALOG_KEY.0)).await?)?;
+            claimed
+                .step(|shard, hold| shard.adopt(hold, catalog))
+                .map_err(|_| self.unavailable())?;
+        }
+        is_known().then_some(()).ok_or_else(|| self.unavailable())
+    }
+
+    /// Waits until all that the shard has accepted is durable. Fails if it was reset since the hold began.
+    async fn sync_accepted(&self, held: &Held) -> Result<(), Error> {
+        let woken = held.step(|shard, hold| {
+            Ok::<_, Reset>(shard.sync_accepted(hold)?.map(|ticket| shard.wait(ticket)))
+        });
+        let is_durable = match woken {
+            Ok(Some(woken)) => woken.await == Ok(Ok(())),
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        is_durable.then_some(()).ok_or_else(|| self.unavailable())
+    }
+
+    async fn visit(&self, owned: OwnedShard, id: &IndexId, entity: RecordKey) -> Result<(), Error> {
+        loop {
+            let held = self.hold(owned, &entity, Access::Read).await?;
+            self.check_not_suspended()?;
+            match held.step(|shard, hold| shard.visit(hold, id)) {
+                Ok(false) => return Ok(()),
+                Ok(true) => break,
+                Err(_) => {}
+            }
+        }
+        let held = self.hold(owned, &entity, Access::Lock).await?;
+        // An entity whose terms cannot be derived gets a mark, and does not hold up the pass.
+        self.refresh(held).await.map(drop)
+    }
+
+    /// Writes an entity so that it conforms, with the terms that this program can derive. The inner error says why it could not.
+    async fn refresh(&self, held: Held) -> Result<Result<(), Error>, Error> {
+        let failed = |_| self.unavailable();
+        let view = held.read(self).map_err(failed)??;
+        let (entity, mut content) = (&held.hold.key, view.content.clone());
+        let kind = entity.as_entity().unwrap_or_default().0;
+        let catalog = held.step(|shard, _| shard.catalog().clone());
+        let derived = self.kinds.derive(entity, &content).and_then(|derived| {
+            // The state stays, so the terms of other versions and indexes do too.
+            for (name, own) in derived {
+                if catalog.version(kind, name) == Some(own.version) {
+                    content.edit_head(|head| head.indexes.insert(name.to_owned(), own));
+                }
+            }
+            let checked = content.check_limits();
+            checked.map_err(|error| error.map_message(|text| format!("{entity}: {text}")))
+        });
+        if derived.is_err() {
+            content = view.content;
+        }
+        let write = Write {
+            content: Some((&held.hold, content, view.is_own)),
+            ..Write::default()
+        };
+        let committed = self.commit(&held, write);
+        drop(held);
+        committed.await.map_err(failed)?.map(|()| derived)
+    }
+
+    /// Succeeds if the entity's mark is gone afterwards.
+    pub(super) async fn derive_marked(
+        self: &Arc<Self>,
+        owned: OwnedShard,
+        id: &IndexId,
+        key: &[u8],
+    ) -> Result<(), Error> {
+        id.check()?;
+        let (entity, failed) = (RecordKey::entity(&id.kind, key)?, |_| self.unavailable());
+        if self.cluster()?.shard_of(key) != Some(owned.shard) {
+            return Err(Error::invalid("the key is not in this shard"));
+        }
+        let held = self.hold(owned, &entity, Access::Lock).await?;
+        held.read(self).map_err(failed)??;
+        self.check_not_suspended()?;
+        if !held
+            .step(|shard, hold| shard.confirm_mark(hold, id))
+            .map_err(failed)?
+        {
+            return self.sync_accepted(&held).await;
+        }
+        self.refresh(held).await??;
+        let is_marked = |content: Content| {
+            let own = content.head().indexes.get(&id.name);
+            own.is_some_and(|own| own.version == STALE)
+        };
+        if let Some(ask) = &self.kinds.ask_for_terms
+            && is_marked(self.snapshot(owned, &entity).await?)
+        {
+            let _paced = self.kinds.pace(Background::Timer).await;
+            let asked = ask(self.clone(), owned, entity.clone()).await;
+            asked.map_err(|reason| {
+                Error::new(ErrorKind::Unavailable, format!("{entity}: {reason}"))
+            })?;
+        }
+        if is_marked(self.snapshot(owned, &entity).await?) {
+            let message = format!(
+                "the program on {} does not derive this version of {id}; complete its rollout, or remove the index with `funk state drop-index`",
+                self.node().name
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        Ok(())
+    }
+
+    /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
+    pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
+        let mut derived = content.clone();
+        derived.set_derived(self.kinds.derive(entity, content).unwrap_or_default());
+        if derived.check_limits().is_ok() {
+            *content = derived;
+        }
+    }
+}
