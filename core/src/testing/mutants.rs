@@ -453,6 +453,12 @@ mutants! {
     MissedTimesAllFire = "missed-times-all-fire",
     /// A repeating timer is removed when it fires (rule E27).
     RepeatingTimerEnds = "repeating-timer-ends",
+    /// Setting a repeating timer to the rule that it has starts it anew (rule E27).
+    SameRulePostpones = "same-rule-postpones",
+    /// A repeating timer that fails after `keep_changes` is not retried (rule E27).
+    FailedTimeSkipped = "failed-time-skipped",
+    /// A time of day fires again on a node whose time zones place it later (rule E27).
+    ChangedZoneFiresTwice = "changed-zone-fires-twice",
     /// A node counts as idle although it is used (rule L9).
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).

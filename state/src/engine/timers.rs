@@ -51,6 +51,7 @@ impl Due {
         let kept = content.head().repeats.get(&self.name);
         if let Some(old) = self.repetition.as_deref()
             && kept.is_some_and(|kept| kept.rule == old.rule)
+            && !mutated(Mutant::FailedTimeSkipped)
         {
             content.timers.remove(&self.name);
             content.edit_head(|head| head.repeats.insert(self.name.clone(), old.clone()));

@@ -93,7 +93,7 @@ impl Repetition {
             }
             Rule::Cron { expression, zone } => {
                 let cron = Cron::parse(expression, zone)?;
-                if cron.has_fixed_times() {
+                if cron.has_fixed_times() && !mutated(Mutant::ChangedZoneFiresTwice) {
                     // By this node's time zones, the time of day that has just fired may still be ahead.
                     let shift_s =
                         i64::from(self.offset_s) - i64::from(cron.offset_s(self.planned_ms));
@@ -133,7 +133,7 @@ impl Content {
         now_ms: u64,
     ) -> Result<bool, Error> {
         let old = self.head().repeats.get(name);
-        if old.is_some_and(|old| old.rule == *rule) {
+        if old.is_some_and(|old| old.rule == *rule) && !mutated(Mutant::SameRulePostpones) {
             return Ok(false);
         }
         let first = Repetition::at(rule.clone(), now_ms)?.next(now_ms)?;
