@@ -443,6 +443,10 @@ mutants! {
     EarlySignalLost = "early-signal-lost",
     /// A signal does not make its job due (rule W2).
     SignalLeavesJobAsleep = "signal-leaves-job-asleep",
+    /// A signal is accepted after its wait has timed out (rule W2).
+    LateSignalAccepted = "late-signal-accepted",
+    /// A move of its shard uses up an attempt of a job (rule W3).
+    MoveIsAnAttempt = "move-is-an-attempt",
     /// An attempt is counted only when it reports its failure (rule W3).
     CrashIsNoAttempt = "crash-is-no-attempt",
     /// A job fails for good, and its entity is not told (rule W4).

@@ -148,6 +148,7 @@ impl Run<'_> {
             result = self.attempt(&attempt) => Some(result?),
         };
         match ended {
+            None if mutated(Mutant::MoveIsAnAttempt) => None,
             // A move is no failure, so the next owner must not take it for a crash.
             None => self.note(|job| job.running = None).await.and(None),
             Some(Ok(())) => self.replace(|job, name| _ = job.end_job(name)).await,

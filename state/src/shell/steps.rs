@@ -292,7 +292,9 @@ impl Steps<'_> {
         }
         let deadline = self.get(job, &wait_row(name)).await?;
         match deadline.map(parse::<Deadline>).transpose()? {
-            Some(deadline) if deadline.timed_out => return Ok(false),
+            Some(deadline) if deadline.timed_out && !mutated(Mutant::LateSignalAccepted) => {
+                return Ok(false);
+            }
             // A job that is full must still be able to end its wait.
             Some(_) => {}
             None => self.check_room(job)?,
