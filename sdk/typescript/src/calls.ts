@@ -1,4 +1,4 @@
-// What reaches other entities: calls, and waiting for a log. Both work on any node, with or without an entity.
+// What reaches other entities: calls, queries, and waiting for a log. They work on any node, with or without an entity.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -6,7 +6,7 @@ import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { FunkError } from './error.js';
 import { encodeMessage, type Message } from './messages.js';
-import { address, bodyOf, checkName, query, request, requireV2, secretUrl, type Body } from './protocol.js';
+import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
 const RETRY_TIMEOUT_MS = 20_000;
@@ -14,7 +14,7 @@ const FIRST_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 
 /** The session whose handler is running. The proxy finds cycles among the calls that use their sessions' URLs. */
-export const running = new AsyncLocalStorage<Session>();
+export const running = new AsyncLocalStorage<Session | undefined>();
 
 export interface CallOptions {
   /** Calls of one entity with the same key take effect once. Pass the client's `Idempotency-Key`, so that its retries count once too. */
@@ -31,19 +31,21 @@ export interface WaitOptions {
   signal?: AbortSignal;
 }
 
-const isTransient = (error: unknown) =>
-  error instanceof FunkError ? [502, 503, 504].includes(error.status) : ['ECONNREFUSED', 'ECONNRESET', 'EPIPE'].includes(String((error as NodeJS.ErrnoException).code));
+const isDisconnected = (error: unknown) => ['ECONNREFUSED', 'ECONNRESET', 'EPIPE'].includes(String((error as NodeJS.ErrnoException).code));
+const isTransient = (error: unknown) => (error instanceof FunkError ? [502, 503, 504].includes(error.status) : isDisconnected(error));
 
 /** Retries with the session's URL while that is open, and otherwise with the secret one. */
-async function retry<R>(session: Session | undefined, attempt: (url: string) => Promise<R>, signal?: AbortSignal): Promise<R> {
+async function retry<R>(session: Session | undefined, attempt: (url: string) => Promise<R>, signal?: AbortSignal, isRetryable = isTransient): Promise<R> {
   for (let failures = 0, deadline; ; failures++) {
+    if (session?.isSuspended) return never();
     const live = session?.isClosed === false ? session : undefined;
     try {
-      return await attempt(requireV2(live?.url ?? (await secretUrl()), 'calls and waiting for a log'));
+      return await attempt(requireV2(live?.url ?? (await secretUrl()), 'calls, queries and waiting for a log'));
     } catch (error) {
+      if (session?.isSuspended) return never();
       const hasExpired = live?.isClosed && error instanceof FunkError && error.status === 410;
       deadline ??= performance.now() + RETRY_TIMEOUT_MS;
-      if (!(hasExpired || isTransient(error)) || performance.now() >= deadline) throw error;
+      if (!(hasExpired || isRetryable(error)) || performance.now() >= deadline) throw error;
     }
     await sleep(Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), undefined, { signal });
   }
@@ -61,6 +63,11 @@ export async function wait<T>(session: Session | undefined, kind: string, key: s
   const { text } = await retry(session, (url) => request('GET', url + target, { signal }), signal);
   const { entries } = json.decode<{ entries: (Body & { index: number; id: string })[] }>(text);
   return entries.map((entry) => ({ index: entry.index, id: entry.id, value: codec.decode(bodyOf(entry)) }));
+}
+
+/** The proxy has already waited for an index that is incomplete, so its errors are final. */
+export async function find(session: Session | undefined, parameters: string): Promise<string> {
+  return (await retry(session, (url) => request('GET', `${url}/find?${parameters}`), undefined, isDisconnected)).text;
 }
 
 /** Repeats a wait. It ends without an error when the signal aborts. */

@@ -1,22 +1,33 @@
-// What the SDK knows about a kind: how its values are stored, and its handlers.
+// What the SDK knows about a kind: how its values are stored, its indexes, and its handlers.
+import { types } from 'node:util';
 import type { Posted } from './caller.js';
 import { json, type Codec } from './codecs.js';
+import { checkName, operation, type Stored } from './protocol.js';
 import { checked } from './readback.js';
+import { escapeTerm, type Term } from './terms.js';
 import { Versions, type Versioning } from './versions.js';
 
 export const DEFAULT_KIND = 'proxy';
+const MAX_INDEXES = 16;
+const MAX_INDEX_NAME_BYTES = 64;
+const MAX_INDEX_VERSION = 2 ** 32 - 2;
 
 export interface KindOptions<T> extends Versioning<T> {
   /** `json` by default. */
   codec?: Codec<T>;
 }
 
-/** Takes an entity, and a message or the name of a timer or job. */
+/** The terms of a value. `undefined` stands for none. */
+export type Derive<T, K> = (value: T) => readonly K[] | ReadonlySet<K> | undefined;
+
+/** Takes an entity, and a message, the name of a timer or job, or the reason of a failure. */
 type Handler = (entity: never, input: never) => unknown;
 
 export class Definition<T> {
   readonly codec: Codec<T>;
   isAttached = false;
+  onJobFailed: Handler | undefined;
+  readonly indexes = new Map<string, { version: number; derive: Derive<T, Term> }>();
   readonly #handlers = new Map<string, Handler>();
 
   constructor(
@@ -30,6 +41,30 @@ export class Definition<T> {
   register(work: Posted, name: string, handler: Handler): void {
     if (this.#handlers.has(`${work} ${name}`)) throw new TypeError(`the kind ${this.name} has two handlers for the ${work} ${name}`);
     this.#handlers.set(`${work} ${name}`, handler);
+  }
+
+  declareIndex(name: string, version: number, derive: Derive<T, Term>): void {
+    if (checkName(name).length > MAX_INDEX_NAME_BYTES) throw new TypeError(`the name of the index ${name} has more than ${MAX_INDEX_NAME_BYTES} bytes`);
+    if (!Number.isInteger(version) || version < 1 || version > MAX_INDEX_VERSION) throw new TypeError(`the version of the index ${name} must be an integer from 1, not ${version}`);
+    if (typeof derive !== 'function') throw new TypeError(`the index ${name} needs a function that returns the terms of a value`);
+    if (this.indexes.has(name)) throw new TypeError(`the kind ${this.name} has two indexes called ${name}`);
+    if (this.indexes.size === MAX_INDEXES) throw new TypeError(`the kind ${this.name} has more than ${MAX_INDEXES} indexes`);
+    this.indexes.set(name, { version, derive });
+  }
+
+  /** The operations that set the terms of a value. They come from its bytes, as they do when an index is built. */
+  deriveTerms(stored: Stored): string[] {
+    const value = this.codec.decode(stored);
+    return Array.from(this.indexes, ([name, { version, derive }]) => {
+      try {
+        const terms = derive(value) ?? [];
+        // A string would be taken for its characters.
+        if (!Array.isArray(terms) && !types.isSet(terms)) throw new TypeError('its function must return an array of terms, such as [value.status]');
+        return operation('PUT', `/indexes/${name}?version=${version}`, Array.from(terms as Iterable<Term>, (term) => `${escapeTerm(term)}\n`).join(''));
+      } catch (cause) {
+        throw new TypeError(`the index ${name} of the kind ${this.name}: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
+      }
+    });
   }
 
   /** The handler of the timer or job `remind` also gets `remind:ANYTHING`. */

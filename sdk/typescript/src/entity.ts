@@ -6,14 +6,28 @@ import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
 import { logIfIgnored } from './ignored.js';
 import type { Kind } from './kind.js';
 import { encodeMessage, type Message } from './messages.js';
-import { address, checkName, type Stored } from './protocol.js';
+import { address, checkName, query, requireV2, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
+import { escapeTerm, unescapeBytes, type Term } from './terms.js';
 
 /** After a number of seconds, or at a time. */
 export type When = { after: number } | { at: Date };
 
-function time(when: When): string {
+/** At an interval in seconds, or at the times of a cron expression. `zone` is a name such as `Europe/Berlin`, and `UTC` by default. */
+export type Repeat = { every: number } | { cron: string; zone?: string | undefined };
+
+/** When a job that fails is retried. */
+export interface RetryPolicy {
+  /** After so many between one wait and the next, the job fails for good. Without it there is no limit. */
+  attempts?: number | undefined;
+  /** The first delay in seconds, which then doubles: 0.1 by default. */
+  backoff?: number | undefined;
+  /** The longest delay in seconds: 300 by default. */
+  maxBackoff?: number | undefined;
+}
+
+export function time(when: When): string {
   const [name, seconds] = typeof when !== 'object' ? [] : 'at' in when ? ['at', when.at.getTime() / 1000] : ['after', when.after];
   if (!Number.isFinite(seconds)) throw new TypeError('give the time as { after: SECONDS } or { at: DATE }');
   return `${name}=${seconds}`;
@@ -21,7 +35,7 @@ function time(when: When): string {
 
 const toDate = (seconds: Stored | null) => (seconds === null ? undefined : new Date(Math.round(Number(seconds) * 1000)));
 
-type Origin = Pick<Entity, 'kind' | 'key' | 'epoch' | 'timerName' | 'jobName' | 'traceparent'> & { caller?: string };
+export type Origin = Pick<Entity, 'kind' | 'key' | 'epoch' | 'timerName' | 'jobName' | 'jobFailure' | 'traceparent'> & { caller?: string; attempt?: string | undefined };
 
 /** Reads of what is durable. They do not wait for the lock, and each may see a later commit than the one before. */
 export interface Snapshot<T> {
@@ -46,10 +60,13 @@ export class Entity<T = unknown> {
   readonly timerName?: string | undefined;
   /** The job to run, in the handler of a job. */
   readonly jobName?: string | undefined;
+  /** Why that job has failed for good, if it has. The handler must then compensate, and not run the job. */
+  readonly jobFailure?: string | undefined;
   /** The W3C trace context of the request. A timer, message or job of a `Kind` has that of the request that caused it. */
   readonly traceparent?: string | undefined;
   readonly #session: Session;
   readonly #caller: string | undefined;
+  readonly #attempt: string | undefined;
   /** Set in the handlers of a `Kind`. */
   readonly #definition: Definition<T> | undefined;
   readonly #codec: Codec<T>;
@@ -61,14 +78,30 @@ export class Entity<T = unknown> {
     this.epoch = origin.epoch;
     this.timerName = origin.timerName;
     this.jobName = origin.jobName;
+    this.jobFailure = origin.jobFailure;
     this.traceparent = origin.traceparent;
     this.#session = session;
     this.#caller = origin.caller;
+    this.#attempt = origin.attempt;
     this.#definition = definition;
     this.#codec = definition?.codec ?? (untyped as Codec<T>);
+    // In the session, so that it also covers a value that middleware without the kind sets.
+    if (definition?.indexes.size) {
+      session.deriveTerms = (stored) => {
+        requireV2(session.url, 'indexes');
+        this.#requireAttached(definition);
+        return definition.deriveTerms(stored);
+      };
+    }
   }
 
-  /** Aborts when a job is cancelled or moves, or the program gets SIGTERM or SIGINT during it; and when the proxy gives a request up. */
+  /** Which attempt of its timer, message or job this is, from 1. A job counts anew after each wait. Anywhere else it is 1. */
+  get attempt(): number {
+    requireV2(this.#session.url, 'attempt numbers');
+    return Number(this.#attempt ?? 1);
+  }
+
+  /** Aborts when a job is cancelled, moves or begins to wait, or the program gets SIGTERM or SIGINT during it; and when the proxy gives a request up. */
   get signal(): AbortSignal {
     return this.#session.controller.signal;
   }
@@ -97,7 +130,7 @@ export class Entity<T = unknown> {
     return logIfIgnored(updated);
   }
 
-  /** Deletes the value, the collections, the timers and the jobs. */
+  /** Deletes the value, the collections, the terms, the timers and the jobs. */
   delete(): void {
     this.#session.deleteAll();
   }
@@ -108,6 +141,25 @@ export class Entity<T = unknown> {
 
   log<V>(name: string, codec: Codec<V> = json): DurableLog<V> {
     return new DurableLog(this.#session, `/logs/${checkName(name)}`, this.#definition ? checked(codec) : codec, this.#waiter(name, codec));
+  }
+
+  /** Adds a term to an index that has no function. It stays until it is removed, or the entity is deleted. */
+  addTerm(index: string, term: Term): void {
+    this.#session.write('PUT', `${this.#undeclared(index)}/${escapeTerm(term)}`);
+  }
+
+  removeTerm(index: string, term: Term): void {
+    this.#session.write('DELETE', `${this.#undeclared(index)}/${escapeTerm(term)}`);
+  }
+
+  clearTerms(index: string): void {
+    this.#session.write('DELETE', this.#undeclared(index));
+  }
+
+  /** The entity's terms in an index, encoded. */
+  async terms(index: string): Promise<Uint8Array[]> {
+    requireV2(this.#session.url, 'indexes');
+    return json.decode<{ terms: string[] }>((await this.#session.read(`/indexes/${checkName(index)}`)) ?? '').terms.map(unescapeBytes);
   }
 
   get snapshot(): Snapshot<T> {
@@ -142,6 +194,16 @@ export class Entity<T = unknown> {
     this.#session.write('PUT', `/timers/${checkName(name)}?${time(when)}`);
   }
 
+  /** Sets a timer that fires until it is cancelled or replaced, and only once after downtime. Setting it again in the same way changes nothing. */
+  setRepeatingTimer(name: string, repeat: Repeat): void {
+    requireV2(this.#session.url, 'repeating timers');
+    this.#requireHandler(this.#definition, 'timer', checkName(name));
+    const { every, cron, zone, ...others } = { ...repeat } as { every?: number; cron?: string; zone?: string };
+    const isValid = cron === undefined ? Number.isFinite(every) && zone === undefined : typeof cron === 'string' && every === undefined;
+    if (!isValid || Object.keys(others).length > 0) throw new TypeError('give the times as { every: SECONDS } or { cron: EXPRESSION, zone: ZONE }');
+    this.#session.write('PUT', `/timers/${name}?${query({ every, cron, zone })}`);
+  }
+
   async timer(name: string): Promise<Date | undefined> {
     return toDate(await this.#session.read(`/timers/${checkName(name)}`));
   }
@@ -164,9 +226,24 @@ export class Entity<T = unknown> {
   }
 
   /** Starts a job, or starts it anew. Store its input in the same transaction. */
-  startJob(name: string): void {
+  startJob(name: string, policy?: RetryPolicy): void {
     this.#requireHandler(this.#definition, 'job', checkName(name));
-    this.#session.write('PUT', `/jobs/${checkName(name)}`);
+    const { attempts, backoff, maxBackoff, ...others } = { ...policy };
+    for (const other of Object.keys(others)) throw new TypeError(`a policy for retries has no ${other}; use attempts, backoff and maxBackoff`);
+    const parameters = query({ attempts, backoff, max_backoff: maxBackoff });
+    if (parameters) requireV2(this.#session.url, 'policies for retries');
+    this.#session.write('PUT', `/jobs/${name}${parameters && `?${parameters}`}`);
+  }
+
+  /**
+   * Sends a job a signal with this transaction, for its `waitFor(name)`. One that comes before the wait is kept.
+   *
+   * Returns `false`, and sends nothing, if the wait has timed out or has a signal already, or if the job has ended or failed for good.
+   */
+  signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
+    requireV2(this.#session.url, 'signals');
+    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkName(name)}`, checked(codec).encode(value));
+    return logIfIgnored(sent.then(({ status }) => status === 204));
   }
 
   async hasJob(name: string): Promise<boolean> {
@@ -211,6 +288,13 @@ export class Entity<T = unknown> {
     return stored === null ? undefined : this.#codec.decode(stored);
   }
 
+  /** The path of an index whose terms the program sets one by one. */
+  #undeclared(index: string): string {
+    requireV2(this.#session.url, 'indexes');
+    if (this.#definition?.indexes.has(index)) throw new TypeError(`the terms of the index ${index} come from the value; change that with set()`);
+    return `/indexes/${checkName(index)}`;
+  }
+
   #waiter<V>(log: string, codec: Codec<V>) {
     return async (options: WaitOptions) => {
       const session = this.#session;
@@ -222,6 +306,10 @@ export class Entity<T = unknown> {
   /** Work without a handler would fail, and be retried, without end. */
   #requireHandler<U>(definition: Definition<U> | undefined, work: Posted, name: string): void {
     definition?.handler(work, name);
+    this.#requireAttached(definition);
+  }
+
+  #requireAttached<U>(definition: Definition<U> | undefined): void {
     // A transaction may run in a process without a server.
     if (definition?.isAttached === false && this.#session.kind === 'request') {
       throw new TypeError(`no server runs the handlers of the kind ${definition.name}; pass it to attach(server, kinds)`);

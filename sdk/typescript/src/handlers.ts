@@ -71,8 +71,11 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
     session.onLateWrite = () => head.isStreaming && head.response.destroy();
     cancelWith(head.response, session.controller, caller === 'job');
   }
-  const origin = { ...identity, kind: kindOf(request.headers), caller, timerName: get('funk-timer'), jobName: get('funk-job'), traceparent: get('traceparent') };
-  return { session, entity: new Entity<T>(session, origin, expected?.definition), isFirst: !existing };
+  // An older proxy passes on a client's.
+  const failure = isV2(url) ? get('funk-failure') : undefined;
+  const work = { timerName: get('funk-timer'), jobName: get('funk-job'), jobFailure: failure && decodeURIComponent(failure), attempt: get('funk-attempt') };
+  const origin = { ...identity, ...work, kind: kindOf(request.headers), caller, traceparent: get('traceparent') };
+  return { session, origin, entity: new Entity<T>(session, origin, expected?.definition), isFirst: !existing };
 }
 
 /** Runs a handler. If it throws, its changes are discarded, even if an error handler then responds with success. */

@@ -2,12 +2,15 @@ import type { IncomingMessage, ServerResponse } from 'node:http';
 import { call, running, tail, wait, type CallOptions, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
-import { Definition, type KindOptions } from './definition.js';
+import { Definition, type Derive, type KindOptions } from './definition.js';
 import type { Entity } from './entity.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
+import type { Job } from './job.js';
 import type { Message, MessageType } from './messages.js';
 import { transactionOf, type TransactionOptions } from './outside.js';
 import { checkName } from './protocol.js';
+import { Index } from './queries.js';
+import type { Term } from './terms.js';
 
 /** Where a handler finds its key: the name of a parameter of its route, or a function. */
 export type KeyIn<Request> = string | ((request: Request) => string | undefined);
@@ -17,7 +20,7 @@ function keyOf<Request extends object>(request: Request, key: KeyIn<Request>): u
 }
 
 /**
- * A kind of entity: the type `T` of its value, the name under which that is stored, and its handlers for messages, timers and jobs.
+ * A kind of entity: the type `T` of its value, the name under which that is stored, its indexes, and its handlers for messages, timers and jobs.
  *
  * What a handler of a kind writes reads back the same, or the write throws. Each way to an entity takes the key that the program
  * expects, and fails with 500 if the proxy's route has chosen another key or kind.
@@ -25,6 +28,8 @@ function keyOf<Request extends object>(request: Request, key: KeyIn<Request>): u
 export class Kind<T = unknown> {
   /** @internal */
   readonly definition: Definition<T>;
+  /** The listing of its entities: an index in which each has its key as the term. */
+  readonly keys: Index<T | undefined, string>;
 
   /** `name` is that of `kind=` in the routes. It is stored with each entity, so it must not change. */
   constructor(
@@ -32,6 +37,20 @@ export class Kind<T = unknown> {
     options: KindOptions<T> = {},
   ) {
     this.definition = new Definition(name, options);
+    this.keys = new Index<T | undefined, string>({ kind: name }, this.definition.codec as Codec<T | undefined>);
+  }
+
+  /**
+   * Declares an index, whose terms are committed with each value. It is built in the background, so pass the kind to `attach`.
+   *
+   * `terms` must depend on the value alone. Raise `version` whenever its result for some value changes.
+   */
+  index<K extends Term>(name: string, terms: Derive<T, K>, options?: { version?: number }): Index<T, K>;
+  /** Names an index whose terms the program sets with `addTerm`. */
+  index<K extends Term = Term>(name: string): Index<T | undefined, K>;
+  index(name: string, terms?: Derive<T, Term>, { version = 1 } = {}): Index<T> | Index<T | undefined> {
+    if (terms !== undefined) this.definition.declareIndex(name, version, terms);
+    return new Index({ kind: this.name, index: checkName(name), version: terms && version }, this.definition.codec);
   }
 
   /** Makes a handler for Express or `node:http`. See the function `nodeHandler`. */
@@ -78,9 +97,16 @@ export class Kind<T = unknown> {
     return this;
   }
 
-  /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `entity.signal` to its slow work. */
-  job(name: string, handler: (entity: Entity<T>, suffix: string) => unknown): this {
+  /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work. */
+  job(name: string, handler: (job: Job<T>, suffix: string) => unknown): this {
     this.definition.register('job', checkName(name), handler);
+    return this;
+  }
+
+  /** Continues each job that has failed for good, with its steps, and is retried without end. Without it such a job just ends. */
+  onJobFailed(handler: (job: Job<T>, reason: string) => unknown): this {
+    if (this.definition.onJobFailed) throw new TypeError(`the kind ${this.name} has two handlers for failed jobs; use one, which can read job.jobName`);
+    this.definition.onJobFailed = handler;
     return this;
   }
 

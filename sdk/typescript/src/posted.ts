@@ -6,6 +6,7 @@ import { callerOf } from './caller.js';
 import type { Definition } from './definition.js';
 import { FunkError } from './error.js';
 import { header, kindOf, open, ownership, runHandler } from './handlers.js';
+import { Job } from './job.js';
 import type { Kind } from './kind.js';
 import { decodeMessage, encodeReply } from './messages.js';
 
@@ -17,13 +18,24 @@ function respond(response: ServerResponse, status: number, body = ''): void {
   response.end(body);
 }
 
+/** What follows the colon in the name of a timer or job. */
+const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
+
+function handleJob(definition: Definition<unknown>, job: Job): unknown {
+  if (job.jobFailure !== undefined) return definition.onJobFailed?.(job as never, job.jobFailure as never);
+  return definition.handler('job', job.jobName)(job as never, suffix(job.jobName) as never);
+}
+
 async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
-  const { session, entity } = open(request, response, { definition, key: ownership(request.headers).key });
+  const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key });
+  const job = caller === 'job' ? new Job(session, origin, definition) : undefined;
   try {
     const reply = await runHandler(session, true, async () => {
-      if (caller === 'timer' || caller === 'job') {
-        const name = entity.timerName ?? entity.jobName ?? '';
-        return void (await definition.handler(caller, name)(entity as never, name.replace(/^[^:]*:?/, '') as never));
+      if (job) return void (await job.run(() => handleJob(definition, job)));
+      if (caller === 'index') return void (await session.reindex());
+      if (caller === 'timer') {
+        const name = entity.timerName ?? '';
+        return void (await definition.handler(caller, name)(entity as never, suffix(name) as never));
       }
       const message = decodeMessage(await buffer(request));
       const data = await definition.handler('message', message.type)(entity as never, message as never);
@@ -38,11 +50,13 @@ async function serve(definition: Definition<unknown>, caller: string, request: I
     const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : 500;
     if (status >= 500) console.error(error);
     respond(response, status, error instanceof Error ? error.message : String(error));
+  } finally {
+    job?.cutOff();
   }
 }
 
 /**
- * Makes a server run the handlers of these kinds for their timers, messages, calls and jobs, which pass none of its middleware.
+ * Makes a server run the handlers of these kinds for their timers, messages, calls, jobs and indexes, which pass none of its middleware.
  *
  * `server` is the result of Express's `app.listen`, Hono's `serve` or `createServer`, or Fastify's `app.server`.
  */

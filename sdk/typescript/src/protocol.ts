@@ -11,7 +11,7 @@ const MAX_HEADER_BYTES = 4000;
 export type Method = 'GET' | 'PUT' | 'POST' | 'DELETE';
 export type Stored = string | Uint8Array;
 export type Body = { text?: string; base64?: string };
-type Reply = Body & { status: number };
+export type Reply = Body & { status: number };
 
 // An agent of our own, because the global one may lead to HTTP_PROXY. It has no limit on sockets: calls that wait for a lock must
 // not block the lock's holder.
@@ -70,8 +70,8 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
   return text ?? Buffer.from(base64, 'base64');
 }
 
-/** Runs the operations in as few batches as possible. Returns what the last one has read, or `null` if it has found nothing. */
-export async function run(url: string, operations: string[]): Promise<Stored | null> {
+/** Runs the operations in as few batches as possible. Returns the reply to the last one. */
+export async function run(url: string, operations: string[]): Promise<Reply> {
   let batch: string[] = [];
   let size = 1;
   const send = () => request('POST', `${url}/batch`, { body: `[${batch.join()}]` });
@@ -84,9 +84,11 @@ export async function run(url: string, operations: string[]): Promise<Stored | n
     batch.push(next);
     size += added;
   }
-  const last = (JSON.parse((await send()).text) as Reply[]).at(-1);
-  return last?.status === 200 ? bodyOf(last) : null;
+  return (JSON.parse((await send()).text) as Reply[]).at(-1) ?? { status: 204 };
 }
+
+/** Stops the code that awaits it. Each is a new one, so that the garbage collector can free that code. */
+export const never = (): Promise<never> => new Promise(() => {});
 
 /** The value of `funk-changes`, if the operations fit. */
 export function changesHeader(operations: string[]): string | undefined {

@@ -1,8 +1,10 @@
+import { running } from './calls.js';
 import { FunkError } from './error.js';
-import { changesHeader, isV2, operation, request, requireV2, run, type Method, type Stored } from './protocol.js';
+import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, type Method, type Reply, type Stored } from './protocol.js';
 
 /** Far more than a transaction may have. It only keeps a runaway loop from taking all memory. */
 const MAX_BUFFERED_CHARACTERS = 16 << 20;
+const COMMIT = operation('POST', '/commit');
 
 function isSame(value: Stored, other: Stored | null | undefined): boolean {
   return other !== null && other !== undefined && (value === other || Buffer.from(value).equals(Buffer.from(other)));
@@ -28,10 +30,15 @@ export class Session {
   onEnd = (): void => {};
   /** Called for a write that comes after the response has begun. */
   onLateWrite = (): void => {};
+  /** Whether its job has begun to wait. Nothing may follow that but the response, so later calls never settle, and writes are dropped. */
+  isSuspended = false;
+  onSuspend = (): void => {};
+  /** The operations that set the terms of a value in its kind's indexes. */
+  deriveTerms: (value: Stored) => string[] = () => [];
   #buffer: string[] = [];
   #bufferedCharacters = 0;
-  /** The buffer's length after the last `setValue`, so that the next can replace that write if it is still the last. */
-  #lengthAfterValue = -1;
+  /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
+  #valueWrites: { start: number; end: number } | undefined;
   /** Replaced with each transaction, so that a late reply cannot fill the next one's. `null`: the key has no value. */
   #cache: { value?: Stored | null };
   /** The last call, while it is in flight or has failed. Later calls wait for it, and share its failure. */
@@ -81,19 +88,34 @@ export class Session {
   }
 
   write(method: Method, path: string, body?: Stored): void {
-    if (!this.#acceptsWrite()) return;
-    const encoded = operation(method, path, body);
-    if (this.#bufferedCharacters + encoded.length > MAX_BUFFERED_CHARACTERS) {
+    if (this.#acceptsWrite()) this.#push([operation(method, path, body)]);
+  }
+
+  #push(operations: string[]): void {
+    const characters = operations.reduce((sum, { length }) => sum + length, 0);
+    if (this.#bufferedCharacters + characters > MAX_BUFFERED_CHARACTERS) {
       throw new FunkError(413, 'the changes exceed what one transaction may have; commit them in parts');
     }
-    this.#bufferedCharacters += encoded.length;
-    this.#buffer.push(encoded);
+    this.#bufferedCharacters += characters;
+    this.#buffer.push(...operations);
   }
 
   async read(path: string): Promise<Stored | null> {
     this.checkOpen();
+    const get = operation('GET', path);
     // A snapshot takes no writes along, because they would wait for the lock.
-    if (path.startsWith('/snapshot')) return this.#call([operation('GET', path)]);
+    const reply = await (path.startsWith('/snapshot') ? this.#call([get]) : this.#flush(get));
+    return reply.status === 200 ? bodyOf(reply) : null;
+  }
+
+  /** A write that has a reply, and so is sent at once. */
+  async writeNow(method: Method, path: string, body: Stored): Promise<Reply> {
+    this.checkOpen();
+    this.write(method, path, body);
+    return this.#flush();
+  }
+
+  #flush(...reads: string[]): Promise<Reply> {
     const writes = this.#take();
     this.isLocked = true;
     // A response that the SDK does not see must not commit these without the rest.
@@ -101,7 +123,7 @@ export class Session {
       this.#isPending = true;
       writes.unshift(operation('PUT', '/pending'));
     }
-    return this.#call([...writes, operation('GET', path)]);
+    return this.#call([...writes, ...reads]);
   }
 
   /** Nothing runs between the read of the cache and `use`, so concurrent updates see each other. */
@@ -130,11 +152,17 @@ export class Session {
 
   setValue(value: Stored): void {
     if (!this.#acceptsWrite() || isSame(value, this.#cache.value)) return;
-    const replaces = this.#lengthAfterValue === this.#buffer.length;
-    this.write('PUT', '', value);
-    if (replaces) this.#bufferedCharacters -= this.#buffer.splice(-2, 1).join().length;
-    this.#lengthAfterValue = this.#buffer.length;
+    const writes = [operation('PUT', '', value), ...this.deriveTerms(value)];
+    const replaced = this.#valueWrites?.end === this.#buffer.length ? this.#valueWrites : undefined;
+    this.#push(writes);
+    if (replaced) this.#bufferedCharacters -= this.#buffer.splice(replaced.start, replaced.end - replaced.start).join('').length;
+    this.#valueWrites = { start: this.#buffer.length - writes.length, end: this.#buffer.length };
     this.#cache.value = value;
+  }
+
+  /** Sets the terms of the value as it is. */
+  reindex(): Promise<void> {
+    return this.withValue((value) => this.#push(value === null ? [] : this.deriveTerms(value)));
   }
 
   deleteAll(): void {
@@ -158,20 +186,37 @@ export class Session {
   }
 
   end(how: 'commit' | 'rollback'): Promise<void> {
-    return (this.ended = this.#end(how));
+    return (this.ended = this.#end(how).then(() => {}));
   }
 
-  async #end(how: 'commit' | 'rollback'): Promise<void> {
-    if (how === 'commit' && this.#updates.size > 0) await Promise.all(this.#updates);
+  /** Begins or finishes a step, which commits. */
+  step(method: Method, path: string, body?: Stored): Promise<Reply> {
+    return this.#end('commit', operation(method, path, body));
+  }
+
+  /** Commits, and returns the outcome of a wait or a sleep. If it has none yet, the session is suspended. */
+  wait(path: string): Promise<Reply> {
+    return this.#end('wait', operation('POST', path));
+  }
+
+  async #end(how: 'commit' | 'rollback' | 'wait', last = COMMIT): Promise<Reply> {
+    if (how !== 'rollback' && this.#updates.size > 0) await Promise.all(this.#updates);
     this.checkOpen();
     const [writes, callbacks] = [this.#take(), this.#afterCommit.splice(0)];
+    // A wait that begins leaves its commit to the response, which then makes no call for these.
+    const commitsFirst = how === 'wait' && (this.#isPending || callbacks.length > 0);
     this.#cache = {};
     this.#isClosed = this.kind === 'outside';
     this.isLocked = this.#isPending = this.#hasSentWrites = false;
     try {
-      if (how === 'rollback') return void (await this.#rollback());
-      await this.#call([...writes, operation('POST', '/commit')]);
-      runCallbacks(callbacks);
+      if (how === 'rollback') return await this.#rollback();
+      if (commitsFirst) {
+        // Outside the session, whose suspension must not stop them. If the commit fails, so does the next call.
+        this.#call([...writes.splice(0), COMMIT]).then(() => running.run(undefined, runCallbacks, callbacks), () => {});
+      }
+      const reply = await this.#call([...writes, last]);
+      if (!commitsFirst) runCallbacks(callbacks);
+      return reply;
     } finally {
       this.onEnd();
     }
@@ -189,6 +234,7 @@ export class Session {
 
   /** Before the response: moves the writes into `headers`, or sends them. The response must wait if this returns a promise. */
   close(status: number): Promise<unknown> | undefined {
+    if (this.isSuspended) return undefined;
     // A rollback may be in flight. If it has failed, so does the request, in the proxy.
     if (this.#isClosed) return this.#lastCall?.catch(() => {});
     if (status < 400 && this.#responders === 0 && this.#updates.size > 0) {
@@ -228,18 +274,24 @@ export class Session {
   #take(): string[] {
     this.#hasSentWrites ||= this.#buffer.length > 0;
     this.#bufferedCharacters = 0;
-    this.#lengthAfterValue = -1;
+    this.#valueWrites = undefined;
     return this.#buffer.splice(0);
   }
 
-  #rollback(): Promise<unknown> {
+  #rollback(): Promise<Reply> {
     this.#lastCall = this.#lastCall?.catch(() => {});
     return this.#call([operation('POST', '/rollback')]);
   }
 
-  #call(operations: string[]): Promise<Stored | null> {
-    const call: Promise<Stored | null> = Promise.resolve(this.#lastCall).then(async () => {
+  #call(operations: string[]): Promise<Reply> {
+    const call: Promise<Reply> = Promise.resolve(this.#lastCall).then(async () => {
       const reply = await run(this.url, operations);
+      // The response of an attempt that has failed meanwhile discards the wait.
+      if (reply.status === 202 && !this.#isClosed) {
+        this.isSuspended = true;
+        this.onSuspend();
+        return never();
+      }
       if (this.#lastCall === call) this.#lastCall = undefined;
       return reply;
     });

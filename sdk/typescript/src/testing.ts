@@ -100,11 +100,11 @@ export class Cluster {
     return this.#act(node, 'resume');
   }
 
-  /** Makes a timer due now, and returns once its handler has run. Fails with 404 if the timer is not set. */
+  /** Makes a timer due now, and returns once its handler has run. Fails with 404 if the timer is not set. One that repeats stops doing so. */
   async fireTimer(kind: string | { name: string }, key: string, name: string): Promise<void> {
     const [entity, timer] = [address(typeof kind === 'string' ? kind : kind.name, key), `/timers/${checkName(name)}`];
     const url = await this.#begin(entity);
-    const isSet = (await run(url, [operation('GET', timer)])) !== null;
+    const isSet = (await run(url, [operation('GET', timer)])).status === 200;
     await run(url, isSet ? [operation('PUT', `${timer}?at=0`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
     if (!isSet) throw new FunkError(404, `the entity has no timer ${name}`);
     // A transaction begins after the timers that are due, and its read waits until their changes are durable.

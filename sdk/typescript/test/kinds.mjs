@@ -3,6 +3,7 @@ import { once } from 'node:events';
 import { setTimeout } from 'node:timers/promises';
 import express from 'express';
 import { attach, FunkError, Kind, message, nodeHandler, structured } from 'funk-cluster';
+import { orders, processes, routes } from './orders.mjs';
 
 const [users, carts, stock, unattached] = ['user', 'cart', 'stock', 'unattached'].map((name) => new Kind(name));
 const notes = new Kind('note', { codec: structured });
@@ -67,7 +68,7 @@ const actions = {
   },
 };
 
-const app = express().use(express.json({ strict: false }));
+const app = express().use(routes, express.json({ strict: false }));
 // Timers, messages and jobs must pass none of this.
 app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
@@ -103,4 +104,4 @@ app.use((error, request, response, next) => (response.headersSent ? next(error) 
 
 // Stands for a graceful shutdown, but lets the tests continue.
 process.once('SIGTERM', () => events.push('terminated'));
-attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts]);
+attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts, orders, processes]);

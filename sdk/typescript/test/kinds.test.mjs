@@ -3,8 +3,9 @@ import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
 import { test } from 'node:test';
 import { startCluster, until } from './cluster.mjs';
+import { testOrders } from './orders.checks.mjs';
 
-const routes = ['user', 'cart', 'stock', 'note', 'account', 'unattached'].flatMap((kind) => ['--route', `/${kind}/{key} kind=${kind}`]);
+const routes = ['user', 'cart', 'stock', 'note', 'account', 'unattached', 'order', 'process'].flatMap((kind) => ['--route', `/${kind}/{key} kind=${kind}`]);
 const cluster = await startCluster('kinds.mjs', routes);
 const { client } = cluster;
 const post = (path, body) => client.post(path, body);
@@ -144,3 +145,5 @@ test('a program waits for a log to grow', async () => {
   await post('/cart/room/record', 'b');
   assert.deepEqual([value, (await post('/cart/room/wait', { after: id }))[0].value, await tail], ['a', 'b', ['a', 'b']]);
 });
+
+testOrders(cluster);

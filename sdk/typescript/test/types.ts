@@ -3,7 +3,7 @@ import { createServer } from 'node:http';
 import { serve } from '@hono/node-server';
 import express, { type Request, type Response } from 'express';
 import Fastify, { type FastifyReply, type FastifyRequest } from 'fastify';
-import { attach, bytes, Kind, message, nodeHandler, structured, transaction, withEntity, type Entity } from 'funk-cluster';
+import { attach, bytes, Kind, message, nodeHandler, structured, transaction, withEntity, type Entity, type Page } from 'funk-cluster';
 import { Hono } from 'hono';
 
 createServer(nodeHandler<number>(async (counter, request, response) => response.end(`${request.url} ${await counter.get()}`)));
@@ -37,6 +37,28 @@ stock.on(Reserve, async (item, { order }) => order !== '' && (await item.update(
 // @ts-expect-error: not the type of the reply
 stock.on(Reserve, () => 1);
 orders.on(SoldOut, (order) => order.delete()).timer('unpaid', async (order) => (await order.get())?.placed.getTime());
+
+const byItem = orders.index('item', (order) => order.items.map((item) => [item, order.placed]), { version: 2 });
+const byPlaced = orders.index('placed', (order) => (order.items.length > 0 ? [order.placed] : undefined));
+export const page: Page<Order> = await byItem.find({ prefix: ['fig'], from: ['fig', new Date()], values: true });
+for await (const { key, value } of orders.keys.findAll({ prefix: 'eu-', values: true })) console.log(key, value?.items);
+// @ts-expect-error: the items are swapped
+await byItem.find({ equal: [new Date(), 'fig'] });
+// @ts-expect-error: not a date
+await byPlaced.find({ from: 'today' });
+// @ts-expect-error: the values were not read
+console.log((await byPlaced.find()).entries[0]?.value.items);
+// @ts-expect-error: not an array of terms
+orders.index('first', (order) => String(order.items[0]));
+
+orders.job('plain', (order: Entity<Order>) => order.delete());
+orders.job('fulfil', async (job) => {
+  const held: Date = await job.step('reserve', async (id) => new Date(id.length), structured);
+  const count: number = await job.updateOnce('count', async (order) => (await order.get())?.items.length ?? 0);
+  // @ts-expect-error: it may have timed out
+  const paid: number = await job.waitFor<number>('payment', { at: held });
+  job.startJob(job.jobName, { attempts: count + paid });
+});
 
 const app = express();
 app.post('/:id', orders.nodeHandler('id', async (order, request: Request, response: Response) => {

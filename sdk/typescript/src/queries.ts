@@ -1,0 +1,91 @@
+// Queries of an index, and of the keys of a kind. They work on any node, with or without an entity.
+import { find, running } from './calls.js';
+import { json, type Codec } from './codecs.js';
+import { bodyOf, query as parameters, type Body } from './protocol.js';
+import { escapeTerm, unescapeBytes, type Term } from './terms.js';
+
+/** The start of a text or of bytes, or the first items of a tuple. */
+export type Prefix<K> = K extends string ? string : K extends Uint8Array ? Uint8Array : K extends readonly unknown[] ? Readonly<Partial<K>> : never;
+
+/** Conditions on terms of the type `K`, all of which must hold. */
+export interface Query<K = Term> {
+  equal?: K;
+  prefix?: Prefix<K> | undefined;
+  /** The inclusive lower bound. */
+  from?: K | Prefix<K> | undefined;
+  after?: K | Prefix<K> | undefined;
+  /** The inclusive upper bound. */
+  through?: K | Prefix<K> | undefined;
+  before?: K | Prefix<K> | undefined;
+  reverse?: boolean | undefined;
+  /** The size of a page: 100 by default, and at most 1,000. */
+  limit?: number | undefined;
+  /** The `next` of the page before. */
+  cursor?: string | undefined;
+  /** Also read each entity's durable value. */
+  values?: boolean | undefined;
+}
+
+export interface Found<V = undefined> {
+  key: string;
+  /** The encoded term that has matched. */
+  term: Uint8Array;
+  value: V;
+}
+
+/** Ordered by term, and then by key. A page can be short or empty although `next` is set. */
+export interface Page<V = undefined> {
+  entries: Found<V>[];
+  /** The cursor of the next page, unless this is the last. */
+  next: string | undefined;
+}
+
+function conditions({ reverse, limit, cursor, values, ...terms }: Query): string[] {
+  // A misspelt condition, or a term that is missing by mistake, must not match every entity.
+  const given = Object.entries(terms).filter(([name, term]) => term !== undefined || name === 'equal');
+  const escaped = given.map(([name, term]) => {
+    if (!['equal', 'prefix', 'from', 'after', 'through', 'before'].includes(name)) throw new TypeError(`a query has no condition ${name}; use equal, prefix, from, after, through or before`);
+    return `${name === 'equal' ? 'term' : name}=${escapeTerm(term as Term)}`;
+  });
+  return [...escaped, parameters({ reverse, limit, cursor: cursor ?? undefined, values })].filter(Boolean);
+}
+
+/**
+ * Finds entities with values of the type `V` by terms of the type `K`.
+ *
+ * A query sees every change that was acknowledged before it began, and not the uncommitted ones of its own handler.
+ */
+export class Index<V, K = Term> {
+  readonly #target: string;
+  readonly #codec: Codec<V>;
+
+  /** @internal */
+  constructor(target: { kind: string; index?: string; version?: number }, codec: Codec<V>) {
+    this.#target = parameters(target);
+    this.#codec = codec;
+  }
+
+  /** One page. It fails with status 503 while the index is incomplete. */
+  find(query: Query<K> & { values: true }): Promise<Page<V>>;
+  find(query?: Query<K>): Promise<Page>;
+  async find(query: Query<K> = {}): Promise<Page<V | undefined>> {
+    if (Object.prototype.toString.call(query) !== '[object Object]') throw new TypeError('a query is an object, such as { equal: TERM }');
+    const text = await find(running.getStore(), [this.#target, ...conditions(query as Query)].join('&'));
+    const { entries, next } = json.decode<{ entries: (Body & { key: string; term: string })[]; next: string | null }>(text);
+    const decode = (entry: Body) => ((entry.text ?? entry.base64) === undefined ? undefined : this.#codec.decode(bodyOf(entry)));
+    return {
+      entries: entries.map((entry) => ({ key: unescapeBytes(entry.key).toString(), term: unescapeBytes(entry.term), value: decode(entry) })),
+      next: next ?? undefined,
+    };
+  }
+
+  /** The entries of all pages. An entity whose term changes meanwhile may appear twice, or not at all. */
+  findAll(query: Query<K> & { values: true }): AsyncGenerator<Found<V>>;
+  findAll(query?: Query<K>): AsyncGenerator<Found>;
+  async *findAll(query: Query<K> = {}): AsyncGenerator<Found<V | undefined>> {
+    for (let page = await this.find(query); ; page = await this.find({ ...query, cursor: page.next })) {
+      yield* page.entries;
+      if (page.next === undefined) return;
+    }
+  }
+}
