@@ -28,10 +28,21 @@ async function eventually<T>(look: () => Promise<T>, holds: (found: T) => boolea
 const unless = (status: number) => (error: unknown) => assert.ok(error instanceof FunkError && error.status === status, error as Error);
 const stateOf = (order: string) => client.get<Order>(`/orders/${order}`).then(({ state }) => state, unless(404));
 
-test('each item is shipped or in stock, and each order ends once', async (t) => {
+async function unpaidOrders(): Promise<string[]> {
+  const found = [];
+  for (let cursor: string | undefined = ''; cursor !== undefined; ) {
+    const page: { orders: (Order & { id: string })[]; next?: string } = await client.get(`/unpaid?cursor=${cursor}`);
+    for (const { state } of page.orders) assert.equal(state, 'unpaid');
+    found.push(...page.orders.map(({ id }) => id));
+    cursor = page.next;
+  }
+  return found;
+}
+
+test('each item is shipped or in stock, each order ends once, and the unpaid ones are listed', async (t) => {
   const items = DELIVERY.map(() => randomUUID());
   const buyers = Array.from({ length: BUYERS }, () => ({ id: randomUUID(), orders: [] as string[] }));
-  const paid = new Set<string>();
+  const [paid, listed] = [new Set<string>(), new Set<string>()];
   for (const { id } of buyers) assert.deepEqual(await client.post('/users', { id, name: `name of ${id}` }), { id });
 
   async function buy({ id, orders }: (typeof buyers)[number], pays: boolean) {
@@ -40,7 +51,12 @@ test('each item is shipped or in stock, and each order ends once', async (t) => 
     assert.equal(name, `name of ${id}`);
     orders.push(order);
     await eventually(() => stateOf(order), (state) => state !== undefined && state !== 'reserving');
-    if (pays) await client.post(`/orders/${order}/payment`).then(() => paid.add(order), unless(409));
+    // An order never becomes unpaid again, so one that is missing must have ended.
+    if ((await unpaidOrders()).includes(order)) listed.add(order);
+    else assert.notEqual(await stateOf(order), 'unpaid');
+    if (!pays) return;
+    await client.post(`/orders/${order}/payment`).then(() => paid.add(order), unless(409));
+    if (paid.has(order)) assert.ok(listed.has(order) && !(await unpaidOrders()).includes(order));
   }
 
   let deliveries = 0;
@@ -63,6 +79,8 @@ test('each item is shipped or in stock, and each order ends once', async (t) => 
   const expected = DELIVERY.map((count) => count * deliveries - paid.size);
   assert.ok(expected.every((left) => left >= 0), 'more was sold than delivered');
   await eventually(() => Promise.all(items.map((item) => client.get(`/stock/${item}`))), (left) => isDeepStrictEqual(left, expected));
+  const own = new Set(buyers.flatMap(({ orders }) => orders));
+  assert.deepEqual((await unpaidOrders()).filter((order) => own.has(order)), []);
   assert.ok(states.has('shipped') && states.has('sold out'));
   t.diagnostic(`${deliveries * BUYERS} orders (${[...states].join(', ')}), ${paid.size} paid, ${(await cluster.status()).faults} faults`);
 });

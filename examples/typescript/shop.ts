@@ -11,7 +11,9 @@ const PAY_SECONDS = Number(process.env.PAY_SECONDS ?? 900);
 export interface Order {
   user: string;
   items: string[];
-  reserved: string[];
+  /** In milliseconds since 1970. */
+  placed: number;
+  parcel?: string;
   state: 'reserving' | 'unpaid' | 'paid' | 'shipped' | 'sold out' | 'expired';
 }
 
@@ -20,15 +22,15 @@ const users = new Kind<{ name: string }>('user');
 const carts = new Kind<string[]>('cart');
 const stock = new Kind<number>('stock');
 const orders = new Kind<Order>('order');
+const byState = orders.index('state', (order) => [[order.state, order.placed]]);
 
 const SignUp = message<{ name: string }, { id: string }>('SignUp');
 const Identify = message<undefined, { name: string }>('Identify');
 const Ended = message<{ order: string; state: Order['state'] }>('Ended');
 const Place = message<{ user: string; items: string[] }>('Place');
-const Reserve = message<{ order: string }>('Reserve');
+const Reserve = message<{ order: string; line: number }>('Reserve');
 const Release = message('Release');
-const Reserved = message<{ item: string }>('Reserved');
-const SoldOut = message<{ item: string }>('SoldOut');
+const Reserved = message<{ line: number; isInStock: boolean }>('Reserved');
 
 async function existing<T>(entity: Entity<T>): Promise<T> {
   const value = await entity.get();
@@ -43,39 +45,44 @@ users.on(SignUp, async (user, { name }) => {
 users.on(Identify, existing);
 users.on(Ended, (user, ended) => user.log('orders').append(ended));
 
-stock.on(Reserve, async (item, { order }) => {
+stock.on(Reserve, async (item, { order, line }) => {
   const left = (await item.get()) ?? 0;
   if (left > 0) item.set(left - 1);
-  item.send(orders, order, (left > 0 ? Reserved : SoldOut)({ item: item.key }));
+  item.send(orders, order, Reserved({ line, isInStock: left > 0 }));
 });
 stock.on(Release, async (item) => void (await item.update((left = 0) => left + 1)));
 
-async function end(order: Entity<Order>, state: Order['state']): Promise<void> {
-  const value = await existing(order);
-  if (state !== 'shipped') for (const item of value.reserved) order.send(stock, item, Release());
-  order.set({ ...value, state });
-  order.send(users, value.user, Ended({ order: order.key, state }));
-}
-
 orders.on(Place, (order, { user, items }) => {
-  order.set({ user, items, reserved: [], state: 'reserving' });
-  for (const item of items) order.send(stock, item, Reserve({ order: order.key }));
+  order.set({ user, items, placed: Date.now(), state: 'reserving' });
+  order.startJob('fulfil');
 });
-orders.on(Reserved, async (order, { item }) => {
+orders.on(Reserved, async (order, { line, isInStock }) => void (await order.signalJob('fulfil', `reserved:${line}`, isInStock)));
+
+/** Stands for a call of the carrier, with an idempotency key. Returns the parcel's number. */
+const ship = (id: string, signal: AbortSignal) => setTimeout(200, `parcel-${id}`, { signal });
+
+// After a wait or a crash this starts again from its first line, and skips the steps that it has done.
+orders.job('fulfil', async (order) => {
   const value = await existing(order);
-  if (value.state !== 'reserving') return order.send(stock, item, Release());
-  const isComplete = value.reserved.push(item) === value.items.length;
-  order.set({ ...value, state: isComplete ? 'unpaid' : 'reserving' });
-  if (isComplete) order.setTimer('unpaid', { after: PAY_SECONDS });
-});
-orders.on(SoldOut, async (order) => {
-  if ((await existing(order)).state === 'reserving') await end(order, 'sold out');
-});
-orders.timer('unpaid', (order) => end(order, 'expired'));
-orders.job('ship', async (order) => {
-  // Stands for a call of the carrier, with the order's key as its idempotency key.
-  await setTimeout(200, undefined, { signal: order.signal });
-  await end(order, 'shipped');
+  await order.updateOnce('reserve', () => {
+    for (const [line, item] of value.items.entries()) order.send(stock, item, Reserve({ order: order.key, line }));
+  });
+  const reserved = [];
+  for (const [line, item] of value.items.entries()) if (await order.waitFor<boolean>(`reserved:${line}`)) reserved.push(item);
+
+  let state: Order['state'] = 'sold out';
+  let parcel: string | undefined;
+  if (reserved.length === value.items.length) {
+    await order.updateOnce('bill', () => order.set({ ...value, state: 'unpaid' }));
+    const isPaid = await order.waitFor<true>('payment', { after: PAY_SECONDS });
+    if (isPaid) parcel = await order.step('ship', (id) => ship(id, order.signal));
+    state = isPaid ? 'shipped' : 'expired';
+  }
+
+  // These changes are committed with the end of the job.
+  if (state !== 'shipped') for (const item of reserved) order.send(stock, item, Release());
+  order.set({ ...value, state, parcel });
+  order.send(users, value.user, Ended({ order: order.key, state }));
 });
 
 const app = express().use(express.json());
@@ -114,12 +121,17 @@ app.get('/stock/:item', stock.nodeHandler('item', async (item, request: Request,
 
 app.get('/orders/:id', orders.nodeHandler('id', async (order, request: Request, response: Response) => response.json(await existing(order))));
 
+// The oldest come first. This route has no key either, so any node answers.
+app.get('/unpaid', async (request, response) => {
+  const { entries, next } = await byState.find({ prefix: ['unpaid'], limit: 50, cursor: request.query.cursor?.toString(), values: true });
+  response.json({ orders: entries.map(({ key, value }) => ({ id: key, ...value })), next });
+});
+
 app.post('/orders/:id/payment', orders.nodeHandler('id', async (order, request: Request, response: Response) => {
   const value = await existing(order);
   if (value.state !== 'unpaid') throw new FunkError(409, `the order is ${value.state}`);
+  if (!(await order.signalJob('fulfil', 'payment', true))) throw new FunkError(409, 'the time to pay is over');
   order.set({ ...value, state: 'paid' });
-  order.cancelTimer('unpaid');
-  order.startJob('ship');
   response.sendStatus(204);
 }));
 
