@@ -3,13 +3,17 @@
 from ._client import AsyncClient, Client
 from ._collections import AsyncLog, AsyncMap, Entry, Log, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
+from ._job import AsyncJob, GiveUp, Job
 from ._kind import Kind
 from ._messages import CallError, message
+from ._query import Found, Index, Page, QueryError
+from ._terms import Term
 from ._wire import FunkError
 
 __all__ = [
     "AsyncClient",
     "AsyncEntity",
+    "AsyncJob",
     "AsyncLog",
     "AsyncMap",
     "AsyncSnapshot",
@@ -17,11 +21,18 @@ __all__ = [
     "Client",
     "Entity",
     "Entry",
+    "Found",
     "FunkError",
+    "GiveUp",
+    "Index",
+    "Job",
     "Kind",
     "Log",
     "Map",
+    "Page",
+    "QueryError",
     "Snapshot",
+    "Term",
     "message",
     "transaction",
 ]

@@ -7,16 +7,20 @@ from typing import Any, overload
 
 from . import _running, _wire
 from ._caller import Posted, WrongCaller, check_caller
-from ._codec import load
+from ._codec import Codec, load
 from ._collections import AsyncLog, AsyncMap, Log, Map
 from ._kind import DEFAULT_KIND, Kind
 from ._schema import Migrate, Schema
 from ._session import OutsideSession, Session, initial
-from ._wire import FunkError, Steps, T, escape, named
+from ._wire import FunkError, Steps, T, escape, named, query
+
+
+def _seconds(delay: float | timedelta) -> str:
+    return f"{delay.total_seconds() if isinstance(delay, timedelta) else delay:f}"
 
 
 def _after(delay: float | timedelta) -> str:
-    return f"after={delay.total_seconds() if isinstance(delay, timedelta) else delay:f}"
+    return f"after={_seconds(delay)}"
 
 
 def _when(after: float | timedelta | None, at: datetime | None) -> str:
@@ -102,6 +106,12 @@ class BaseEntity(View):
         return self._session.traceparent
 
     @property
+    def attempt(self) -> int:
+        """Counts the attempts of a timer, a message or a job from 1. That of a job begins again after each wait. Elsewhere it is 1."""
+        self._session.require_current()
+        return self._session.attempt
+
+    @property
     def cancelled(self) -> threading.Event:
         """Set when a job is to stop. A thread cannot be cancelled, so a `def` handler checks it, or waits on it."""
         return self._session.cancelled
@@ -160,6 +170,14 @@ class BaseEntity(View):
         self._check_handler("timer", name)
         self._session.write("PUT", f"{named('timers', name)}?{_when(after, at)}")
 
+    def set_repeating_timer(self, name: str, *, every: float | timedelta | None = None, cron: str | None = None, zone: str = "UTC") -> None:
+        """Sets a timer that fires at an interval, or by a cron expression in a time zone. Setting the same again changes nothing."""
+        if (every is None) == (cron is None) or (cron is None and zone != "UTC"):
+            raise ValueError("give either `every`, or `cron` and its `zone`")
+        self._check_handler("timer", name)
+        self._session.require_current()
+        self._session.write("PUT", named("timers", name) + query({"cron": cron, "zone": zone} if every is None else {"every": _seconds(every)}))
+
     def cancel_timer(self, name: str) -> None:
         self._session.write("DELETE", named("timers", name))
 
@@ -170,10 +188,25 @@ class BaseEntity(View):
     def cancel_expiry(self) -> None:
         self._session.write("DELETE", "/expiry")
 
-    def start_job(self, name: str) -> None:
-        """Starts a job anew. Its handler, or `--job`, runs until it succeeds, so store its input in this transaction."""
+    def start_job(
+        self, name: str, *, attempts: int | None = None, backoff: float | timedelta | None = None, max_backoff: float | timedelta | None = None
+    ) -> None:
+        """Starts a job anew. Its handler, or `--job`, runs until it succeeds, so store its input in this transaction.
+
+        The delay after a failure doubles from `backoff` (0.1 s) to `max_backoff` (300 s). After `attempts` failures it fails for good.
+        """
         self._check_handler("job", name)
-        self._session.write("PUT", named("jobs", name))
+        delays = {"backoff": backoff, "max_backoff": max_backoff}
+        policy = {parameter: _seconds(delay) for parameter, delay in delays.items() if delay is not None}
+        if attempts is not None:
+            # A route would take the report of the failure for one more attempt.
+            if not self._session.kind:
+                raise TypeError("a job with `attempts` needs a Kind, and a handler that is registered with `.job`")
+            self._session.kind._handler("job", name)
+            policy["attempts"] = f"{attempts:d}"
+        if policy:
+            self._session.require_current()
+        self._session.write("PUT", named("jobs", name) + (query(policy) if policy else ""))
 
     def cancel_job(self, name: str) -> None:
         self._session.write("DELETE", named("jobs", name))
@@ -198,6 +231,13 @@ class BaseEntity(View):
     def _has_job(self, name: str) -> Steps[bool]:
         return (yield from self._session.read(named("jobs", name))) != [None]
 
+    def _signal_job(self, job: str, name: str, value: object) -> Steps[bool]:
+        if value is None:
+            raise TypeError("None stands for a timeout; send another value, such as True")
+        self._session.require_current()
+        path, data = named("jobs", job) + named("signals", name), Codec().encode(type(value), value, is_strict=True)
+        return (yield from self._session.write_now("PUT", path, data)) != 404
+
 
 class Entity(BaseEntity, Snapshot):
     """The state of one key. The first read locks it, and a response below 400 commits all changes together."""
@@ -214,6 +254,13 @@ class Entity(BaseEntity, Snapshot):
 
     def has_job(self, name: str) -> bool:
         return self._session.run(self._has_job(name))
+
+    def signal_job(self, job: str, name: str, value: object) -> bool:
+        """Commits a value for the job's `wait_for(name)` with this transaction. It is kept if the job does not wait yet.
+
+        Returns False, and sends nothing, if the wait has timed out or has its signal, or if the job has ended or failed for good.
+        """
+        return self._session.run(self._signal_job(job, name, value))
 
     @overload
     def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
@@ -251,6 +298,10 @@ class AsyncEntity(BaseEntity, AsyncSnapshot):
 
     async def has_job(self, name: str) -> bool:
         return await self._session.arun(self._has_job(name))
+
+    async def signal_job(self, job: str, name: str, value: object) -> bool:
+        """See `Entity.signal_job`."""
+        return await self._session.arun(self._signal_job(job, name, value))
 
     @overload
     async def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...

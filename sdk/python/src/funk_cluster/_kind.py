@@ -4,9 +4,10 @@ import inspect
 import re
 import uuid
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
+from ._query import Conditions, Derive, Index, Page, read_page
 from ._schema import Migrate, Schema
 from ._wire import FunkError, Steps, T, named
 
@@ -14,6 +15,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[..., Any]
 
 DEFAULT_KIND = "proxy"
+# Those of the handlers that always take two.
+PARAMETERS = {"message": "(entity, message)", "failure": "(job, reason)"}
 
 
 class Kind:
@@ -30,9 +33,10 @@ class Kind:
             raise ValueError(f"the kind {name} needs a model other than bytes to have versions")
         self.name, self.model = name, model
         self._schema = Schema(f"the value of this {name}", version, migrate)
-        # By `timer`, `job` or `message`, and name.
+        # By `timer`, `job`, `message` or `failure`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
         self._messages: dict[str, type] = {}
+        self._indexes: dict[str, Index] = {}
 
     def __repr__(self) -> str:
         return f"Kind({self.name!r})"
@@ -50,8 +54,45 @@ class Kind:
         return self._registrar("timer", _plain(name))
 
     def job(self, name: str) -> Callable[[F], F]:
-        """The same for jobs. The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down."""
+        """The same for jobs. The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
+
+        Its entity is an `AsyncJob` or a `Job`, which has steps and waits.
+        """
         return self._registrar("job", _plain(name))
+
+    def on_job_failed(self, handler: F) -> F:
+        """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
+        register: Callable[[F], F] = self._registrar("failure", "of a job")
+        return register(handler)
+
+    def index(self, name: str, terms: Derive, *, version: int = 1) -> Index:
+        """Declares an index: `by_status = orders.index("status", lambda order: [order.status])`.
+
+        `terms` returns any number of terms, and depends on nothing but the value. Raise `version` when you change it.
+        """
+        if self.model is None:
+            raise ValueError(f"{self} has no model; give it one to derive terms from")
+        if name in self._indexes:
+            raise ValueError(f"{self} already has an index {name}")
+        self._indexes[name] = Index(self, name, terms, version)
+        return self._indexes[name]
+
+    @overload
+    async def keys(self, *, states: type[T], **conditions: Unpack[Conditions]) -> Page[T | None]: ...
+    @overload
+    async def keys(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
+    async def keys(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
+        """One page of the keys in order, as `Index.find` with the key as the term. An entity may be listed without a value."""
+        return await _wire.arun(read_page(self, None, states, conditions))
+
+    @overload
+    def keys_sync(self, *, states: type[T], **conditions: Unpack[Conditions]) -> Page[T | None]: ...
+    @overload
+    def keys_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
+    def keys_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
+        """`keys` for threads."""
+        _wire.check_may_block()
+        return _wire.run(read_page(self, None, states, conditions))
 
     def keyed_by(self, parameter: str, source: Any = None, *, sync: bool | None = None) -> Any:
         """FastAPI's dependency for the entity whose key is this parameter: `order: Annotated[AsyncEntity, orders.keyed_by("id")]`.
@@ -92,14 +133,11 @@ class Kind:
     def _call_from_here(self, key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
         """Inside a handler or a transaction the call is that entity's, so that the proxy can find a cycle."""
         idempotency_key = idempotency_key or str(uuid.uuid4())
-        if session := _running.caller():
-            try:
-                return (yield from self._call(session.url_for_others, key, message, reply, idempotency_key))
-            except FunkError as error:
-                # The call may belong to a task that has outlived the session.
-                if error.status != 410 or _wire.EXPIRED_URL not in error.message:
-                    raise
-        return (yield from self._call(_wire.current_secret_url, key, message, reply, idempotency_key))
+        return _running.from_here(lambda url: self._call(url, key, message, reply, idempotency_key))
+
+    def _check_model(self, model: Any) -> None:
+        if self.model not in (None, model):
+            raise TypeError(f"the value of {self} is a {self.model}, not a {model}")
 
     def _pack(self, message: object) -> bytes:
         """A message without a handler would block its inbox."""
@@ -118,6 +156,10 @@ class Kind:
 
         return register
 
+    @property
+    def _on_job_failed(self) -> Handler | None:
+        return self._handlers.get(("failure", "of a job"))
+
     def _handler(self, work: str, name: str) -> Handler:
         name = name if work == "message" else name.partition(":")[0]
         if handler := self._handlers.get((work, name)):
@@ -130,9 +172,9 @@ def _check_parameters(handler: Handler, work: str) -> None:
     """Otherwise the mistake would show only when the work arrives, which is then retried for ever."""
     signature = inspect.signature(handler, follow_wrapped=False)
     try:
-        signature.bind(*[None] * (2 if work == "message" or len(signature.parameters) > 1 else 1))
+        signature.bind(*[None] * (2 if work in PARAMETERS or len(signature.parameters) > 1 else 1))
     except TypeError:
-        parameters = "(entity, message)" if work == "message" else "(entity) or (entity, suffix)"
+        parameters = PARAMETERS.get(work, "(entity) or (entity, suffix)")
         raise TypeError(f"the handler of a {work} takes {parameters}, and no dependencies, but {handler!r} takes {signature}") from None
 
 

@@ -1,5 +1,6 @@
-"""Runs the registered handler of a timer, message, job or call that the proxy has posted."""
+"""Runs the registered handler of a timer, message, job or call that the proxy has posted, and derives the terms that it asks for."""
 
+import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Iterator
@@ -8,11 +9,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._entity import AsyncEntity, Entity
+from ._job import AsyncJob, Job, give_up, reason_to_give_up
+from ._kind import Handler, Kind
 from ._messages import Envelope, pack_reply
 from ._running import TRACE_HEADERS
 from ._session import Session
 from ._tasks import in_thread, logger
-from ._wire import FunkError
+from ._wire import FunkError, unescape
 
 PATH = "/.funk"
 
@@ -43,14 +46,16 @@ def is_posted(session: Session, path: str) -> bool:
 
 
 async def handle(session: Session, header: Callable[[str], str], body: bytes) -> Reply:
-    if session.caller not in ("timer", "message", "job", "call"):
+    if session.caller not in ("timer", "message", "job", "call", "index"):
         return Reply(403, b"this path is reserved for the proxy")
     try:
         with _trace(header):
             result = await _run(session, header, body)
         reply = pack_reply(result) if session.caller == "call" and result is not None else b""
         # The proxy takes no success from here without this header, so it cannot be lost unnoticed.
-        added = {"funk-changes": "[]"} | await session.arun(session.flush(is_last=True, may_use_header=True))
+        added = {"funk-changes": "[]"}
+        if not session.is_waiting:
+            added |= await session.arun(session.flush(is_last=True, may_use_header=True))
         return Reply(200 if reply else 204, reply, added)
     except Exception as error:
         is_rejection = isinstance(error, FunkError) and session.caller == "call" and 400 <= error.status < 500
@@ -58,6 +63,9 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
             logger.exception("the handler of a %s for the kind %s failed", session.caller, session.kind_name)
         if isinstance(error, FunkError):
             return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"))
+        # This becomes the reason of its failure, and reaches no client.
+        if session.caller == "job":
+            return Reply(500, f"{type(error).__name__}: {error}".encode(errors="replace"))
         return Reply(500, f"the handler raised {type(error).__name__}; see the program's log".encode())
     finally:
         session.close()
@@ -66,17 +74,44 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
 async def _run(session: Session, header: Callable[[str], str], body: bytes) -> Any:
     if not (kind := session.kind):
         raise FunkError(500, f"the program has no kind {session.kind_name}; add it to `kinds`")
-    if session.caller in ("timer", "job"):
-        name = header(f"funk-{session.caller}")
-        handler = kind._handler(session.caller, name)
-        arguments = [name.partition(":")[2]] * _takes_suffix(handler)
+    if session.caller == "index":
+        return await session.arun(session.write_terms())
+    if session.caller == "job":
+        return await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")))
+    if session.caller == "timer":
+        handler = kind._handler("timer", header("funk-timer"))
+        arguments = _suffix(handler, header("funk-timer"))
     else:
         envelope = Envelope(body)
         handler = kind._handler("message", str(envelope.type))
         arguments = [envelope.open(kind._messages[envelope.type])]
+    return await _invoke(handler, AsyncEntity(session), Entity(session), arguments)
+
+
+async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> None:
+    if not (handler := kind._on_job_failed if failure else kind._handler("job", name)):
+        return
+    try:
+        await _invoke(handler, AsyncJob(session, name), Job(session, name), [failure] if failure else _suffix(handler, name))
+    except asyncio.CancelledError:
+        raise
+    except BaseException as error:
+        # Once it waits, nothing that the handler does counts.
+        if session.is_waiting:
+            return
+        if failure or not (reason := reason_to_give_up(error)):
+            raise
+        await session.arun(give_up(session, reason))
+
+
+def _suffix(handler: Handler, name: str) -> list[Any]:
+    return [name.partition(":")[2]] * _takes_suffix(handler)
+
+
+async def _invoke(handler: Handler, if_async: AsyncEntity, if_sync: Entity, arguments: list[Any]) -> Any:
     if inspect.iscoroutinefunction(handler):
-        return await handler(AsyncEntity(session), *arguments)
-    result = await in_thread(handler, Entity(session), *arguments)
+        return await handler(if_async, *arguments)
+    result = await in_thread(handler, if_sync, *arguments)
     # Its work would count as done.
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError(f"{handler!r} returned a {type(result).__name__}; make it and its decorators `async def`, without `yield`")

@@ -1,8 +1,10 @@
-"""The request or transaction that the current code runs in, for calls that do not name an entity as their caller."""
+"""The request or transaction that the current code runs in, for calls and queries that do not name an entity as their caller."""
 
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
+
+from ._wire import EXPIRED_URL, FunkError, Steps, T, current_secret_url
 
 if TYPE_CHECKING:
     from ._session import Session
@@ -31,6 +33,18 @@ def open_sessions() -> list["Session"]:
 def caller() -> "Session | None":
     """The session whose lock a call would hold while it waits."""
     return next((session for session in reversed(open_sessions()) if session.can_call), None)
+
+
+def from_here(request: Callable[[Callable[[], str]], Steps[T]]) -> Steps[T]:
+    """Gives `request` the source of its URL: the entity of the running handler or transaction, or else the secret one."""
+    if session := caller():
+        try:
+            return (yield from request(session.url_for_others))
+        except FunkError as error:
+            # The request may belong to a task that has outlived the session.
+            if error.status != 410 or EXPIRED_URL not in error.message:
+                raise
+    return (yield from request(current_secret_url))
 
 
 def trace_headers() -> dict[str, str]:

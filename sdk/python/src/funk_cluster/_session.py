@@ -18,7 +18,7 @@ import httpx2
 
 from . import _wire
 from ._caller import caller_of
-from ._codec import Codec, dump
+from ._codec import Codec, dump, load
 from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
 from ._schema import Schema
@@ -39,6 +39,10 @@ INTERRUPTED = (409, 410, 502, 503)
 UNVERSIONED = Schema("the value")
 # Between these two the proxy takes no response for a success.
 PENDING, COMPLETE = operation("PUT", "/pending"), operation("DELETE", "/pending")
+
+
+class Suspended(BaseException):
+    """Ends the attempt of a job that has to wait. Catching it changes nothing: each further use of the entity raises it again."""
 
 
 @dataclass
@@ -79,6 +83,9 @@ class Session:
         self.kind: Kind | None = None
         self.kinds: Mapping[str, Kind] = {}
         self.traceparent: str | None = None
+        self.attempt = 1
+        # Whether a job has begun a wait, which its response commits.
+        self.is_waiting = False
         # Whether the request only reads, by its method.
         self.is_safe = False
         self.cancelled = threading.Event()
@@ -122,6 +129,7 @@ class Session:
         session.headers, session.is_safe, session.traceparent = {}, method in SAFE_METHODS, header("traceparent") or None
         if _wire.is_current(session._url):
             session.kind_name = header("funk-kind") or DEFAULT_KIND
+            session.attempt = int(header("funk-attempt") or 1)
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
             session._is_locked = True
@@ -141,9 +149,20 @@ class Session:
         return not self.failure and _wire.is_current(self._url)
 
     @property
+    def has_callbacks(self) -> bool:
+        return bool(self._callbacks)
+
+    @property
     def is_streaming(self) -> bool:
         """Whether what the program sends reaches a client at once, ahead of any commit."""
         return self.caller == "client" and self.headers is None
+
+    def has_changes(self) -> bool:
+        return bool(self._writes or self._has_sent_writes or (self._tracked and self._tracked.has_changed()))
+
+    def require_current(self) -> None:
+        """An older proxy would ignore the parameters that it does not know, or fail without saying why."""
+        _wire.require_current(self._url or _wire.secret_url())
 
     def bind(self, kind: Kind, key: object) -> None:
         """Fails unless the proxy has given the request the entity that its handler names."""
@@ -152,12 +171,14 @@ class Session:
             raise FunkError(500, f"the handler expects the kind {kind.name}, not {self.kind_name}; add kind={kind.name} to its --route")
         if self.key != str(key):
             raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; check {{key}} in its --route")
-        if kind._handlers and self.kinds.get(kind.name) is not kind:
+        if (kind._handlers or kind._indexes) and self.kinds.get(kind.name) is not kind:
             raise _unregistered(kind)
         self.kind = kind
 
     def url_for_others(self) -> str:
         """For calls and waits, which are no part of the transaction. Through its own URL the proxy learns which lock the caller holds."""
+        if self.is_waiting:
+            raise Suspended
         return _wire.require_current(self._url) if self._url and not self._is_closed else _wire.current_secret_url()
 
     def check_may_wait(self) -> None:
@@ -224,8 +245,8 @@ class Session:
         return self.codec.encode(model, value, row, is_strict=self.kind is not None)
 
     def check_model(self, model: Any) -> None:
-        if self.kind and self.kind.model not in (None, model):
-            raise TypeError(f"the value of {self.kind} is a {self.kind.model}, not a {model}")
+        if self.kind:
+            self.kind._check_model(model)
 
     def write(self, method: str, path: str, body: bytes = b"") -> None:
         self._check()
@@ -238,15 +259,23 @@ class Session:
 
     def read(self, *paths: str) -> Steps[list[bytes | None]]:
         self._check()
-        # Writes would take the lock that a snapshot avoids.
         is_snapshot = all(path.startswith("/snapshot") for path in paths)
+        replies = yield from self._send([operation("GET", path) for path in paths], is_snapshot)
+        return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(replies) - len(paths) :]]
+
+    def write_now(self, method: str, path: str, body: bytes) -> Steps[int]:
+        """For a write whose status the program needs."""
+        self.write(method, path, body)
+        return int((yield from self._send([], is_snapshot=False))[-1]["status"])
+
+    def _send(self, reads: list[str], is_snapshot: bool) -> Steps[list[dict[str, Any]]]:
+        # Writes would take the lock that a snapshot avoids.
         writes = [] if is_snapshot else self._take_writes()
         self._is_locked |= not is_snapshot
         # Not in a stream, whose head may still be on its way to the proxy.
         if writes and self._can_mark() and self.headers is not None and not self._is_pending:
             writes, self._is_pending = [PENDING, *writes], True
-        replies = yield from self._call(writes + [operation("GET", path) for path in paths])
-        return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(writes) :]]
+        return (yield from self._call(writes + reads))
 
     def get(self, model: Any, default: Any) -> Steps[Any]:
         self._check()
@@ -290,6 +319,21 @@ class Session:
         self._has_sent_writes = self._is_pending = self._is_locked = False
         self._due_callbacks += callbacks
 
+    def commit_with(self, last: str) -> Steps[dict[str, Any]]:
+        """Ends the transaction with an operation of a job, and returns its reply."""
+        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        # A wait leaves the commit to the response, which the mark would fail.
+        replies = yield from self._call([*changes, *[COMPLETE] * self._is_pending, last])
+        self._has_sent_writes = self._is_pending = self._is_locked = False
+        self._due_callbacks += callbacks
+        return replies[-1]
+
+    def write_terms(self) -> Steps[None]:
+        """For the proxy, which is building an index."""
+        if self.kind and self.kind._indexes and (value := (yield from self.get(self.kind.model, None))) is not None:
+            for path, terms in self._terms(value):
+                self.write("PUT", path, terms)
+
     def abandon(self) -> Steps[None]:
         """Undoes the open transaction after an exception, which an error handler may yet turn into a success."""
         self._discard()
@@ -328,6 +372,8 @@ class Session:
             raise FunkError(410, "a value was changed too late to be stored; get() it again after a commit, and before the response ends")
 
     def _check(self) -> None:
+        if self.is_waiting:
+            raise Suspended
         if self.failure and self.cancelled.is_set():
             raise self.failure
         if self._is_closed:
@@ -345,12 +391,24 @@ class Session:
 
     def _write_value(self) -> None:
         if (tracked := self._tracked) and tracked.has_changed():
-            self._stored = self.schema.write(tracked.model, self.encode(tracked.model, tracked.value, ""))
-            self.write("PUT", "", self._stored)
+            data = self.encode(tracked.model, tracked.value, "")
+            # First, because the program's functions may raise.
+            indexes = self._terms(tracked.value)
+            self._stored = self.schema.write(tracked.model, data)
+            for path, body in [("", self._stored), *indexes]:
+                self.write("PUT", path, body)
         elif tracked and self.kind and not self.is_safe:
             # A change that the JSON does not show, such as to another class with the same fields, must fail too.
             self.encode(tracked.model, tracked.value)
         self._untrack()
+
+    def _terms(self, value: object) -> list[tuple[str, bytes]]:
+        """The path and the body for each index. They come from the value as it reads back, which is all that a later build has."""
+        if not (self.kind and self.kind._indexes):
+            return []
+        self.require_current()
+        value = load(self.kind.model, dump(self.kind.model, value))
+        return [(index._path, index._lines(value)) for index in self.kind._indexes.values()]
 
     def _untrack(self) -> None:
         tracked, self._tracked = self._tracked, None

@@ -20,9 +20,10 @@ from ._caller import caller_of, check_caller
 from ._codec import load
 from ._kind import Kind, by_name
 from ._messages import CallError, look_alikes
+from ._query import QueryError
 from ._response import session_of
 from ._session import Session
-from ._wire import Steps, T
+from ._wire import FunkError, Steps, T
 from .asgi import FunkMiddleware
 
 __all__ = ["AsyncEntity", "Entity", "FunkMiddleware", "Message", "Value", "install"]
@@ -31,7 +32,7 @@ __all__ = ["AsyncEntity", "Entity", "FunkMiddleware", "Message", "Value", "insta
 def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
     """Gives the requests of `app` their entities, and runs the handlers of `kinds`, outside all middleware, whenever that is added.
 
-    A `CallError` that a route does not catch becomes a response with its status.
+    A `CallError` or a `QueryError` that a route does not catch becomes a response with its status.
     """
     kinds, build = by_name(kinds).values(), app.build_middleware_stack
 
@@ -43,10 +44,11 @@ def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
         return FunkMiddleware(stack, kinds)
 
     app.build_middleware_stack = build_with_funk  # type: ignore[method-assign]
-    app.exception_handlers.setdefault(CallError, _respond)
+    for error in (CallError, QueryError):
+        app.exception_handlers.setdefault(error, _respond)
 
 
-async def _respond(connection: HTTPConnection, error: CallError) -> JSONResponse:
+async def _respond(connection: HTTPConnection, error: FunkError) -> JSONResponse:
     if error.status == 500 or connection.scope["type"] != "http":
         raise error
     return JSONResponse({"detail": error.message}, error.status)

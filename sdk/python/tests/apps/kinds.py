@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import processes
 from funk_cluster import AsyncEntity, Entity, FunkError, Kind, message
 from funk_cluster._tasks import Shutdown
 from opentelemetry import trace
@@ -60,7 +61,7 @@ carts = Kind("cart", Cart, version=2, migrate=from_v1)
 stock = Kind("stock", int)
 notes = Kind("note")
 unregistered = Kind("unregistered")
-KINDS = [carts, stock, notes]
+KINDS = [carts, stock, notes, *processes.KINDS]
 
 
 @unregistered.on(Note)

@@ -2,10 +2,12 @@ from typing import Any
 
 import actions
 import kinds
+import processes
 import table
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse, StreamingHttpResponse
 from django.urls import path
+from funk_cluster import QueryError
 from funk_cluster.wsgi import FunkMiddleware, entity
 
 
@@ -16,13 +18,21 @@ def act(request: HttpRequest, route: str, key: str, name: str) -> HttpResponseBa
     return (HttpResponse if isinstance(body, str) else StreamingHttpResponse)(body, headers=request.GET.dict())
 
 
+def find(request: HttpRequest) -> HttpResponseBase:
+    try:
+        page = processes.by_price.find_sync(prefix=(request.GET["owner"],), cursor=request.GET.get("cursor"))
+    except QueryError as error:
+        return HttpResponse(error.message, status=error.status)
+    return JsonResponse(page.keys(), safe=False)
+
+
 table.configure_django(
     # Only the routes of `actions` are exempt. A timer on a route of its own would get 301.
     MIDDLEWARE=["django.middleware.security.SecurityMiddleware"],
     SECURE_SSL_REDIRECT=True,
     SECURE_REDIRECT_EXEMPT=["^(url|inline)/"],
 )
-table.urlpatterns.append(path("<route>/<key>/<name>", act))
+table.urlpatterns.extend([path("<route>/<key>/<name>", act), path("tickets", find)])
 site = FunkMiddleware(get_wsgi_application(), kinds.KINDS)
 
 

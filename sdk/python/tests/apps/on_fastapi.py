@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 import actions
 import kinds
+import processes
 import table
 from actions import Counter
 from anyio.to_thread import current_default_thread_limiter
@@ -54,6 +55,11 @@ def change(cart: Annotated[Entity, kinds.carts.keyed_by("id")], route: str, acti
 @shop.get("/carts/{id}")
 async def show(cart: Annotated[kinds.Cart, kinds.carts.value("id")]) -> kinds.Cart:
     return cart
+
+
+@shop.get("/tickets")
+async def find(owner: str, cursor: str | None = None) -> list[str]:
+    return (await processes.by_price.find(prefix=(owner,), cursor=cursor)).keys()
 
 
 async def app(scope: Any, receive: Any, send: Any) -> None:

@@ -1,10 +1,22 @@
 import actions
 import kinds
+import processes
 from flask import Flask, Response, request
+from funk_cluster import QueryError
 from funk_cluster.wsgi import FunkMiddleware, entity
 
 flask = Flask(__name__)
 app = FunkMiddleware(flask, kinds.KINDS)
+
+
+@flask.errorhandler(QueryError)
+def pass_on(error: QueryError) -> tuple[str, int]:
+    return error.message, error.status
+
+
+@flask.get("/tickets")
+def find() -> list[str]:
+    return processes.by_price.find_sync(prefix=(request.args["owner"],), cursor=request.args.get("cursor")).keys()
 
 
 @flask.route("/<route>/<key>/<name>", methods=["GET", "POST"])

@@ -1,0 +1,144 @@
+"""Indexes, and pages of an index or of the keys of a kind."""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypedDict, Unpack, overload
+from urllib.parse import quote_from_bytes, unquote_to_bytes
+
+import httpx2
+
+from . import _running, _wire
+from ._codec import load
+from ._terms import Term, encode
+from ._wire import FunkError, Steps, T, body_of, exchange, named, query, unescape
+
+if TYPE_CHECKING:
+    from ._kind import Kind
+
+Derive = Callable[[Any], Iterable[Term] | None]
+
+MAX_NAME_BYTES = 64
+MAX_VERSION = 2**32 - 2
+# Each with its parameter. None leaves a bound open, but as a term it is an error: a missing value must not match all entities.
+TERMS = {"equal": "term", "prefix": "prefix"}
+BOUNDS = {"from_": "from", "after": "after", "through": "through", "before": "before"}
+
+
+class QueryError(FunkError):
+    """A query has failed: with 503 while its index is incomplete or the store is unavailable, and with 400 for a wrong cursor or limit."""
+
+
+class Conditions(TypedDict, total=False):
+    """Each narrows a query further. `from_` and `through` are inclusive bounds, and `after` and `before` exclusive ones."""
+
+    equal: Term
+    prefix: Term
+    from_: Term | None
+    after: Term | None
+    through: Term | None
+    before: Term | None
+    reverse: bool
+    limit: int
+    cursor: str | None
+
+
+@dataclass(frozen=True)
+class Found(Generic[T]):
+    """An entry of a page, with the encoded term by which it was found. It has a value if the query has asked for `states`."""
+
+    key: str
+    term: bytes
+    value: T
+
+
+@dataclass(frozen=True)
+class Page(Generic[T]):
+    """Entries by term, and then by key. `next` is the `cursor` of the next page. Continue until it is None, also after a short page."""
+
+    entries: list[Found[T]]
+    next: str | None
+
+    def keys(self) -> list[str]:
+        return [found.key for found in self.entries]
+
+
+class Index:
+    """Finds the entities of a kind by terms that come from their values. Made by `Kind.index`."""
+
+    def __init__(self, kind: "Kind", name: str, derive: Derive, version: int) -> None:
+        self._path = named("indexes", name) + query({"version": version})
+        if len(name) > MAX_NAME_BYTES:
+            raise ValueError(f"the name of an index has at most {MAX_NAME_BYTES} characters, unlike {name!r}")
+        if not 1 <= version <= MAX_VERSION:
+            raise ValueError(f"the version of the index {name} must be from 1 to {MAX_VERSION}")
+        self.kind, self.name, self.version, self._derive = kind, name, version, derive
+
+    def __repr__(self) -> str:
+        return f"{self.kind}.index({self.name!r})"
+
+    @overload
+    async def find(self, *, states: type[T], **conditions: Unpack[Conditions]) -> Page[T]: ...
+    @overload
+    async def find(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
+    async def find(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
+        """One page of what is durable, on any node and without a lock. With the kind's model as `states` it has the values too.
+
+        Raises `QueryError`. Code without an entity, such as a route without a key, needs FUNK_STATE_URL_FILE.
+        """
+        return await _wire.arun(read_page(self.kind, self, states, conditions))
+
+    @overload
+    def find_sync(self, *, states: type[T], **conditions: Unpack[Conditions]) -> Page[T]: ...
+    @overload
+    def find_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
+    def find_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
+        """`find` for threads."""
+        _wire.check_may_block()
+        return _wire.run(read_page(self.kind, self, states, conditions))
+
+    def _lines(self, value: object) -> bytes:
+        """The body that sets the terms of a value."""
+        terms = self._derive(value)
+        # Text would become its characters, and a tuple its items.
+        if isinstance(terms, str | bytes | tuple) or not isinstance(terms, Iterable | None):
+            raise TypeError(f"the function of {self} returned a {type(terms).__name__}; return a list of terms, such as [order.status]")
+        return "".join(f"{_escaped(term)}\n" for term in terms or ()).encode()
+
+
+def _escaped(term: Term) -> str:
+    return quote_from_bytes(encode(term), safe="")
+
+
+def _parameters(conditions: Mapping[str, Any]) -> str:
+    if unknown := sorted(conditions.keys() - Conditions.__optional_keys__):
+        raise TypeError(f"a query has no condition {unknown[0]}; it takes {', '.join(Conditions.__annotations__)} and states")
+    terms = {parameter: conditions[name] for name, parameter in TERMS.items() if name in conditions}
+    terms |= {parameter: conditions[name] for name, parameter in BOUNDS.items() if conditions.get(name) is not None}
+    return "".join(f"&{parameter}={_escaped(term)}" for parameter, term in terms.items())
+
+
+def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Conditions) -> Steps[Page[Any]]:
+    if states is not None:
+        kind._check_model(states)
+    wanted = query(
+        {
+            "kind": kind.name,
+            "index": index.name if index else None,
+            "version": index.version if index else None,
+            "reverse": "true" if conditions.get("reverse") else None,
+            "values": None if states is None else "true",
+            "limit": conditions.get("limit"),
+            "cursor": conditions.get("cursor"),
+        }
+    ) + _parameters(conditions)
+    try:
+        response = yield from _running.from_here(lambda url: exchange(httpx2.Request("GET", f"{url()}/find{wanted}")))
+    except FunkError as error:
+        raise QueryError(error.status, error.message) from error
+
+    def found(entry: dict[str, str]) -> Found[Any]:
+        value = load(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None
+        return Found(unescape(entry["key"]), unquote_to_bytes(entry["term"]), value)
+
+    page = response.json()
+    return Page([*map(found, page["entries"])], page["next"])

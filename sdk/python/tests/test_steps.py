@@ -1,0 +1,146 @@
+"""Steps, waits, retries and timers that repeat, under each server."""
+
+import time
+from collections.abc import Callable
+from datetime import UTC, timedelta
+from itertools import islice
+
+import pytest
+from funk_cluster import FunkError, Job, Kind, transaction
+from funk_cluster._session import Session
+from processes import AskRuns, Hold, Ticket, flows, tickets
+
+FORMS = pytest.mark.parametrize("form", ["task", "thread"])
+
+
+def noted(key: str, count: int) -> list[str]:
+    with transaction(key, kind=flows) as flow:
+        flow.commit()
+        return [entry.value for entry in islice(flow.log("notes", str).tail(), count)]
+
+
+def ended(key: str, job: str) -> tuple[list[str], list[str]]:
+    """The value and the notes, once the job has ended."""
+    while True:
+        with transaction(key, kind=flows) as flow:
+            if not flow.has_job(job):
+                return flow.get(), [entry.value for entry in flow.log("notes", str).read()]
+        time.sleep(0.02)
+
+
+@FORMS
+@pytest.mark.usefixtures("beside")
+def test_a_step_keeps_its_id_and_its_result_and_a_wait_times_out(key: str, form: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.start_job(f"{form}:0.05", backoff=0.01)
+    assert ended(key, f"{form}:0.05") == (["once"], ["reserved in attempt 2", "got None in attempt 1"])
+    with transaction(key, kind=flows) as flow:
+        assert not flow.signal_job(f"{form}:0.05", "payment", Hold("late"))
+
+
+@FORMS
+@pytest.mark.usefixtures("outside")
+def test_an_early_signal_is_kept_unless_it_is_rolled_back(key: str, form: str) -> None:
+    job = f"{form}:3600"
+    with transaction(key, kind=flows) as flow:
+        flow.start_job(job, backoff=0.01)
+        flow.commit()
+        assert flow.signal_job(job, "payment", Hold("undone"))
+        flow.rollback()
+        assert [flow.signal_job(job, "payment", Hold(id)) for id in ("first", "second")] == [True, False]
+        with pytest.raises(TypeError, match="timeout"):
+            flow.signal_job(job, "other", None)
+    assert ended(key, job) == (["once"], ["reserved in attempt 2", "got Hold(id='first') in attempt 1"])
+
+
+@FORMS
+@pytest.mark.parametrize("how", ["return", "continue"])
+@pytest.mark.usefixtures("beside")
+def test_a_job_that_catches_everything_still_waits(key: str, form: str, how: str) -> None:
+    job = f"careless-{form}:{how}"
+    with transaction(key, kind=flows) as flow:
+        flow.start_job(job, attempts=1)
+    while not flows.call_sync(key, AskRuns(), list[str]):
+        time.sleep(0.02)
+    with transaction(key, kind=flows) as flow:
+        assert flow.signal_job(job, "go", "signal")
+    assert ended(key, job) == ([], ["begun", "signal"])
+
+
+@pytest.mark.parametrize(
+    ("how", "attempts", "reason"),
+    [
+        ("give-up", None, ": sold out: 100%"),
+        ("error", 2, "ConnectionError: attempt 2"),
+        ("caught", 1, ": went on"),
+        ("overlap", 1, "steps that overlap cannot change the entity"),
+        ("twice", 1, "reserve"),
+        ("untyped", 1, "(Hold) would read back as dict"),
+    ],
+)
+# The other server has --job, from whose responses the proxy takes no reason.
+@pytest.mark.parametrize("server", ["flask"], indirect=True)
+@pytest.mark.usefixtures("beside")
+def test_a_job_that_fails_for_good_leaves_no_half_step_and_tells_why(key: str, how: str, attempts: int | None, reason: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.start_job(f"doomed:{how}", attempts=attempts, max_backoff=timedelta(milliseconds=10))
+    value, [note] = ended(key, f"doomed:{how}")
+    assert (value, note.startswith(f"doomed:{how}: ")) == ([], True)
+    assert reason in note
+
+
+@pytest.mark.usefixtures("beside")
+def test_a_timer_repeats_and_handlers_know_their_attempt(key: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.set_repeating_timer("tick", every=0.1)
+        flow.send(flows, f"{key}/other", Hold("a"))
+    assert noted(key, 3) == ["attempt 1", "attempt 2", "attempt 1"]
+    assert noted(f"{key}/other", 1) == ["attempt 2: False"]
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_cron_expression_has_a_zone(key: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.set_repeating_timer("tick", cron="30 9 1 1 *", zone="Etc/GMT+5")
+        due = flow.timer("tick")
+        assert due and f"{due.astimezone(UTC):%m-%d %H:%M}" == "01-01 14:30"
+        with pytest.raises(ValueError, match="either"):
+            flow.set_repeating_timer("tick", every=1, zone="Europe/Berlin")
+        flow.set_repeating_timer("tick", cron="30 9")
+        with pytest.raises(FunkError, match="400"):
+            flow.commit()
+        flow.rollback()
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_job_on_a_route_cannot_fail_for_good(key: str) -> None:
+    with transaction(key) as entity, pytest.raises(TypeError, match="needs a Kind"):
+        entity.start_job("1", attempts=1)
+    with pytest.raises(TypeError, match=r"\(job, reason\)"):
+        Kind("kind").on_job_failed(lambda job: None)
+
+
+def store_a_ticket(job: Job) -> None:
+    job._session.kind = tickets
+    job.set(Ticket())
+    job.commit()
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda job: job.attempt,
+        lambda job: job.step("a", str),
+        lambda job: job.result("a"),
+        lambda job: job.sleep("a", 1),
+        lambda job: job.signal_job("task", "a", 1),
+        lambda job: job.start_job("task", attempts=2),
+        lambda job: job.set_repeating_timer("tick", every=1),
+        store_a_ticket,
+    ],
+)
+def test_an_older_proxy_is_named_before_anything_is_sent(use: Callable[[Job], object]) -> None:
+    session = Session("key", 1, f"http://127.0.0.1:1/{'0' * 32}")
+    session.kind, session.runner = flows, lambda steps: next(steps, None) and pytest.fail("it has made a request")
+    with pytest.raises(FunkError, match="upgrade the proxy"):
+        use(Job(session, "task"))
