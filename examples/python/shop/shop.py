@@ -1,4 +1,4 @@
-"""A shop that never sells more than it has. Users, carts, stock and orders are entities that send each other messages. In this folder:
+"""A shop that never sells more than it has. Users, carts, stock and orders are entities that call and message each other. In this folder:
 
     funk dev --config funk.toml -- uvicorn shop:app --port {port}
 
@@ -6,21 +6,23 @@ Then open http://127.0.0.1:8080/docs. A real shop would also check who is callin
 """
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated, Literal
 from uuid import uuid4
 
 from fastapi import FastAPI, HTTPException, Query
-from funk_cluster import FunkError, Kind
+from funk_cluster import AsyncJob, FunkError, Kind
 from funk_cluster.fastapi import AsyncEntity, install
 
 PAYMENT_SECONDS = 900
 Count = Annotated[int, Query(gt=0)]
+Seconds = Annotated[float, Query(gt=0, le=PAYMENT_SECONDS)]
 
 
 @dataclass
 class User:
     address: str = ""
-    paid: list[str] = field(default_factory=list)
+    shipped: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -33,8 +35,14 @@ class Order:
     user: str
     address: str
     items: dict[str, int]
-    reserved: list[str] = field(default_factory=list)
-    status: Literal["reserving", "unpaid", "paid", "cancelled"] = "reserving"
+    pay_within: float
+    status: Literal["reserving", "unpaid", "paid", "shipped", "cancelled"] = "reserving"
+
+
+@dataclass
+class Orders:
+    orders: dict[str, Order]
+    next: str | None
 
 
 @dataclass
@@ -44,7 +52,7 @@ class AskAddress:
 
 @dataclass
 class Reserve:
-    order: str
+    id: str
     count: int
 
 
@@ -54,21 +62,12 @@ class Release:
 
 
 @dataclass
-class Reserved:
-    sku: str
-
-
-@dataclass
-class SoldOut:
-    sku: str
-
-
-@dataclass
-class Paid:
+class Shipped:
     order: str
 
 
 users, carts, stock, orders = Kind("user", User), Kind("cart", Cart), Kind("stock", int), Kind("order", Order)
+by_status = orders.index("status", lambda order: [order.status])
 app = FastAPI()
 install(app, [users, carts, stock, orders])
 
@@ -90,9 +89,9 @@ async def tell_address(user: AsyncEntity, _: AskAddress) -> str:
     return address
 
 
-@users.on(Paid)
-async def record_payment(user: AsyncEntity, message: Paid) -> None:
-    (await user.get(User)).paid.append(message.order)
+@users.on(Shipped)
+async def record_shipment(user: AsyncEntity, message: Shipped) -> None:
+    (await user.get(User)).shipped.append(message.order)
 
 
 @app.post("/carts/{user}/items")
@@ -101,13 +100,13 @@ async def add_item(cart: Annotated[Cart, carts.value("user")], sku: str, count: 
 
 
 @app.post("/carts/{user}/checkout", status_code=202)
-async def check_out(cart: Annotated[AsyncEntity, carts.keyed_by("user")]) -> str:
+async def check_out(cart: Annotated[AsyncEntity, carts.keyed_by("user")], pay_within: Seconds = PAYMENT_SECONDS) -> str:
     """Emptying the cart and placing the order are one commit."""
     if not (items := (await cart.get(Cart)).items):
         raise HTTPException(409, "the cart is empty")
     id, address = uuid4().hex, await cart.call(users, cart.key, AskAddress(), str)
     cart.delete()
-    cart.send(orders, id, Order(cart.key, address, items))
+    cart.send(orders, id, Order(cart.key, address, items, pay_within))
     return id
 
 
@@ -122,10 +121,15 @@ async def show_stock(left: Annotated[int, stock.value("sku")]) -> int:
 
 
 @stock.on(Reserve)
-async def reserve(item: AsyncEntity, message: Reserve) -> None:
+async def reserve(item: AsyncEntity, message: Reserve) -> bool:
+    """A step that is cut off asks again, with the same id."""
+    holds = item.map("holds", int)
+    if await holds.get(message.id):
+        return True
     if (left := await item.get(int) - message.count) >= 0:
         item.set(left)
-    item.send(orders, message.order, Reserved(item.key) if left >= 0 else SoldOut(item.key))
+        holds.put(message.id, message.count)
+    return left >= 0
 
 
 @stock.on(Release)
@@ -136,33 +140,43 @@ async def release(item: AsyncEntity, message: Release) -> None:
 @orders.on(Order)
 async def place(entity: AsyncEntity, order: Order) -> None:
     entity.set(order)
-    entity.set_timer("unpaid", after=PAYMENT_SECONDS)
-    for sku, count in order.items.items():
-        entity.send(stock, sku, Reserve(entity.key, count))
+    entity.start_job("fulfil")
 
 
-@orders.on(Reserved)
-async def reserved(entity: AsyncEntity, message: Reserved) -> None:
-    order = await entity.get(Order)
-    order.reserved.append(message.sku)
-    if order.status == "cancelled":
-        await cancel(entity)
-    elif len(order.reserved) == len(order.items):
+@orders.job("fulfil")
+async def fulfil(job: AsyncJob) -> None:
+    """Reserves, waits for the payment or a timeout, and ships or releases. After a crash or a wait, it skips the steps that it has done."""
+    placed, held = await job.get(Order), dict[str, int]()
+
+    async def hold(sku: str, id: str) -> bool:
+        return await job.call(stock, sku, Reserve(id, placed.items[sku]), bool)
+
+    def bill(order: Order) -> None:
         order.status = "unpaid"
 
+    def ship(order: Order) -> None:
+        order.status = "shipped"
+        job.send(users, order.user, Shipped(job.key))
 
-@orders.on(SoldOut)
-async def sold_out(entity: AsyncEntity, _: SoldOut) -> None:
-    await cancel(entity)
+    def release(order: Order) -> None:
+        order.status = "cancelled"
+        for sku, count in held.items():
+            job.send(stock, sku, Release(count))
+
+    for line, (sku, count) in enumerate(placed.items.items()):
+        if not await job.step(f"reserve-{line}", partial(hold, sku)):
+            return await job.update_once("release", release)
+        held[sku] = count
+    await job.update_once("bill", bill)
+    if await job.wait_for("payment", bool, timeout=placed.pay_within):
+        return await job.update_once("ship", ship)
+    return await job.update_once("release", release)
 
 
-@orders.timer("unpaid")
-async def cancel(entity: AsyncEntity) -> None:
-    order = await entity.get(Order)
-    for sku in order.reserved:
-        entity.send(stock, sku, Release(order.items[sku]))
-    order.reserved, order.status = [], "cancelled"
-    entity.cancel_timer("unpaid")
+@app.get("/unpaid-orders")
+async def list_unpaid(cursor: str | None = None, limit: Annotated[int, Query(gt=0, le=1000)] = 50) -> Orders:
+    page = await by_status.find(equal="unpaid", limit=limit, cursor=cursor, states=Order)
+    return Orders({found.key: found.value for found in page.entries}, page.next)
 
 
 @app.get("/orders/{id}")
@@ -176,6 +190,6 @@ async def show_order(entity: Annotated[AsyncEntity, orders.keyed_by("id")]) -> O
 async def pay(entity: Annotated[AsyncEntity, orders.keyed_by("id")]) -> None:
     if (order := await show_order(entity)).status != "unpaid":
         raise HTTPException(409, f"the order is {order.status}")
+    if not await entity.signal_job("fulfil", "payment", True):
+        raise HTTPException(409, "the time to pay has passed")
     order.status = "paid"
-    entity.cancel_timer("unpaid")
-    entity.send(users, order.user, Paid(entity.key))
