@@ -23,6 +23,9 @@ export function testOrders(cluster) {
     assert.deepEqual(await keys('status', { equal: 'built' }), ['old']);
     await order('old', 'set', [{ status: 'repaired' }], 'old');
     assert.deepEqual([await keys('status', { equal: 'built' }), await keys('status', { equal: 'repaired' })], [[], ['old']]);
+    assert.ok((await events('old')).includes('asked for terms'));
+    // No build may still be running in the next tests.
+    for (const index of ['total', 'tags']) await keys(index, {});
   });
 
   for (const framework of FRAMEWORKS) {
@@ -34,7 +37,7 @@ export function testOrders(cluster) {
       assert.deepEqual(entries, [{ key, term: Buffer.from(status).toJSON(), value: { status } }]);
       assert.deepEqual(await keys('status', { equal: 'next' }), [key]);
       await order(key, 'delete', null, framework);
-      assert.deepEqual(await keys('status', { equal: 'next' }), []);
+      assert.deepEqual([await keys('status', { equal: 'next' }), await events(key)], [[], []]);
     });
 
     test(`${framework}: a step runs until it has a result, and a signal is committed with its request`, async () => {

@@ -1,4 +1,5 @@
 // The part of kinds.mjs with indexes and steps. /order/KEY/FRAMEWORK/ACTION runs an action, and /orders/ACTION one without a key.
+import { subscribe } from 'node:diagnostics_channel';
 import { once } from 'node:events';
 import { json } from 'node:stream/consumers';
 import { getRequestListener } from '@hono/node-server';
@@ -23,6 +24,9 @@ const indexes = {
 /** For each key, what has happened outside the state. */
 const events = {};
 const note = (entity, event) => void (events[entity.key] ??= []).push(event);
+subscribe('http.server.request.start', ({ request: { headers } }) => {
+  if (headers['funk-caller'] === 'index') note({ key: decodeURIComponent(headers['funk-key']) }, 'asked for terms');
+});
 const finish = (job, result) => job.set({ result });
 
 processes.job('fulfil', async (job, timeout) => {
@@ -51,8 +55,7 @@ const evasions = {
     const waiting = wait();
     // What follows is queued behind the wait.
     job.log('early').append(1);
-    await Promise.race([waiting, job.commit()]);
-    return waiting;
+    return (await Promise.race([waiting, job.commit()])) ?? note(job, 'wrong');
   },
   async forget(job, wait) {
     void wait().then((value) => finish(job, value));
@@ -73,7 +76,7 @@ const evasions = {
   },
 };
 processes.job('evade', async (job, how) => {
-  const result = await evasions[how](job, () => job.waitFor('go'));
+  const result = await evasions[how](job, () => job.waitFor('go').then((value) => value ?? note(job, 'wrong')));
   if (result) finish(job, result);
 });
 
