@@ -176,6 +176,8 @@ impl Shrink<'_> {
             self.try_with(what, |plan| plan.entities.iter_mut().for_each(change))
         };
         try_with("no drill", |plan| plan.drill = None);
+        try_with("no shop", |plan| plan.has_shop = false);
+        try_with("no older programs", |plan| plan.has_older_programs = false);
         try_with("one entity", |plan| plan.keys = 1);
         try_with("only typed messages", |plan| plan.http = 0.0);
         try_with("no timers", |plan| plan.timers = 0.0);

@@ -62,6 +62,24 @@ fn a_seed_with_entities_repeats_on_each_store() {
 }
 
 #[test]
+fn a_seed_with_indexes_steps_and_repeating_timers_repeats() {
+    let plan = Plan::with_entities(42, None);
+    let [one, other] = [(); 2].map(|()| stack::run(&plan).unwrap());
+    for situation in [
+        "queries compared with the states",
+        "items changed by an older program",
+        "steps skipped for their result",
+        "repeating timers fired",
+    ] {
+        assert!(one.tally.count(situation) > 0, "{}", one.tally);
+    }
+    assert_eq!(
+        (one.fingerprint, one.tally),
+        (other.fingerprint, other.tally)
+    );
+}
+
+#[test]
 fn i14_requests_behind_the_proxy_outlast_short_pauses() {
     let plan = Plan::with_entities(8, None);
     assert!(plan.entities.unwrap().has_only_pauses);

@@ -50,6 +50,9 @@ impl Workload {
             };
             Environment::current().spawn(proxy.run(cluster.clone(), history.clone()));
         }
+        if let Some(shop) = self.shop.clone() {
+            Environment::current().spawn(shop.call(cluster.clone().into(), history.clone()));
+        }
         self.call(cluster.into(), Some((node, application)), history)
             .await;
     }

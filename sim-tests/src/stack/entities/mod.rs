@@ -10,6 +10,7 @@ mod proxied;
 mod repairs;
 mod rooms;
 mod settled;
+mod shop;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +25,7 @@ use futures_util::future::join_all;
 pub use drills::Drill;
 pub use plan::{EntityPlan, Store};
 
-use super::plan::Transport;
+use super::plan::{Plan, Transport};
 use super::record::{Record, Shared};
 use super::trace::Mark;
 use super::world::{Failure, World, lock};
@@ -55,6 +56,7 @@ pub(super) struct EntityRecord {
     probe_timers: probes::Timers,
     proxied: proxied::Observations,
     rooms: rooms::Observations,
+    shop: shop::Observations,
     /// The export that was imported under load.
     imported_file: String,
 }
@@ -63,6 +65,7 @@ pub(super) struct EntityRecord {
 pub(super) struct Workload {
     plan: EntityPlan,
     shared: Shared,
+    shop: Option<shop::Shop>,
     /// Each node's connection to the external store.
     pub(super) connections: Vec<SimulatedStore>,
     /// Of each node's latest incarnation.
@@ -76,17 +79,21 @@ impl fmt::Debug for Workload {
 }
 
 impl Workload {
-    pub(super) fn new(plan: EntityPlan, nodes: usize, shared: &Shared) -> Arc<Self> {
+    /// `None` if the plan has no entities.
+    pub(super) fn of(plan: &Plan, shared: &Shared) -> Option<Arc<Self>> {
+        let (shop, nodes) = (shop::Shop::of(plan, shared), plan.nodes.len());
+        let plan = plan.entities?;
         shared.lock().entities.ledger.may_drop_replies = plan.store == Store::SmallLog;
         let store = plan.store.faults().map(SimulatedStore::new);
-        Arc::new(Self {
+        Some(Arc::new(Self {
             plan,
             shared: shared.clone(),
+            shop,
             connections: (0..nodes)
                 .filter_map(|_| Some(store.as_ref()?.connect()))
                 .collect(),
             installed: Mutex::new(vec![None; nodes]),
-        })
+        }))
     }
 
     pub(super) fn build(self: &Arc<Self>, node: usize) -> Entities {
@@ -99,6 +106,10 @@ impl Workload {
             .memory_budget(self.plan.memory_budget)
             .timer_concurrency(self.plan.timer_concurrency)
             .idle_timeout(self.plan.idle_timeout);
+        let entities = match &self.shop {
+            Some(shop) => shop.add_kinds(entities, node),
+            None => entities,
+        };
         match self.plan.store {
             Store::Log => entities,
             Store::SmallLog => entities.log_limit(SMALL_LOG_LIMIT_BYTES),
@@ -150,6 +161,7 @@ impl World {
     /// Waits until every entity has accepted a change (I8). From then on no request may fail.
     pub(super) fn recover_entities(&mut self) -> Result<(), Failure> {
         if let Some(plan) = self.plan.entities {
+            self.replace_older_programs()?;
             let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
             // The requests that an outage has queued set many timers at once, behind which a nested call would time out.
             for _ in 0..MAX_BACKLOG_ROUNDS {
@@ -199,6 +211,7 @@ impl World {
         if plan.has_rooms {
             self.judge_rooms()?;
         }
+        self.judge_shop()?;
         let changes = self.shared.lock().entities.ledger.finish();
         let changes = changes.map_err(|violation| self.failure(violation))?;
         self.shared

@@ -16,6 +16,8 @@ const FAULTS_LAST: Duration = Duration::from_secs(7);
 /// Any number of clocks may be this far apart. Beyond the 30 s of rule E6 only a minority may be, as in the drill `clock-ahead`.
 const MAX_WALL_SPREAD: Duration = Duration::from_secs(20);
 const DEFAULT_TIMER_CONCURRENCY: usize = 2_048;
+/// So many seeds without a shop alternate with so many that have one.
+const SHOP_PERIOD: u64 = 32;
 /// The drills that seeds draw, each with its probability.
 const DRILLS: [(Drill, f64); 10] = [
     (Drill::HangingTimers, 0.04),
@@ -98,6 +100,12 @@ pub struct EntityPlan {
     /// Whether further requests use the transactions of `funk proxy`.
     #[serde(default)]
     pub has_proxy: bool,
+    /// Whether further entities use indexes, steps and repeating timers.
+    #[serde(default)]
+    pub has_shop: bool,
+    /// Whether nodes may start with a program that lacks the shop's indexes, until the faults end.
+    #[serde(default)]
+    pub has_older_programs: bool,
     /// Whether the only faults are short pauses, one at a time. The store then works throughout, so invariant I14 applies.
     #[serde(default)]
     pub has_only_pauses: bool,
@@ -118,10 +126,13 @@ impl EntityPlan {
             Some(Drill::HangingTimers) => random.pick(&[Store::Log, external]),
             _ => random.pick(&[Store::Log, Store::SmallLog, external, external]),
         };
+        let has_shop = store != Store::SmallLog && seed / SHOP_PERIOD % 2 == 1;
+        let has_only_pauses = seed % 5 == 3;
         Self {
             store,
             keys: random.pick(&[2, 4, 12]),
-            every: random.pick(&[ms(40), ms(80)]),
+            // The shop takes the place of half of these requests, and mostly of the rooms.
+            every: random.pick(&[ms(40), ms(80)]) * if has_shop { 2 } else { 1 },
             deadline: random.pick(&[ms(2_000), ms(5_000), ms(25_000)]),
             http: random.pick(&[0.0, 0.5, 0.5, 0.9]),
             timers: random.pick(&[0.01, 0.2, 0.4]),
@@ -141,9 +152,13 @@ impl EntityPlan {
                 _ => random.pick(&[2, DEFAULT_TIMER_CONCURRENCY]),
             },
             // Their scans for due records would hide a missing scan for timers, so some runs have none.
-            has_rooms: store != Store::SmallLog && !seed.is_multiple_of(8),
+            has_rooms: store != Store::SmallLog
+                && !seed.is_multiple_of(8)
+                && (!has_shop || seed % 3 == 1),
             has_proxy: store != Store::SmallLog && seed % 5 >= 2,
-            has_only_pauses: seed % 5 == 3,
+            has_shop,
+            has_older_programs: has_shop && !has_only_pauses && seed % 7 < 3,
+            has_only_pauses,
             drill,
         }
     }

@@ -248,7 +248,7 @@ impl World {
         Ok(())
     }
 
-    fn bounce(&mut self, node: usize) -> Result<(), Failure> {
+    pub(super) fn bounce(&mut self, node: usize) -> Result<(), Failure> {
         self.lose(node);
         self.run_for(POLL_INTERVAL)?;
         self.start_again(node);

@@ -142,9 +142,7 @@ impl World {
             ..SimulationConfig::new(plan.seed)
         };
         let journeys = Journeys::default();
-        let entities = plan
-            .entities
-            .map(|entities| Workload::new(entities, count, &shared));
+        let entities = Workload::of(&plan, &shared);
         let describe = {
             let entities = entities.clone();
             let (plan, names) = (plan.clone(), names.clone());
