@@ -247,6 +247,30 @@ fn x2_an_entity_that_has_expired_is_not_found_before_its_deletion() {
     });
 }
 
+/// The query cannot tell such a change from an entity that had expired long before, and was just created anew.
+#[test]
+fn x2_an_entity_that_can_expire_is_found_only_if_its_record_still_matches() {
+    simulate(async {
+        let mut tap = Tap::default();
+        tap.has_indexes = true;
+        let store = tap.clone();
+        let world = World::with(move || program(2).store(store.clone())).await;
+        world.tell("a", set("old", 1)).await;
+        world.tell("a", Do::Expire(Duration::from_secs(999))).await;
+        assert_eq!(keys(world.client.find(TAGS)).await, "a");
+        tap.holds_loads.store(true, Relaxed);
+        let change = async {
+            sleep(500).await;
+            world.tell("a", set("new", 1)).await;
+            tap.holds_loads.store(false, Relaxed);
+        };
+        let by_old_term = keys(world.client.find(TAGS).equal("old"));
+        let by_any_term = keys(world.client.find(TAGS));
+        let (by_old_term, by_any_term, ()) = tokio::join!(by_old_term, by_any_term, change);
+        assert_eq!((&*by_old_term, &*by_any_term), ("", "a"));
+    });
+}
+
 #[test]
 fn x3_a_new_index_answers_only_when_it_has_all_entities() {
     simulate(async {

@@ -66,6 +66,8 @@ pub(crate) struct Tap {
     pub(crate) commits: Arc<AtomicUsize>,
     /// Scans of ranges find nothing, so messages are not taken in.
     pub(crate) hides_rows: Arc<AtomicBool>,
+    /// Loads wait while it is set.
+    pub(crate) holds_loads: Arc<AtomicBool>,
     pub(crate) lacks_rows: bool,
     pub(crate) has_indexes: bool,
     pub(crate) delivered: Arc<AtomicUsize>,
@@ -128,7 +130,12 @@ impl Store for Tap {
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
-        self.store.load(keys)
+        Box::pin(async move {
+            while self.holds_loads.load(Relaxed) {
+                sleep(20).await;
+            }
+            self.store.load(keys).await
+        })
     }
 
     fn has_rows(&self) -> bool {

@@ -143,7 +143,7 @@ impl Shell {
             let (mut terms, mut entities) = (Vec::new(), Vec::new());
             for (row, _) in chunk.iter().filter(|(_, value)| needs_record(value)) {
                 let (term, key) = id.parse(row).ok_or_else(corrupt)?;
-                terms.push(term);
+                terms.push((term, key.clone()));
                 entities.push(RecordKey::entity(&id.kind, &key)?);
             }
             let contents = self.load_contents(&entities).await?;
@@ -155,7 +155,8 @@ impl Shell {
                 }
                 let mut state = None;
                 if needs_record(value) {
-                    let ((term, entity), content) = loaded.next().expect("each has been loaded");
+                    let (((term, key), entity), content) =
+                        loaded.next().expect("each has been loaded");
                     let own = content.head().indexes.get(&id.name);
                     if own.is_some_and(|own| own.version == STALE) {
                         return Ok(Answer::Incomplete(stale(id)));
@@ -164,8 +165,13 @@ impl Shell {
                         id.is_listing() || own.is_some_and(|own| own.terms.contains(term));
                     let is_expired =
                         content.is_expired(self.now_ms()) && !mutated(Mutant::QueryFindsExpired);
-                    // A value must not contradict the term by which it was found.
-                    if content.is_empty() || is_expired || (find.has_values && !has_term) {
+                    let is_in_range = |term: &Bytes| find.range.contains(&id.row(term, key));
+                    // A value must not contradict the term by which it was found. And the row may be that of an entity that had
+                    // expired, and was created anew since the scan.
+                    let is_match = has_term
+                        || (!find.has_values
+                            && own.is_some_and(|own| own.terms.iter().any(is_in_range)));
+                    if content.is_empty() || is_expired || !is_match {
                         continue;
                     }
                     let stored = content.state.filter(|_| find.has_values);
