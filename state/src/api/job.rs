@@ -5,7 +5,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use funk::typed::Message;
 
+use crate::api::client::{Ask, EntityClient};
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
@@ -87,6 +89,13 @@ impl<T: EntityState> Job<T> {
     /// If the entity is unavailable or unreadable.
     pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
         Snapshot::of(&self.shell, &self.request).await
+    }
+
+    /// Sends a message to any entity, also its own. No lock is held meanwhile.
+    ///
+    /// Another attempt sends it again. So call this in a [step](Self::step), and pass the step's id as the [idempotency key](Ask::idempotency_key).
+    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
+        EntityClient::of_shell(&self.shell).ask(key, message)
     }
 
     /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
