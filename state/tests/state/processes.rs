@@ -35,7 +35,7 @@ fn send(node: u16, request: &str, key: &str, body: &str) -> Option<(String, Stri
     let mut stream = TcpStream::connect_timeout(&address, CLIENT_TIMEOUT).ok()?;
     stream.set_read_timeout(Some(CLIENT_TIMEOUT)).ok()?;
     let head = format!(
-        "{request} HTTP/1.1\r\nHost: test\r\nConnection: close\r\nIdempotency-Key: {key}\r\n"
+        "{request} HTTP/1.1\r\nHost: test\r\nConnection: close\r\nContent-Type: application/json\r\nIdempotency-Key: {key}\r\n"
     );
     stream
         .write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
@@ -47,7 +47,7 @@ fn send(node: u16, request: &str, key: &str, body: &str) -> Option<(String, Stri
         .map(|(head, body)| (head.to_owned(), body.to_owned()))
 }
 
-/// Retries through one node after another until the status is 200. Returns the owner and the body.
+/// Retries through one node after another until the status is 200. Returns the owner, which is 0 without a key, and the body.
 pub(crate) fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, String) {
     let begun = Instant::now();
     for attempt in first.. {
@@ -61,7 +61,7 @@ pub(crate) fn retry(first: u64, request: &str, key: &str, body: &str) -> (u16, S
                 let owner = head
                     .lines()
                     .find_map(|line| line.strip_prefix("funk-owner: n"));
-                return (owner.unwrap().parse().unwrap(), body.clone());
+                return (owner.map_or(0, |n| n.parse().unwrap()), body.clone());
             }
         }
         assert!(begun.elapsed() < TIMEOUT, "{request}: {response:?}");

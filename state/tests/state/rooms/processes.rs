@@ -1,7 +1,7 @@
-//! The example `orders` as real processes: each order passes a map, a job, a message, a log and a subscription. Also the example
-//! `chatroom` in a browser.
+//! The example `orders` as real processes: each order passes an index, steps, a wait, a map, a message, a log and a subscription.
+//! Also the example `chatroom` in a browser.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::thread;
@@ -9,13 +9,12 @@ use std::time::Instant;
 
 use funk_harness::Signal;
 use funk_harness::browser::{Page, browser, word_with};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::postgres_server::{Postgres, TIMEOUT, wait_until};
 use crate::processes::{nodes, retry};
 
-const SHOPS: u64 = 4;
-const ORDERS_PER_ROUND: u64 = 8;
+const BUYERS: u64 = 4;
 
 /// An event stream that has begun, and the courier's owner.
 fn connect(node: u16, last_id: &str) -> Option<(BufReader<TcpStream>, u16)> {
@@ -43,9 +42,11 @@ fn connect(node: u16, last_id: &str) -> Option<(BufReader<TcpStream>, u16)> {
 
 #[derive(Default)]
 struct Customer {
-    /// For each shop.
-    ordered: u64,
-    received: BTreeMap<String, u64>,
+    rounds: u64,
+    /// The orders that wait for a payment, those whose payment was accepted, and those that the courier has.
+    open: BTreeSet<String>,
+    paid: BTreeSet<String>,
+    received: BTreeSet<String>,
     last_id: String,
 }
 
@@ -59,55 +60,104 @@ impl Customer {
         connected.unwrap()
     }
 
-    /// The last orders are still on their way when this returns.
+    /// Each buyer places an order that it pays in the next round, one that it pays at once, one that it never pays, and one whose
+    /// payment races its timeout. Their jobs are still running when this returns.
     fn order(&mut self, node: u16) {
-        let numbers = self.ordered + 1..=self.ordered + ORDERS_PER_ROUND;
+        let first = u64::from(node - 1);
+        let place = |order: &str, seconds: u64| {
+            let body = json!({ "item": "tea", "seconds_to_pay": seconds }).to_string();
+            retry(first, &format!("POST /orders/{order}"), "place", &body);
+        };
+        let pay = |order: &str| {
+            retry(
+                first,
+                &format!("POST /orders/{order}/payment"),
+                "pay",
+                "card",
+            )
+            .1 == "true"
+        };
+        let round = self.rounds;
+        let buy = |buyer: u64| {
+            let name = |round: u64, what: &str| format!("{round}-{buyer}-{what}");
+            let [later, now, never, race] =
+                ["later", "now", "never", "race"].map(|what| name(round, what));
+            for order in [&later, &now, &never] {
+                place(order, 3_600);
+            }
+            let mut paid = vec![now];
+            paid.extend(round.checked_sub(1).map(|round| name(round, "later")));
+            assert!(paid.iter().all(|order| pay(order)), "{paid:?}");
+            place(&race, 0);
+            // Some do not even try, so some orders are sure to expire.
+            paid.extend((buyer > 0 && pay(&race)).then_some(race));
+            ([later, never], paid)
+        };
         thread::scope(|scope| {
-            for shop in 0..SHOPS {
-                let numbers = numbers.clone().map(|number| number.to_string());
-                scope.spawn(move || {
-                    for number in numbers {
-                        assert_eq!(
-                            retry(
-                                (node - 1).into(),
-                                &format!("POST /shops/{shop}"),
-                                &number,
-                                "tea"
-                            )
-                            .1,
-                            number
-                        );
-                    }
-                });
+            let buyers = Vec::from_iter((0..BUYERS).map(|buyer| scope.spawn(move || buy(buyer))));
+            for (open, paid) in buyers.into_iter().map(|buyer| buyer.join().unwrap()) {
+                self.open.extend(open);
+                self.paid.extend(paid);
             }
         });
-        self.ordered += ORDERS_PER_ROUND;
+        self.open.retain(|order| !self.paid.contains(order));
+        self.rounds += 1;
+        // It has all that was acknowledged. Only the orders that are expiring may be in it or not.
+        let mut unpaid = unpaid(first);
+        assert!(unpaid.is_disjoint(&self.paid), "{unpaid:?}");
+        unpaid.retain(|order| !order.ends_with("race"));
+        assert_eq!(unpaid, self.open);
     }
 
     fn receive_all(&mut self, events: &mut BufReader<TcpStream>) {
         let (begun, mut lines) = (Instant::now(), events.lines());
-        while self.received.values().sum::<u64>() < SHOPS * self.ordered {
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "{:?} of {}",
-                self.received,
-                self.ordered
-            );
-            match lines
-                .next()
-                .expect("the stream stays open")
-                .unwrap()
-                .split_once(": ")
-            {
+        while self.received != self.paid {
+            assert!(begun.elapsed() < TIMEOUT, "{:?}", self.received);
+            let line = lines.next().expect("the stream stays open").unwrap();
+            match line.split_once(": ") {
                 Some(("id", id)) => self.last_id = id.to_owned(),
-                Some(("data", order)) => {
-                    let order: Value = serde_json::from_str(order).unwrap();
-                    let count = self.received.entry(order["shop"].to_string()).or_default();
-                    *count += 1;
-                    assert_eq!(order["number"], *count);
+                Some(("data", parcel)) => {
+                    let parcel: Value = serde_json::from_str(parcel).unwrap();
+                    let order = parcel["order"].as_str().unwrap();
+                    assert!(self.paid.contains(order), "{order} is not paid");
+                    assert!(self.received.insert(order.to_owned()), "{order} came twice");
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Each order is reserved once, and then shipped or released once unless it is still open.
+    fn check_warehouse(&self) {
+        wait_until("the orders expire", || unpaid(0) == self.open);
+        let (reserved, shipped) = (4 * BUYERS * self.rounds, self.paid.len() as u64);
+        let released = reserved - shipped - self.open.len() as u64;
+        let stock = || get(0, "/warehouses/main");
+        wait_until("all orders are reserved", || {
+            stock()["reserved"].as_u64() >= Some(reserved)
+        });
+        assert_eq!(
+            stock(),
+            json!({ "reserved": reserved, "shipped": shipped, "released": released })
+        );
+    }
+}
+
+fn get(first: u64, path: &str) -> Value {
+    serde_json::from_str(&retry(first, &format!("GET {path}"), "", "").1).unwrap()
+}
+
+/// From all pages.
+fn unpaid(first: u64) -> BTreeSet<String> {
+    let (mut orders, mut path) = (BTreeSet::new(), "/unpaid".to_owned());
+    loop {
+        let page = get(first, &path);
+        for order in page["orders"].as_array().unwrap() {
+            assert!(orders.insert(order.as_str().unwrap().to_owned()), "{page}");
+        }
+        match page["next"].as_str() {
+            Some(next) => path = format!("/unpaid?{next}"),
+            None => return orders,
         }
     }
 }
@@ -146,6 +196,7 @@ fn order_through_faults(store: &str) {
     customer.order(1);
     let mut events = customer.follow(1).0;
     customer.receive_all(&mut events);
+    customer.check_warehouse();
     // The open stream does not keep its node from leaving, and has nothing more.
     nodes.terminate(1);
     assert!(
