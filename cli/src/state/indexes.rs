@@ -195,7 +195,7 @@ pub(super) async fn remove(
             "its rows are being deleted; `funk state indexes` shows the progress\n",
         ),
         false => Err(Failure::error(
-            "no such index is declared; see `funk state indexes`",
+            "there is no such index; see `funk state indexes`",
         )),
     }
 }

@@ -89,7 +89,7 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete an index that the program no longer declares, or a listing
+    /// Delete all terms of an index that the program no longer uses, or a listing
     DropIndex {
         /// Name of its kind
         kind: String,

@@ -22,8 +22,9 @@ use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::upstream::extensions::FromProxy;
 
-/// How much of the SDK's reason for a failure is logged.
+/// How much of the program's reason for a failure is kept.
 const MAX_REASON_BYTES: usize = 1 << 10;
+const LOST_WAIT: &str = "its wait was discarded by a rollback or an error; finish all steps before a wait, and respond at once after 202";
 
 pub(super) enum Work {
     Timer(String),
@@ -42,8 +43,11 @@ impl Work {
     }
 }
 
-/// How an attempt has failed, if this is the proxy's own response in place of the program's (rule W3).
+/// How an attempt has failed, if the program does not know the job, or the proxy has responded in its place (rule W3).
 fn failure_of<B>(response: &Response<B>) -> Option<Failed> {
+    if response.status() == StatusCode::NOT_IMPLEMENTED {
+        return Some(Failed::Excusably);
+    }
     match (
         response.headers().get(EXECUTED)?.as_bytes(),
         response.status(),
@@ -91,7 +95,8 @@ impl Program {
         let path = path
             .as_deref()
             .or(entity.kind().unless_default().map(|_| HANDLERS))
-            .ok_or_else(|| format!("this proxy was started without {flag}"))?;
+            .ok_or_else(|| format!("this proxy was started without {flag}"))
+            .inspect_err(|_| fails(Failed::Excusably))?;
         let Some(guard) = admission.entity.guard() else {
             fails(Failed::Excusably);
             return Err("the shard is moving".to_owned());
@@ -123,6 +128,9 @@ impl Program {
             let attempt = self.attempt(session, request).await;
             let (mut session, status) = (attempt.session, attempt.response.status());
             failure_of(&attempt.response).into_iter().for_each(fails);
+            let content_type = attempt.response.headers().get(CONTENT_TYPE);
+            let is_text =
+                content_type.is_some_and(|name| name.as_bytes().starts_with(b"text/plain"));
             let mut body = attempt.response.into_body();
             while status.is_success()
                 && let Some(frame) = session.serve_until(body.frame()).await
@@ -132,7 +140,7 @@ impl Program {
             }
             let mut reason = String::new();
             if !status.is_success()
-                && path == HANDLERS
+                && (path == HANDLERS || (is_job && is_text))
                 && let Some(Ok(frame)) = session.serve_until(body.frame()).await
             {
                 let mut text = frame.into_data().unwrap_or_default();
@@ -157,9 +165,14 @@ impl Program {
             return Err(format!("POST {path} failed with {status}{reason}"));
         }
         // Locking removes a timer, and any commit consumes a message.
+        let has_begun_wait = session.has_begun_wait;
         let blob = session.lock().await.map_err(|fault| fault.text)?;
-        if let Some(job) = &job {
-            blob.end_job(&job.name);
+        if let Some(job) = job.as_ref().filter(|job| !blob.has_changed_job(&job.name)) {
+            if has_begun_wait {
+                fails(Failed::Excusably);
+                return Err(LOST_WAIT.to_owned());
+            }
+            blob.cancel_job(&job.name);
         }
         // Unless the handler has set it again.
         let ended = match &work {

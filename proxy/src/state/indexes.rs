@@ -73,6 +73,14 @@ pub(super) fn parse(
 }
 
 impl TermChange {
+    /// Precedes [`apply`](Self::apply). It may wait, and changes nothing of the entity.
+    pub(super) async fn prepare(&self, blob: &Blob, index: &str) -> Result<(), Error> {
+        match self {
+            Self::Derive(version, _) => blob.declare_index(index, *version).await,
+            _ => blob.check_undeclared(index).await,
+        }
+    }
+
     pub(super) fn apply(self, blob: &mut Blob, index: &str) -> Result<(), Error> {
         let mut terms = blob.terms(index);
         match self {

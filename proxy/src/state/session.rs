@@ -62,6 +62,8 @@ pub(super) struct Session {
     pub(super) phase: Phase,
     /// Whether the program has asked for a commit, so that running it again would repeat a change.
     pub(super) has_committed: bool,
+    /// Whether a job was told to wait, so that its success no longer means that it has ended (rule W2).
+    pub(super) has_begun_wait: bool,
     /// An upgraded connection keeps its session until the program closes it, which a hand-over must not wait for.
     pub(super) is_upgraded: bool,
     /// The request's body, if it is to be read ahead before the key is locked.
@@ -102,6 +104,7 @@ impl Session {
             url,
             phase: Phase::Request,
             has_committed: false,
+            has_begun_wait: false,
             is_upgraded: false,
             upload: None,
             pending: None,
@@ -381,15 +384,21 @@ impl Session {
             Operation::Step(step) => return Box::pin(self.step(step)).await,
             Operation::Signal(job, name, value) => {
                 let blob = self.lock().await?;
-                return Ok(match Box::pin(blob.signal(&job, &name, value)).await? {
+                let sent = Box::pin(blob.signal(&job, &name, value)).await;
+                return Ok(match sent.map_err(|error| self.admission.excuse(error))? {
                     true => Reply::Done,
                     false => Reply::Value(None),
                 });
             }
             Operation::Snapshot(read) => {
-                let snapshot = Box::pin(self.admission.entity.snapshot()).await?;
+                let excuse = |error| self.admission.excuse(error);
+                let snapshot = Box::pin(self.admission.entity.snapshot())
+                    .await
+                    .map_err(excuse)?;
                 return Ok(match read {
-                    Some(read) => Box::pin(collections::read(&snapshot, &read)).await?,
+                    Some(read) => Box::pin(collections::read(&snapshot, &read))
+                        .await
+                        .map_err(excuse)?,
                     None => Reply::Value(snapshot.value()),
                 });
             }
@@ -446,7 +455,8 @@ impl Session {
     }
 
     async fn read(&mut self, read: Read) -> Result<Reply, Fault> {
-        let reply = collections::read(&*self.lock().await?, &read).await?;
+        let reply = collections::read(&*self.lock().await?, &read).await;
+        let reply = reply.map_err(|error| self.admission.excuse(error))?;
         if let (Read::Row(map, item), Reply::Value(value)) = (&read, &reply) {
             self.known_rows.remove(&hash((map, item)));
             if self.phase == Phase::Request && self.known_rows.len() < MAX_KNOWN_ROWS {
@@ -467,9 +477,11 @@ impl Session {
         };
         let commits = step.commits();
         let reply = step.apply(self.lock().await?, &job).await?;
+        let begins_wait = matches!(reply, Reply::Status(StatusCode::ACCEPTED, _));
+        self.has_begun_wait |= begins_wait;
         // Committing a wait here would close the job's connection before the program has the reply.
         if commits
-            && !matches!(reply, Reply::Status(StatusCode::ACCEPTED, _))
+            && !begins_wait
             && let Some(blob) = self.end()?
             && let Err(error) = self.admission.commit(blob).await
         {
@@ -494,6 +506,10 @@ impl Session {
                 return Err(Fault::conflict());
             }
             self.known_rows.insert(hash((map, item)), hash(value));
+        }
+        if let Change::Terms(index, change) = &change {
+            let prepared = change.prepare(&*self.lock().await?, index).await;
+            prepared.map_err(|error| self.admission.excuse(error))?;
         }
         let trace = self.trace.clone();
         Ok(collections::change(self.lock().await?, change, &trace)?)

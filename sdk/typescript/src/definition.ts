@@ -68,9 +68,13 @@ export class Definition<T> {
   }
 
   /** The handler of the timer or job `remind` also gets `remind:ANYTHING`. */
-  handler(work: Posted, name: string): Handler {
+  findHandler(work: Posted, name: string): Handler | undefined {
     const general = work === 'message' ? name : name.split(':')[0];
-    const handler = this.#handlers.get(`${work} ${name}`) ?? this.#handlers.get(`${work} ${general}`);
+    return this.#handlers.get(`${work} ${name}`) ?? this.#handlers.get(`${work} ${general}`);
+  }
+
+  handler(work: Posted, name: string): Handler {
+    const handler = this.findHandler(work, name);
     if (handler) return handler;
     throw new TypeError(`the kind ${this.name} has no handler for the ${work} ${name}; add one with ${work === 'message' ? 'on' : work}()`);
   }

@@ -21,9 +21,13 @@ function respond(response: ServerResponse, status: number, body = ''): void {
 /** What follows the colon in the name of a timer or job. */
 const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
 
+/** This status uses up no attempt, because another version of the program may know the job. */
+const UNKNOWN_JOB = 501;
+
 function handleJob(definition: Definition<unknown>, job: Job): unknown {
+  const handler = definition.handler('job', job.jobName);
   if (job.jobFailure !== undefined) return definition.onJobFailed?.(job as never, job.jobFailure as never);
-  return definition.handler('job', job.jobName)(job as never, suffix(job.jobName) as never);
+  return handler(job as never, suffix(job.jobName) as never);
 }
 
 async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
@@ -47,7 +51,8 @@ async function serve(definition: Definition<unknown>, caller: string, request: I
     if (!entity.signal.aborted) respond(response, reply === undefined ? 204 : 200, reply);
   } catch (error) {
     if (entity.signal.aborted) return;
-    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : 500;
+    const failed = job && !definition.findHandler('job', job.jobName) ? UNKNOWN_JOB : 500;
+    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : failed;
     if (status >= 500) console.error(error);
     respond(response, status, error instanceof Error ? error.message : String(error));
   } finally {
@@ -76,7 +81,7 @@ export function attach<S extends Server>(server: S, kinds: readonly Kind<any>[])
     const definition = isPosted ? definitions.get(kind) : undefined;
     if (definition) serve(definition, caller, request, response).catch((error: Error) => respond(response, 500, error.message));
     else if (request.url !== PATH) return false;
-    else if (isPosted) respond(response, 500, `the program has no kind ${kind}; pass it to attach()`);
+    else if (isPosted) respond(response, caller === 'job' ? UNKNOWN_JOB : 500, `the program has no kind ${kind}; pass it to attach()`);
     else respond(response, 403, 'this path is reserved for the proxy');
     return true;
   }

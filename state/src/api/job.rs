@@ -14,7 +14,7 @@ use crate::api::snapshot::Snapshot;
 use crate::shell::Shell;
 use crate::shell::attempt::Attempt;
 use crate::shell::locking::Outcome;
-use crate::shell::transaction::{Reply, Request};
+use crate::shell::transaction::{Reply, Request, Transaction};
 use crate::types::error::Error;
 
 /// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
@@ -88,7 +88,10 @@ impl<T: EntityState> Job<T> {
     ///
     /// If the entity is unavailable or unreadable.
     pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
-        Snapshot::of(&self.shell, &self.request).await
+        let snapshot = Snapshot::of(&self.shell, &self.request).await;
+        let mut snapshot = snapshot.map_err(|error| self.attempt.excuse(error))?;
+        snapshot.job = Some(self.attempt.clone());
+        Ok(snapshot)
     }
 
     /// Sends a message to any entity, also its own. No lock is held meanwhile.
@@ -105,11 +108,12 @@ impl<T: EntityState> Job<T> {
     /// # Errors
     ///
     /// That of `change`, whose changes are then discarded, or an [`Error`]: [`Cancelled`](crate::ErrorKind::Cancelled) if this attempt
-    /// has ended.
+    /// has ended. A step, a wait or another update inside `change` fails with [`Invalid`](crate::ErrorKind::Invalid).
     pub async fn update<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<R, BoxError>
     where
         F: Future<Output = Result<R, BoxError>>,
     {
+        self.check_unlocked()?;
         let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
         match self
             .shell
@@ -119,6 +123,16 @@ impl<T: EntityState> Job<T> {
         {
             Outcome::New(Updated(result)) => result,
             Outcome::Replayed(_) => unreachable!("the request has no identity"),
+        }
+    }
+
+    /// Inside [`update`](Self::update), whatever needs the entity's lock would wait for itself.
+    pub(super) fn check_unlocked(&self) -> Result<(), Error> {
+        match Transaction::current().is_some_and(|outer| outer.request.key == self.request.key) {
+            false => Ok(()),
+            true => Err(Error::invalid(
+                "a step, a wait or an update cannot run inside `Job::update`, which has locked the entity; move it outside, or use `Job::update_once`",
+            )),
         }
     }
 }

@@ -27,6 +27,8 @@ use crate::wire::{Call, is_unknown_call};
 const DEFAULT_LIMIT: usize = 100;
 const DEFAULT_WAIT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a query passes over entities that have expired, before it returns an empty page.
+const MAX_SKIP_TIME: Duration = Duration::from_secs(1);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -129,7 +131,7 @@ impl EntityClient {
         self.call_index(SHARD, IndexCall::Status).await
     }
 
-    /// Starts to delete a declared index, or without a name the listing of a kind. Returns whether there is one.
+    /// Starts to delete an index with all its terms, or without a name the listing of a kind. Returns whether there is one.
     ///
     /// A program that still has the index declares it again.
     ///
@@ -314,7 +316,8 @@ impl<T> Query<T> {
                 Answer::Page { rows, last: end } => {
                     last = end;
                     // Otherwise all its entities have expired.
-                    if !rows.is_empty() || last.is_none() {
+                    let is_late = environment.now().since(begun) >= MAX_SKIP_TIME;
+                    if !rows.is_empty() || last.is_none() || is_late {
                         break rows;
                     }
                 }

@@ -12,6 +12,7 @@ use crate::api::kind::EntityState;
 use crate::format::record::{Content, RecordKey};
 use crate::shell::Shell;
 use crate::shell::access::{Read, Reader};
+use crate::shell::attempt::Attempt;
 use crate::shell::transaction::{Request, Transaction};
 use crate::types::error::Error;
 
@@ -29,6 +30,7 @@ pub struct Snapshot<T> {
     key: Bytes,
     record: RecordKey,
     transaction: Option<Arc<Transaction>>,
+    pub(super) job: Option<Arc<Attempt>>,
 }
 
 impl<T: fmt::Debug> fmt::Debug for Snapshot<T> {
@@ -73,6 +75,7 @@ impl<T: EntityState> Snapshot<T> {
             key: request.key.clone(),
             record,
             transaction: None,
+            job: None,
         })
     }
 
@@ -111,6 +114,7 @@ impl<T> Read for Snapshot<T> {
     fn reader(&self) -> Reader<'_> {
         Reader {
             transaction: self.transaction.as_deref(),
+            job: self.job.as_deref(),
             ..Reader::unlocked(&self.shell, self.owned, &self.record, &self.content)
         }
     }

@@ -15,6 +15,7 @@ use crate::api::collections::{from_json, to_json};
 use crate::api::entity::Entity;
 use crate::api::job::Job;
 use crate::api::kind::{BoxError, EntityState};
+use crate::engine::jobs::Failed;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{Wait, step_row};
 use crate::shell::Shell;
@@ -130,9 +131,13 @@ impl<T: EntityState> Job<T> {
     /// If the result has another type.
     pub async fn result<R: DeserializeOwned>(&self, step: &str) -> Result<Option<R>, Error> {
         let (shell, owned, entity) = (&*self.shell, self.request.owned, self.entity()?);
-        let content = shell.snapshot(owned, &entity).await?;
+        let excuse = |error| self.attempt.excuse(error);
+        let content = shell.snapshot(owned, &entity).await.map_err(excuse)?;
         let reader = Reader::unlocked(shell, owned, &entity, &content);
-        let stored = reader.job_row(self.name(), &step_row(step)).await?;
+        let stored = reader
+            .job_row(self.name(), &step_row(step))
+            .await
+            .map_err(excuse)?;
         stored.as_ref().map(decode).transpose()
     }
 
@@ -169,6 +174,7 @@ impl<T: EntityState> Job<T> {
     }
 
     async fn open(&self) -> Result<JobsTransaction<'_>, Error> {
+        self.check_unlocked()?;
         let (entity, request) = (self.entity()?, &self.request);
         JobsTransaction::open(&self.shell, request.owned, &entity, request.duty.as_deref()).await
     }
@@ -251,9 +257,15 @@ impl<T: EntityState> Jobs<T> {
         request: Request,
         attempt: Arc<Attempt>,
     ) -> BoxFuture<'static, Result<(), String>> {
+        // Rule W3: a later version of the program may know the job, and how to compensate for it.
+        let Some(own) = self.named.get(&attempt.name).or(self.others.as_ref()) else {
+            attempt.fails(Failed::Excusably);
+            let reason = "its kind has no `on_job` handler, and no `job` of its name";
+            return Box::pin(std::future::ready(Err(reason.to_owned())));
+        };
         let handler = match attempt.failure {
             Some(_) => self.failed.as_ref(),
-            None => self.named.get(&attempt.name).or(self.others.as_ref()),
+            None => Some(own),
         };
         let running = handler.map(|handler| {
             handler(Job {
@@ -266,8 +278,7 @@ impl<T: EntityState> Jobs<T> {
         Box::pin(async move {
             let error = match running {
                 Some(running) => running.await.err(),
-                None if attempt.failure.is_some() => None,
-                None => Some("its kind has no `on_job` handler, and no `job` of its name".into()),
+                None => None,
             };
             let Some(error) = error else { return Ok(()) };
             let first: &(dyn StdError + 'static) = &*error;

@@ -61,6 +61,11 @@ impl Batches {
         self.unsent.len() >= MAX_UNSENT_BATCHES
     }
 
+    /// Whether work in the background may add a change. It leaves half of the queue to clients.
+    pub(super) fn has_spare_room(&self) -> bool {
+        self.unsent.len() < MAX_UNSENT_BATCHES / 2
+    }
+
     /// The fence that the batch in flight was sent with.
     pub(super) fn in_flight(&self) -> Option<Fence> {
         let durable = self.durable.filter(|durable| *durable < self.last_sent)?;

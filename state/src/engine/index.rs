@@ -39,8 +39,10 @@ impl Catalog {
     fn corrections(&self, kind: &str, content: &Content) -> Vec<(String, Option<Terms>)> {
         let (stored, has_state) = (&content.head().indexes, content.state.is_some());
         let obsolete = stored.iter().filter(|(name, own)| {
-            self.version(kind, name)
-                .map_or(own.version != EXPLICIT, |_| !has_state)
+            self.get(kind, name)
+                .map_or(own.version != EXPLICIT, |declared| {
+                    declared.is_dropped || !has_state
+                })
         });
         let declared = self.kinds.get(kind).into_iter().flatten();
         let outdated = declared.filter(|(name, declared)| {
@@ -125,6 +127,11 @@ impl Shard {
         Ok(())
     }
 
+    /// Whether a pass may add a change without crowding out those of clients.
+    pub(crate) fn has_spare_room(&self) -> bool {
+        self.batches.has_spare_room()
+    }
+
     /// Starts a wait until all changes that the shard has accepted are durable. `None` if they are.
     pub(crate) fn sync_accepted(&mut self, hold: &Hold) -> Result<Option<super::Ticket>, Reset> {
         self.check_generation(hold)?;
@@ -148,6 +155,15 @@ impl Shard {
             edits.terms = self
                 .catalog
                 .deliveries(&lock.key, &slot.record.content, new);
+            // A corrupt record seems empty, but may be listed.
+            if slot.corrupt.is_some()
+                && new.is_empty()
+                && let Some((kind, key)) = lock.key.as_entity()
+                && self.catalog.get(kind, LISTING).is_some()
+            {
+                let row = IndexId::new(kind, LISTING).row(&key, &key);
+                edits.terms.push(delivery(row, None));
+            }
             edits.bytes += edits
                 .terms
                 .iter()

@@ -121,7 +121,7 @@ impl Shard {
             if write.edits.adds() && mutated(Mutant::FullStoreIgnoresFreed) {
                 growth = std::cmp::Ordering::Greater;
             }
-            if !write.edits.adds() && new.head != slot.record.content.head {
+            if !write.edits.adds() && !new.head().is_alike(slot.record.content.head()) {
                 // Rows were deleted, or the expiry has changed.
                 growth = growth.then(std::cmp::Ordering::Less);
             }

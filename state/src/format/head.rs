@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::format::index::EXPLICIT;
 use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
@@ -103,6 +104,26 @@ impl Head {
             longest,
             MAX_NAME_BYTES,
         )
+    }
+
+    /// Whether two heads are equal apart from their terms.
+    pub(crate) fn is_alike(&self, other: &Self) -> bool {
+        let Self {
+            indexes: _,
+            maps,
+            logs,
+            jobs,
+            waits,
+            expires_ms,
+            repeats,
+        } = self;
+        (maps, logs, jobs) == (&other.maps, &other.logs, &other.jobs)
+            && (waits, expires_ms, repeats) == (&other.waits, &other.expires_ms, &other.repeats)
+    }
+
+    /// Derived terms do not, because they are discarded unless their index is declared.
+    pub(crate) fn needs_rows(&self) -> bool {
+        !self.is_alike(&EMPTY) || self.indexes.values().any(|own| own.version == EXPLICIT)
     }
 
     pub(crate) fn job_name(&self, id: u64) -> Option<&String> {

@@ -354,6 +354,13 @@ impl Catalog {
         self.get(&id.kind, &id.name).is_some()
     }
 
+    /// Starts to remove the terms that were set one by one, unless the index is declared.
+    pub(crate) fn drop_explicit(&mut self, id: &IndexId) {
+        if self.get(&id.kind, &id.name).is_none() {
+            self.begin_pass(id, EXPLICIT, true);
+        }
+    }
+
     fn begin_pass(&mut self, id: &IndexId, version: u32, is_dropped: bool) {
         self.revision += 1;
         let declared = Declared {
@@ -379,6 +386,8 @@ impl Catalog {
             false => indexes.insert(id.name.clone(), declared),
         };
         self.kinds.retain(|_, indexes| !indexes.is_empty());
+        // Its name is free again.
+        self.revision += u64::from(is_finished && seen.is_dropped);
         is_finished
     }
 }

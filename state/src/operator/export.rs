@@ -480,20 +480,18 @@ impl EntityClient {
             for (record, content) in page.entities {
                 let head = heads.next().flatten().map(Into::into);
                 let content = content.map(|content| Content { head, ..content });
-                let parts = content
-                    .as_ref()
-                    .ok()
-                    .filter(|_| has_parts)
-                    .map(|content| self.collections(record.clone(), content).boxed());
-                lines.push(
-                    stream::iter(
-                        record
+                lines.push(match content {
+                    Ok(content) if has_parts => {
+                        let whole = self.with_parts(record, content);
+                        stream::once(whole).try_flatten().boxed()
+                    }
+                    content => {
+                        let line = record
                             .as_entity()
-                            .map(|(kind, key)| Ok(Exported::new(kind, &key, content))),
-                    )
-                    .boxed(),
-                );
-                lines.extend(parts);
+                            .map(|(kind, key)| Ok(Exported::new(kind, &key, content)));
+                        stream::iter(line).boxed()
+                    }
+                });
             }
             lines.extend(messages);
             Ok(Some((stream::iter(lines).flatten(), page.next)))

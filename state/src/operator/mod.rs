@@ -7,5 +7,6 @@ pub(crate) mod jobs;
 pub(crate) mod operations;
 pub(crate) mod parts;
 pub(crate) mod repeats;
+mod steps;
 pub(crate) mod usage;
 pub(crate) mod waiting;

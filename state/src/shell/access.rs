@@ -16,6 +16,7 @@ use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, succes
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::repeat::Rule;
 use crate::shell::Shell;
+use crate::shell::attempt::Attempt;
 use crate::shell::changes::Changes;
 use crate::shell::reads::{Layers, SCANS_PER_REQUEST};
 use crate::shell::transaction::Transaction;
@@ -49,7 +50,7 @@ impl Changes {
     ) -> Result<Edits, Error> {
         self.check()?;
         // A mere deletion needs no store with rows.
-        if !self.edits.is_empty() || content.head.is_some() {
+        if !self.edits.is_empty() || content.head().needs_rows() {
             shell.check_rows()?;
         }
         shell.check_backlogs(&self.edits.sends, owned, duty).await?;
@@ -88,6 +89,8 @@ pub(crate) struct Reader<'a> {
     pub(crate) locked: Option<(&'a Hold, &'a Changes)>,
     /// It fails if the store does, so that the client gets the right response whatever the handler makes of the error.
     pub(crate) transaction: Option<&'a Transaction>,
+    /// The attempt that reads outside a transaction. A failure of the store does not use it up (rule W3).
+    pub(crate) job: Option<&'a Attempt>,
 }
 
 impl<'a> Reader<'a> {
@@ -104,6 +107,7 @@ impl<'a> Reader<'a> {
             head: content.head(),
             locked: None,
             transaction: None,
+            job: None,
         }
     }
 
@@ -120,9 +124,10 @@ impl<'a> Reader<'a> {
     }
 
     fn fail(&self, error: Error) -> Error {
-        match self.transaction {
-            Some(transaction) => transaction.fail(error),
-            None => error,
+        match (self.transaction, self.job) {
+            (Some(transaction), _) => transaction.fail(error),
+            (_, Some(job)) => job.excuse(error),
+            _ => error,
         }
     }
 

@@ -54,9 +54,14 @@ impl Attempt {
         lock(&self.notes).reason.clone()
     }
 
-    /// Passes on an error of the job's own entity. Those of the store use up no attempt.
+    /// Passes on an error of the job's own entity. Those of the store use up no attempt, and neither does a state of a newer program.
     pub(crate) fn excuse(&self, error: Error) -> Error {
-        if error.is_retryable() || matches!(error.kind(), ErrorKind::Full | ErrorKind::Ambiguous) {
+        if error.is_retryable()
+            || matches!(
+                error.kind(),
+                ErrorKind::Full | ErrorKind::Ambiguous | ErrorKind::Unreadable
+            )
+        {
             self.fails(Failed::Excusably);
         }
         error

@@ -16,7 +16,7 @@ use crate::engine::rows::Outgoing;
 use crate::engine::schedule::Id;
 use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head, StoredMessage};
-use crate::format::index::EXPLICIT;
+use crate::format::index::{EXPLICIT, IndexId};
 use crate::format::keys::{GARBAGE, prefixed};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
 use crate::format::steps::job_of;
@@ -108,6 +108,11 @@ impl Shell {
             },
         )?;
         if is_entity {
+            // A drop that has ended must not take these terms. A declared index derives its own.
+            for name in content.head().indexes.keys() {
+                let id = IndexId::new(key.as_entity().unwrap_or_default().0, name);
+                self.takes_explicit_terms(&held, &id).await?;
+            }
             self.derive_imported(key, &mut content);
         }
         let write = Write {

@@ -27,6 +27,9 @@ const ROWS_PER_PAGE: usize = 128;
 /// So many of the longest keys fit one commit.
 const DISCARDS_PER_COMMIT: usize = 512;
 
+/// The map in which the proxy keeps the trace context of each job (`proxy/src/state/trace.rs`).
+const TRACES: &str = "funk.traces";
+
 impl Shell {
     pub(super) async fn inspect(
         &self,
@@ -159,6 +162,10 @@ impl Shell {
         match cancels {
             true => _ = transaction.steps().writer.end_job(job),
             false => transaction.steps().writer.renew_job(job, None),
+        }
+        if cancels && transaction.view.content.head().maps.contains_key(TRACES) {
+            let row = format!("jobs/{job}");
+            transaction.steps().writer.put(TRACES, row.as_bytes(), None);
         }
         transaction.commit().await?;
         if cancels {

@@ -150,9 +150,18 @@ impl Run<'_> {
         match ended {
             // A move is no failure, so the next owner must not take it for a crash.
             None => self.note(|job| job.running = None).await.and(None),
-            Some(Ok(())) => self.replace(|job, name| _ = job.end_job(name)).await,
+            Some(Ok(())) => self.succeeded().await,
             Some(Err(reason)) => self.failed(&attempt, &reason).await,
         }
+    }
+
+    /// The entity's lock may take long. If the shard is lost meanwhile, that must not count against a job that has succeeded.
+    async fn succeeded(&self) -> Option<()> {
+        let mut record = self.read()?;
+        if record.progress.running.take().is_some() {
+            self.write(Some(&record))?;
+        }
+        self.replace(|job, name| _ = job.end_job(name)).await
     }
 
     async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
@@ -186,10 +195,10 @@ impl Run<'_> {
     async fn call_handler(&self, attempt: &Arc<Attempt>) -> Result<(), String> {
         let kinds = &self.shell.kinds;
         let (kind, key) = self.entity.as_entity().ok_or("its key is corrupt")?;
-        let run = kinds
-            .jobs
-            .get(kinds.registered_as(kind))
-            .ok_or("its kind has no `on_job` handler")?;
+        let Some(run) = kinds.jobs.get(kinds.registered_as(kind)) else {
+            attempt.fails(Failed::Excusably);
+            return Err("its kind has no `on_job` handler".to_owned());
+        };
         let duty = Duty::Job(self.record.hold.clone());
         let request = Request::background(self.owned, key, None, Some(duty));
         AssertUnwindSafe(async { run(self.shell.clone(), request, attempt.clone()).await })

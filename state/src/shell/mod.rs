@@ -184,7 +184,7 @@ impl Shell {
             environment: cluster.environment().clone(),
             call_ids: CallIds::new(cluster.environment()),
             clock: Clock::new(cluster),
-            indexes: indexes::Indexes::new(name),
+            indexes: indexes::Indexes::new(name, self.settings.timer_concurrency),
             metrics: Metrics::new(name),
             survey: survey::Survey::new(name),
             work: work::Work::new(name, self.settings.job_concurrency),

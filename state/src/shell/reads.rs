@@ -29,7 +29,7 @@ use crate::types::limits::MAX_READ_BYTES;
 /// The version of the protocol from which all nodes know rows.
 const ROWS_VERSION: u8 = 5;
 /// The same for indexes, steps, and the other sections of a record.
-const SECTIONS_VERSION: u8 = 6;
+pub(super) const SECTIONS_VERSION: u8 = 6;
 const REQUESTS_IN_FLIGHT: usize = 3;
 pub(crate) const SCANS_PER_REQUEST: usize = 64;
 /// How long scans gather behind a request that is in flight. A database spends more on a request than on twenty small scans.

@@ -161,11 +161,13 @@ impl Steps<'_> {
         self.writer.content.head().jobs.get(job).copied()
     }
 
-    fn check_room(&self, job: &str) -> Result<(), Error> {
+    /// The handler of a failure gets as much again, because the job may have failed at this limit.
+    fn check_room(&self, job: &str, has_failed: bool) -> Result<(), Error> {
         let map = self.writer.content.head().steps(job);
         let rows = map.map_or(0, |map| map.len() as usize);
         let what = "the number of steps, waits and signals of one job";
-        Error::check_size(what, rows + 1, MAX_STEPS).map_err(|error| {
+        let limit = if has_failed { 2 * MAX_STEPS } else { MAX_STEPS };
+        Error::check_size(what, rows + 1, limit).map_err(|error| {
             error.map_message(|text| text + "; let an endless job start itself anew")
         })
     }
@@ -197,7 +199,7 @@ impl Steps<'_> {
             attempt.mark_used(name);
             return Ok(Step::Done(result));
         }
-        self.check_room(job)?;
+        self.check_room(job, attempt.failure.is_some())?;
         let mut seed = match self.get(job, SEED).await? {
             Some(seed) => seed.data,
             None => {
@@ -230,7 +232,7 @@ impl Steps<'_> {
                     "the step {name:?} has a result already; begin a step before you run it"
                 )));
             }
-            self.check_room(job)?;
+            self.check_room(job, attempt.failure.is_some())?;
             self.put(job, &step_row(name), result)?;
             attempt.mark_used(name);
             self.count(Count::StepStored);
@@ -255,7 +257,7 @@ impl Steps<'_> {
         let stored: Option<Deadline> = self.get(job, &row).await?.map(parse).transpose()?;
         match stored {
             Some(stored) => wait.until_ms = crate::later(stored.until_ms, Default::default()),
-            None => self.check_room(job)?,
+            None => self.check_room(job, attempt.failure.is_some())?,
         }
         let deadline = Deadline {
             until_ms: wait.until_ms,
@@ -284,8 +286,11 @@ impl Steps<'_> {
         self.writer.shell.check_sections(FEATURE)?;
         check_name(name)?;
         let row = signal_row(name);
+        let wait = self.writer.content.head().waits.get(job);
+        let is_awaited = wait.is_some_and(|wait| wait.takes_signal && wait.name == name);
+        // After a failure, any other signal was meant for the job itself, which will never see it.
         if self.id_of(job).is_none()
-            || self.get(job, FAILURE).await?.is_some()
+            || (!is_awaited && self.get(job, FAILURE).await?.is_some())
             || self.get(job, &row).await?.is_some()
         {
             return Ok(false);
@@ -295,10 +300,8 @@ impl Steps<'_> {
             Some(deadline) if deadline.timed_out => return Ok(false),
             // A job that is full must still be able to end its wait.
             Some(_) => {}
-            None => self.check_room(job)?,
+            None => self.check_room(job, false)?,
         }
-        let wait = self.writer.content.head().waits.get(job);
-        let is_awaited = wait.is_some_and(|wait| wait.takes_signal && wait.name == name);
         if is_awaited || !mutated(Mutant::EarlySignalLost) {
             self.put(job, &row, value)?;
         }

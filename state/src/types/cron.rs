@@ -59,8 +59,30 @@ impl Cron {
         timestamp(at_ms).map_or(0, |at| self.zone.to_offset(at).seconds())
     }
 
+    /// Whether any date matches. Otherwise the library's search for a day would never reach [`Bounded`].
+    fn has_date(&self) -> bool {
+        let pattern = &self.pattern.pattern;
+        // These 28 years have every calendar, and begin on a Saturday.
+        let mut weekday = Weekday::from_days_from_sunday(6);
+        for year in 2000..2028 {
+            for (month, day) in (1..=12).flat_map(|month| (1..=31).map(move |day| (month, day))) {
+                // It fails for a day that the month does not have.
+                if let Ok(is_match) = pattern.day_match(year, month, day, weekday) {
+                    if is_match && pattern.month_match(month).unwrap_or(false) {
+                        return true;
+                    }
+                    weekday = weekday.shift(1);
+                }
+            }
+        }
+        false
+    }
+
     /// The first time after `after_ms`, unless there is none for [`MAX_CRON_YEARS`].
     pub(crate) fn next_ms(&self, after_ms: u64) -> Option<u64> {
+        if !self.has_date() {
+            return None;
+        }
         let time = timestamp(after_ms)?.to_zoned_datetime(self.zone.clone());
         let last_year = i32::from(time.year()) + i32::from(MAX_CRON_YEARS);
         let start = Bounded { time, last_year };
@@ -182,6 +204,9 @@ mod tests {
             Some(2112)
         );
         assert_eq!(leap_monday.next_ms(u64::MAX), None);
+        for (expression, has_date) in [("0 0 1 * +FRI#2", false), ("0 0 8 * +FRI#2", true)] {
+            assert_eq!(Cron::parse(expression, "UTC").unwrap().has_date(), has_date);
+        }
         let start = Bounded {
             time: Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC),
             last_year: 1987,

@@ -162,7 +162,11 @@ pub(crate) enum Operation {
     PauseAlone {
         id: u64,
     },
+    /// Fails unless all nodes have protocol version 6. Since 0.1.2.
+    RequireSections,
 }
+
+pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";
 
 /// The error of a `ReadBackup` after which a new backup may succeed. Callers know it by this text, which earlier releases send too.
 pub(crate) const SNAPSHOT_LOST: &str = "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again";

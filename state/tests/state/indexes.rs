@@ -31,6 +31,7 @@ enum Do {
     Set(Order),
     Expire(Duration),
     Delete,
+    Replace(Order),
 }
 
 impl Message for Do {
@@ -48,6 +49,10 @@ fn program(version: u32) -> EntitiesBuilder {
         Do::Set(new) => *order = new,
         Do::Expire(after) => order.expire_after(after),
         Do::Delete => order.delete(),
+        Do::Replace(new) => {
+            order.delete();
+            *order = new;
+        }
     });
     let tagged = |kind: Kind<Order>| kind.index(TAGS, |order| order.tags.clone());
     Entities::builder().kind(match version {
@@ -126,6 +131,20 @@ impl World {
     }
 }
 
+async fn with_an_older_node() -> World {
+    let mut world = World::new(|_| Some(program(2)));
+    let released = funk::versions::VersionRange {
+        oldest: 1,
+        newest: 5,
+    };
+    world.describe = Box::new(move |n, builder| match n {
+        3 => builder.versions(released),
+        _ => builder,
+    });
+    world.start_all().await;
+    world
+}
+
 fn keys_in_shard(shard: u32) -> impl Iterator<Item = String> {
     let keys = (0..).map(|n| format!("k{n}"));
     keys.filter(move |key| funk::key::shard_of(key.as_bytes(), World::SHARDS).0 == shard)
@@ -137,6 +156,7 @@ fn x1_terms_change_and_end_with_their_entity() {
         let tagged = |tag| keys(world.client.find(TAGS).equal(tag));
         assert_eq!(keys(world.client.keys("order")).await, "");
         assert_eq!(tagged("new").await, "");
+        assert_eq!(keys(world.client.find(PRICE)).await, "");
         let empty = world.index_bytes().await;
         for key in ["c", "a", "b"] {
             world.tell(key, set("new gift", 1)).await;
@@ -380,6 +400,47 @@ fn indexes_follow_a_restore_and_an_import() {
 }
 
 #[test]
+fn a_backup_with_indexes_is_restored_over_a_catalog_but_not_on_older_nodes() {
+    let mut file = Vec::new();
+    simulate(async {
+        let world = World::with(|| program(2)).await;
+        world.tell("a", set("saved", 1)).await;
+        assert_eq!(keys(world.client.find(TAGS)).await, "a");
+        world.client.backup(&mut file, drop).await.unwrap();
+    });
+    simulate(async {
+        let world = World::with(|| program(2)).await;
+        assert_eq!(keys(world.client.find(TAGS)).await, "");
+        let restored = world
+            .client
+            .restore(Cursor::new(&file), IfNotEmpty::Fail, drop);
+        restored.await.unwrap();
+        assert_eq!(keys(world.client.find(TAGS)).await, "a");
+    });
+    simulate(async {
+        let world = with_an_older_node().await;
+        world.tell("b", set("", 1)).await;
+        let restored = world
+            .client
+            .restore(Cursor::new(&file), IfNotEmpty::Replace, drop);
+        let error = restored.await.unwrap_err().to_string();
+        assert!(error.contains("upgrade all nodes"), "{error}");
+        assert!(world.client.get("order", "b").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn a_store_without_rows_takes_any_change_of_a_kind_with_indexes() {
+    simulate(async {
+        let mut tap = Tap::default();
+        tap.lacks_rows = true;
+        let world = World::with(move || program(2).store(tap.clone())).await;
+        world.tell("a", set("t", 1)).await;
+        world.tell("a", Do::Replace(Order::default())).await;
+    });
+}
+
+#[test]
 fn e26_terms_count_against_the_limit_and_a_full_store_can_be_emptied() {
     simulate(async {
         let world = World::with(|| program(2).log_limit(15_000)).await;
@@ -453,16 +514,7 @@ fn a_store_without_indexes_keeps_its_entities_working() {
 #[test]
 fn indexes_wait_until_all_nodes_have_them() {
     simulate(async {
-        let mut world = World::new(|_| Some(program(2)));
-        let released = funk::versions::VersionRange {
-            oldest: 1,
-            newest: 5,
-        };
-        world.describe = Box::new(move |n, builder| match n {
-            3 => builder.versions(released),
-            _ => builder,
-        });
-        world.start_all().await;
+        let mut world = with_an_older_node().await;
         world.tell("a", set("t", 1)).await;
         fails(
             world.client.find(TAGS).await,

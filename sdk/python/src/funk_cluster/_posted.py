@@ -34,6 +34,8 @@ class Reply:
 
 
 STOPPED = Reply(503, b"the job was stopped")
+# This status uses up no attempt, because another version of the program may know the job.
+UNKNOWN_JOB = 501
 
 
 def is_posted(session: Session, path: str) -> bool:
@@ -73,7 +75,7 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
 
 async def _run(session: Session, header: Callable[[str], str], body: bytes) -> Any:
     if not (kind := session.kind):
-        raise FunkError(500, f"the program has no kind {session.kind_name}; add it to `kinds`")
+        raise FunkError(UNKNOWN_JOB if session.caller == "job" else 500, f"the program has no kind {session.kind_name}; add it to `kinds`")
     if session.caller == "index":
         return await session.arun(session.write_terms())
     if session.caller == "job":
@@ -89,7 +91,11 @@ async def _run(session: Session, header: Callable[[str], str], body: bytes) -> A
 
 
 async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> None:
-    if not (handler := kind._on_job_failed if failure else kind._handler("job", name)):
+    try:
+        own = kind._handler("job", name)
+    except FunkError as error:
+        raise FunkError(UNKNOWN_JOB, error.message) from None
+    if not (handler := kind._on_job_failed if failure else own):
         return
     try:
         await _invoke(handler, AsyncJob(session, name), Job(session, name), [failure] if failure else _suffix(handler, name))

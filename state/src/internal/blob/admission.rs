@@ -168,11 +168,11 @@ impl Admission {
             if let Ok(view) = held.read(shell)
                 && (is_early || held.sync().await.is_ok())
             {
-                break (held, view?);
+                break (held, view.map_err(|error| self.excuse(error))?);
             }
         };
         let (stored, is_pending) = (view.content, is_early && !view.is_durable);
-        check(&key, &stored)?;
+        check(&key, &stored).map_err(|error| self.excuse(error))?;
         // The store has failed since the request arrived. It cannot wait for a timer now, since it has a worker.
         if let Some(Arrival { at_ms, generation }) = self.arrival
             && generation != Some(held.hold.generation)
@@ -203,7 +203,8 @@ impl Admission {
         written.map_err(|error| self.excuse(error))
     }
 
-    fn excuse(&self, error: Error) -> Error {
+    /// Passes on an error of its entity. If that is no fault of its job, it uses up no attempt.
+    pub fn excuse(&self, error: Error) -> Error {
         match &self.job {
             Some(job) => job.excuse(error),
             None => error,

@@ -119,11 +119,9 @@ impl Blob {
         self.writer().end_job(name);
     }
 
-    /// Cancels a job, unless this transaction has started it anew, or has made it wait.
-    pub fn end_job(&mut self, name: &str) {
-        if self.content.head().jobs.get(name) == self.stored.head().jobs.get(name) {
-            self.cancel_job(name);
-        }
+    /// Whether this transaction has cancelled a job, started it anew, or made it wait.
+    pub fn has_changed_job(&self, name: &str) -> bool {
+        self.content.head().jobs.get(name) != self.stored.head().jobs.get(name)
     }
 
     /// When the entity expires, as the time since 1970.

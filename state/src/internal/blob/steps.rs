@@ -35,7 +35,8 @@ impl Blob {
 
     /// The result of a step, if it has one.
     pub async fn step_result(&self, job: &Attempt, name: &str) -> Result<Option<Bytes>, Error> {
-        let result = self.reader().job_row(&job.name, &step_row(name)).await?;
+        let result = self.reader().job_row(&job.name, &step_row(name)).await;
+        let result = result.map_err(|error| job.excuse(error))?;
         Ok(result.map(|result| result.data))
     }
 

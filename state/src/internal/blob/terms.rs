@@ -24,7 +24,34 @@ impl Blob {
         own.map(|own| own.terms.clone()).unwrap_or_default()
     }
 
-    /// Replaces the terms in an index that is not declared.
+    /// Fails if an index is declared, or is being dropped.
+    pub async fn check_undeclared(&self, index: &str) -> Result<(), Error> {
+        let id = IndexId::new(self.entity.kind.as_str(), index);
+        match self
+            .entity
+            .shell
+            .takes_explicit_terms(&self.held, &id)
+            .await?
+        {
+            true => Ok(()),
+            false => Err(Error::invalid(format!(
+                "{id} is declared or is being dropped, so its terms cannot be set one by one; send them with its version, or remove it with `funk state drop-index`"
+            ))),
+        }
+    }
+
+    /// Declares an index, unless it has this version or a newer one.
+    pub async fn declare_index(&self, index: &str, version: u32) -> Result<(), Error> {
+        check_version(version)?;
+        let kind = self.entity.kind.as_str();
+        if self.held.index_version(kind, index) >= Some(version) {
+            return Ok(());
+        }
+        let id = IndexId::new(kind, index);
+        self.entity.shell.declare_for(&self.held, id, version).await
+    }
+
+    /// Replaces the terms in an index that is [not declared](Self::check_undeclared).
     pub fn set_terms(&mut self, index: &str, terms: BTreeSet<Bytes>) -> Result<(), Error> {
         self.entity.shell.check_indexes()?;
         let version = EXPLICIT;
@@ -37,7 +64,7 @@ impl Blob {
         self.content.check_limits()
     }
 
-    /// Sets the terms that this version of an index derives from the transaction's value, and declares the index if it is new.
+    /// Sets the terms that this version of a [declared](Self::declare_index) index derives from the transaction's value.
     ///
     /// During an upgrade this succeeds too. The terms are then discarded, and the build asks for them again.
     pub fn derive_terms(
@@ -52,13 +79,7 @@ impl Blob {
                 .insert(index.to_owned(), Terms { version, terms })
         });
         self.changes.derived.insert(index.to_owned());
-        self.content.check_limits()?;
-        let kind = self.entity.kind.as_str();
-        if self.held.index_version(kind, index) < Some(version) {
-            let id = IndexId::new(kind, index);
-            self.entity.shell.want_index(id, version);
-        }
-        Ok(())
+        self.content.check_limits()
     }
 
     /// Rule X4: if the value has changed, only those derived terms stay that this transaction has set.

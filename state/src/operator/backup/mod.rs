@@ -13,13 +13,15 @@ use funk::ShardId;
 use funk::runtime::Environment;
 
 use crate::api::client::EntityClient;
+use crate::format::index::{CATALOG, MARK, TERM};
+use crate::format::keys::{JOB, ROW, WAITING};
 use crate::format::record::{Record, RecordKey};
 use crate::operator::export::decode;
 use crate::store::Change;
 use crate::store::control::{Row, START};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{Mark, Operation, Origin, SNAPSHOT_LOST};
+use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, is_unknown_call};
 use file::{Reader, Writer};
 use renumber::renumber;
 
@@ -119,15 +121,29 @@ impl BackupError {
 ///
 /// If it is truncated, corrupt, of a newer release, or no backup.
 pub fn verify(input: impl Read) -> Result<Summary, BackupError> {
-    check(input, |_| {})
+    check(input, |_, _| {})
 }
 
-fn check(input: impl Read, mut progress: impl FnMut(u64)) -> Result<Summary, BackupError> {
+fn check(input: impl Read, mut visit: impl FnMut(&Change, u64)) -> Result<Summary, BackupError> {
     let mut reader = Reader::new(input)?;
-    while reader.read()?.is_some() {
-        progress(reader.summary.records);
+    while let Some(row) = reader.read()? {
+        visit(&row, reader.summary.records);
     }
     Ok(reader.summary)
+}
+
+/// Whether only nodes with protocol version 6 understand a row.
+fn needs_sections(row: &Change) -> bool {
+    let content = || Some(Record::decode(row.value.as_ref()?).ok()?.content);
+    match row.key.first().copied() {
+        Some(TERM | MARK | CATALOG | WAITING) => true,
+        Some(ROW) => false,
+        Some(JOB) => content().is_some_and(|job| job.state.is_some()),
+        _ => content().is_some_and(|content| {
+            let head = content.head();
+            head.has_sections() || head.maps.keys().any(|map| head.is_steps(map))
+        }),
+    }
 }
 
 /// Transfers a page, and sizes the next. It at most doubles, because links let short bursts pass at a higher rate.
@@ -196,7 +212,18 @@ impl EntityClient {
     ) -> Result<Summary, BackupError> {
         let mut report = |phase, done, total| progress(Progress { phase, done, total });
         input.rewind()?;
-        let summary = check(&mut input, |done| report("records verified", done, None))?;
+        let mut is_new = false;
+        let summary = check(&mut input, |row, done| {
+            is_new = is_new || needs_sections(row);
+            report("records verified", done, None);
+        })?;
+        if is_new {
+            let checked = self.send_step(ShardId(0), Operation::RequireSections).await;
+            checked.map_err(|error| match is_unknown_call(&error) {
+                true => Error::invalid(BACKUP_TOO_NEW),
+                false => error,
+            })?;
+        }
         input.rewind()?;
         let (mut reader, replaces) = (Reader::new(input)?, existing == IfNotEmpty::Replace);
         let begin = Operation::BeginRestore {

@@ -11,18 +11,21 @@ use funk::{Cluster, ShardId};
 use super::RESTORING;
 use super::check::{for_operator, read, replacement};
 use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
+use crate::format::index::CATALOG_KEY;
 use crate::format::record::shard_of;
 use crate::lock;
 use crate::shell::Shell;
+use crate::shell::reads::SECTIONS_VERSION;
 use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
 use crate::store::{Change, StoreError};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{Mark, Operation, Origin, SNAPSHOT_LOST, encode};
+use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, encode};
 
 /// Each holds a connection, or keeps replaced rows of the log in memory. A further one ends the one that was used longest ago.
 const MAX_BACKUPS: usize = 2;
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// So many of the longest keys fit one entry of the log.
 const KEYS_PER_DELETION: usize = 512;
 const DELETIONS_PER_CALL: usize = 32;
@@ -136,6 +139,9 @@ impl Shell {
                 }
                 let begun = self.begin_restore(cluster, &origin, replaces, random);
                 return Ok(encode(&begun.await?));
+            }
+            Operation::RequireSections => {
+                return self.require_sections(cluster).await.map(|()| Bytes::new());
             }
             Operation::Clear {
                 generation,
@@ -283,11 +289,23 @@ impl Shell {
             .retain(|backup| now.since(backup.used_at) < BACKUP_IDLE_TIMEOUT);
     }
 
+    /// Fails unless all nodes have protocol version 6. A cluster that has just been formed or upgraded needs a moment to switch.
+    async fn require_sections(&self, cluster: &Cluster) -> Result<(), Error> {
+        let environment = &self.node().environment;
+        let begun = environment.now();
+        while cluster.cluster_version() < SECTIONS_VERSION {
+            if environment.now().since(begun) >= SWITCH_TIMEOUT {
+                return Err(Error::invalid(BACKUP_TOO_NEW));
+            }
+            environment.sleep(SWITCH_TIMEOUT / 30).await;
+        }
+        Ok(())
+    }
+
+    /// The catalog does not count, because a program declares its indexes as soon as it starts.
     async fn has_rows(&self, control: &dyn Control) -> Result<bool, Error> {
-        Ok(!self
-            .ask_store(control.positions(START, 1))
-            .await?
-            .is_empty())
+        let first = self.ask_store(control.positions(START, 2)).await?;
+        Ok(first.iter().any(|(_, key)| *key != CATALOG_KEY.0))
     }
 
     /// The log's control record, if the backup has everything that the log has: it was taken during the suspension that still lasts.

@@ -166,13 +166,17 @@ impl Shell {
                 }
                 let scan = Scan::new(SHARD, rest.clone(), MARKS_PER_SCAN);
                 let marks = self.scan_unfenced(&scan).await.unwrap_or_default().rows;
-                // Marks that fail must not keep those behind them waiting.
-                rest.start = match marks.last().filter(|_| scan.is_cut_short(&marks)) {
-                    Some((last, _)) => successor(last),
+                let last = marks.last().filter(|_| scan.is_cut_short(&marks));
+                let (last, is_idle) = (last.map(|(last, _)| last.clone()), marks.is_empty());
+                let has_succeeded = self.resolve(marks, backoff == MAX_BACKOFF).await;
+                // An index whose marks fail must not keep those behind it waiting.
+                rest.start = match last {
+                    Some(last) => match IndexId::of(&last).filter(|_| !has_succeeded) {
+                        Some((failing, _)) => failing.marks().end,
+                        None => successor(&last),
+                    },
                     None => all.start.clone(),
                 };
-                let is_idle = marks.is_empty();
-                let has_succeeded = self.resolve(marks, backoff == MAX_BACKOFF).await;
                 backoff = match has_succeeded || is_idle {
                     true => SCAN_INTERVAL,
                     false => (backoff + SCAN_INTERVAL).min(MAX_BACKOFF),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::{NodeId, OwnedShard, Request, ShardId};
 use serde::de::DeserializeOwned;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use super::Shell;
 use super::locking::Held;
@@ -38,6 +38,10 @@ use crate::wire::{Call, SERVICE, decode_response, encode};
 const CALL_TIMEOUT: Duration = Duration::from_secs(35);
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Leaves most connections to a database for commits and loads.
+const MAX_RUNNING_READS: usize = 3;
+/// The records that the passes of a node visit at once, in all its shards together.
+const MAX_RUNNING_VISITS: usize = 128;
 
 #[derive(Clone, Copy)]
 enum Count {
@@ -74,6 +78,11 @@ pub(super) struct Indexes {
     has_wanted: Notify,
     has_passes: Notify,
     has_marks: Notify,
+    /// Permits for the requests of queries to the store.
+    reads: Semaphore,
+    visits: Semaphore,
+    /// Permits to ask the proxy's program for terms.
+    posts: Semaphore,
     /// The last failure of each index, on the catalog's owner.
     errors: Mutex<BTreeMap<IndexId, String>>,
     #[cfg(feature = "metrics")]
@@ -81,12 +90,15 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
-    pub(super) fn new(_node: &NodeId) -> Self {
+    pub(super) fn new(_node: &NodeId, timer_concurrency: usize) -> Self {
         Self {
             wanted: Mutex::default(),
             has_wanted: Notify::new(),
             has_passes: Notify::new(),
             has_marks: Notify::new(),
+            reads: Semaphore::new(MAX_RUNNING_READS),
+            visits: Semaphore::new(MAX_RUNNING_VISITS),
+            posts: Semaphore::new(timer_concurrency.clamp(1, Semaphore::MAX_PERMITS)),
             errors: Mutex::default(),
             #[cfg(feature = "metrics")]
             counters: COUNTERS.map(|(name, text)| {
@@ -128,7 +140,7 @@ impl Shell {
     }
 
     /// Has an index declared in the background.
-    pub(crate) fn want_index(&self, id: IndexId, version: u32) {
+    fn want_index(&self, id: IndexId, version: u32) {
         let indexes = &self.node().indexes;
         let mut wanted = lock(&indexes.wanted);
         if wanted.len() < MAX_DECLARED_INDEXES {
@@ -138,9 +150,57 @@ impl Shell {
         }
     }
 
+    /// Declares an index, and waits until that is durable.
+    async fn declare(&self, id: &IndexId, version: u32) -> Result<(), Error> {
+        self.check_indexes()?;
+        let call = IndexCall::Declare(id.clone(), version);
+        self.call_index(SHARD, call).await
+    }
+
+    /// Declares an index before a locked entity gets terms in it. Otherwise they would be discarded, and a query that names no
+    /// version would find nothing. While the cluster has no indexes, that is left to the background.
+    #[cfg(feature = "http")]
+    pub(crate) async fn declare_for(
+        &self,
+        held: &Held,
+        id: IndexId,
+        version: u32,
+    ) -> Result<(), Error> {
+        if self.check_indexes().is_err() {
+            self.want_index(id, version);
+            return Ok(());
+        }
+        self.declare(&id, version).await?;
+        self.barrier().await?;
+        self.read_catalog(held).await
+    }
+
+    /// Whether a held entity can have terms in this index that are set one by one: it is neither declared nor being dropped.
+    pub(crate) async fn takes_explicit_terms(
+        &self,
+        held: &Held,
+        id: &IndexId,
+    ) -> Result<bool, Error> {
+        let is_free = || held.step(|shard, _| shard.catalog().get(&id.kind, &id.name).is_none());
+        // No shard is told when a drop has ended.
+        if !is_free() {
+            self.barrier().await?;
+            self.read_catalog(held).await?;
+        }
+        Ok(is_free())
+    }
+
+    /// Makes a shard follow the stored catalog, unless it has a newer one.
+    async fn read_catalog(&self, held: &Held) -> Result<(), Error> {
+        let catalog = catalog_of(&self.scan_unfenced(&one_row(SHARD, CATALOG_KEY.0)).await?)?;
+        held.step(|shard, hold| shard.adopt(hold, catalog))
+            .map_err(|_| self.unavailable())
+    }
+
     /// The catalog for shards that have just been claimed. A corrupt one fails all queries, but must not stop the entities.
     pub(super) async fn catalog_after_claim(&self) -> Result<Arc<Catalog>, StoreError> {
-        if !self.store.has_indexes() {
+        // Not `has_indexes`: a node whose store lacks that must still follow what the others have declared (rule X4).
+        if !self.store.has_rows() {
             return Ok(Arc::default());
         }
         let scanned = each(1, self.store.scan(&[one_row(SHARD, CATALOG_KEY.0)])).await?;
@@ -157,12 +217,6 @@ impl Shell {
             applied.map_err(|_| self.unavailable())?;
         }
         Ok(())
-    }
-
-    /// Reads ranges of any shards at one point in time.
-    async fn scan_together(&self, scans: &[Scan]) -> Result<Vec<Scanned>, Error> {
-        let scanned = self.request(each(scans.len(), self.store.scan(scans)));
-        scanned.await.map_err(|_| self.unavailable())
     }
 
     /// Waits for the shard's claim. No kind has the empty name.
@@ -215,12 +269,23 @@ impl Shell {
         Ok(match call {
             IndexCall::Find(find) => encode(&self.find(owned, &find).await?),
             IndexCall::Declare(id, version) => {
+                if self.has_explicit_terms(owned, &id).await? {
+                    return Err(Error::invalid(format!(
+                        "{id} has terms that were set one by one, so it cannot have a version; use another name, or delete them with `funk state drop-index`"
+                    )));
+                }
                 self.amend_catalog(owned, |catalog, _| catalog.declare(&id, version))
                     .await?;
                 Bytes::new()
             }
             IndexCall::Drop(id) => {
-                let dropped = self.amend_catalog(owned, |catalog, _| Ok(catalog.drop_index(&id)));
+                let is_explicit = self.has_explicit_terms(owned, &id).await?;
+                let dropped = self.amend_catalog(owned, |catalog, _| {
+                    if is_explicit {
+                        catalog.drop_explicit(&id);
+                    }
+                    Ok(catalog.drop_index(&id))
+                });
                 encode(&dropped.await?)
             }
             IndexCall::Status => encode(&self.index_statuses(owned).await?),
@@ -266,12 +331,8 @@ impl Shell {
                 node.indexes.has_wanted.notified().await;
                 continue;
             };
-            let declared = async {
-                self.check_indexes()?;
-                let call = IndexCall::Declare(id.clone(), version);
-                self.call_index::<()>(SHARD, call).await
-            };
-            match declared.await {
+            let declared = self.declare(&id, version).await;
+            match declared {
                 Ok(()) => {
                     backoff = MIN_BACKOFF;
                     continue;

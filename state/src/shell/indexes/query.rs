@@ -1,19 +1,21 @@
 //! Answers queries from the store, on any node (rule X2).
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
 use funk::mutants::{Mutant, mutated};
 
 use super::{Count, catalog_of, one_row};
-use crate::format::index::{CATALOG_KEY, Catalog, IndexId, SHARD, STALE, TERM};
+use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE, TERM};
 use crate::format::keys::{REST, prefixed};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
 use crate::shell::Shell;
+use crate::shell::locking::Held;
 use crate::shell::pipeline::each;
-use crate::store::{Scan, control};
+use crate::store::{Pending, Scan, control};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::index_status::{IndexState, IndexStatus};
 use crate::types::limits::{MAX_DECLARED_INDEXES, MAX_PAGE_KEYS, MAX_READ_BYTES};
@@ -22,6 +24,7 @@ use crate::wire::index::{Answer, Find};
 /// So many of the largest records fit in memory easily.
 const RECORDS_PER_LOAD: usize = 64;
 const MAX_COUNTED_MARKS: usize = 1_000;
+const MAX_TURN_WAIT: Duration = Duration::from_secs(2);
 const SEE_STATUS: &str = "retry later, and see `funk state indexes`";
 
 fn stale(id: &IndexId) -> String {
@@ -51,6 +54,26 @@ impl Shell {
         Ok(answer)
     }
 
+    /// Sends a query's request to the store when it is its turn. The wait does not count against the store's health.
+    async fn read_in_turn<'a, T>(
+        &'a self,
+        results: usize,
+        request: impl FnOnce() -> Pending<'a, Vec<T>>,
+    ) -> Result<Vec<T>, Error> {
+        let node = self.node();
+        let turn = node
+            .environment
+            .timeout(MAX_TURN_WAIT, node.indexes.reads.acquire());
+        let _turn = turn.await.ok_or_else(|| {
+            Error::new(
+                ErrorKind::Overloaded,
+                "too many queries wait for the store; retry later",
+            )
+        })?;
+        let read = self.request(each(results, request())).await;
+        read.map_err(|_| self.unavailable())
+    }
+
     async fn read_page(&self, find: &Find) -> Result<Answer, Error> {
         let (all, limit) = (
             find.id.starting_with(b""),
@@ -73,14 +96,17 @@ impl Shell {
             self.has_database()
                 .then(|| one_row(control::SHARD, control::KEY)),
         );
-        let mut scanned = self.scan_together(&scans).await?;
+        // One request sees one point in time.
+        let mut scanned = self
+            .read_in_turn(scans.len(), || self.store.scan(&scans))
+            .await?;
         if self.has_database() {
             let identity = scanned.pop().and_then(|mut found| found.rows.pop());
             if !self.is_checked_store(identity.map(|(_, value)| value)) {
                 return Err(self.unavailable());
             }
         }
-        let incomplete = self.check_built(find, catalog_of(&scanned[0])?)?;
+        let incomplete = self.check_built(find, &catalog_of(&scanned[0])?).await?;
         let incomplete = incomplete.or_else(|| scanned[1].rows.first().map(|_| stale(&find.id)));
         if let Some(reason) = incomplete.filter(|_| !mutated(Mutant::IncompleteIndexAnswers)) {
             return Ok(Answer::Incomplete(reason));
@@ -90,8 +116,8 @@ impl Shell {
             .await
     }
 
-    /// Why the catalog does not let the index answer yet. Has it declared if it is new.
-    fn check_built(&self, find: &Find, mut catalog: Catalog) -> Result<Option<String>, Error> {
+    /// Why the catalog does not let the index answer yet. Declares it if it is new.
+    async fn check_built(&self, find: &Find, catalog: &Catalog) -> Result<Option<String>, Error> {
         let id = &find.id;
         let (stored, own) = (
             catalog.version(&id.kind, &id.name),
@@ -107,8 +133,7 @@ impl Shell {
                     ),
                 )),
                 Some(wanted) if self.kinds.is_proxy || own == Some(wanted) => {
-                    catalog.declare(id, wanted)?;
-                    self.want_index(id.clone(), wanted);
+                    self.declare(id, wanted).await?;
                     Ok(Some(format!("{id} is being built; {SEE_STATUS}")))
                 }
                 None if catalog.get(&id.kind, &id.name).is_some() => {
@@ -200,8 +225,9 @@ impl Shell {
             let shard = shard.ok_or_else(Error::moving)?;
             keys.extend([(shard, entity.0.clone()), (shard, entity.part(REST, b"").0)]);
         }
-        let values = self.request(each(keys.len(), self.store.load(&keys))).await;
-        let values = values.map_err(|_| self.unavailable())?;
+        let values = self
+            .read_in_turn(keys.len(), || self.store.load(&keys))
+            .await?;
         let decode = |(entity, halves): (&RecordKey, &[Option<Bytes>])| {
             let [Some(value), rest] = halves else {
                 return Ok(Content::default());
@@ -218,6 +244,32 @@ impl Shell {
             })
         };
         entities.iter().zip(values.chunks(2)).map(decode).collect()
+    }
+
+    /// On the catalog's owner: whether the index is not in the catalog, and has terms that were set one by one.
+    pub(super) async fn has_explicit_terms(
+        &self,
+        owned: OwnedShard,
+        id: &IndexId,
+    ) -> Result<bool, Error> {
+        id.check()?;
+        let is_known =
+            |catalog: &mut Catalog, _: &Held| Ok(catalog.get(&id.kind, &id.name).is_some());
+        if id.is_listing() || self.amend_catalog(owned, is_known).await? {
+            return Ok(false);
+        }
+        self.barrier().await?;
+        let first = Scan::new(SHARD, id.starting_with(b""), RECORDS_PER_LOAD);
+        let rows = self.scan_unfenced(&first).await?.rows;
+        let keys = rows.iter().filter_map(|(row, _)| id.parse(row));
+        let entities = keys.map(|(_, key)| RecordKey::entity(&id.kind, &key));
+        let entities = entities.collect::<Result<Vec<_>, _>>()?;
+        // The records decide, because a corrupt one may have left rows behind.
+        let contents = self.load_contents(&entities).await?;
+        let mut terms = contents
+            .iter()
+            .filter_map(|content| content.head().indexes.get(&id.name));
+        Ok(terms.any(|own| own.version == EXPLICIT))
     }
 
     /// On the catalog's owner, which knows the errors.
@@ -260,7 +312,9 @@ impl Shell {
             statuses.push(IndexStatus {
                 name: (!id.is_listing()).then(|| id.name.clone()),
                 kind: id.kind,
-                version: declared.map(|own| own.version),
+                version: declared
+                    .map(|own| own.version)
+                    .filter(|version| *version != EXPLICIT),
                 state,
                 shards_done: pass.map_or(0, |pass| pass.shard),
                 visited: pass.map_or(0, |pass| pass.entities),

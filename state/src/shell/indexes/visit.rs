@@ -6,9 +6,9 @@ use bytes::Bytes;
 use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
-use super::{Count, catalog_of, one_row};
+use super::Count;
 use crate::engine::{Access, Reset, Write};
-use crate::format::index::{CATALOG_KEY, IndexId, SHARD, STALE};
+use crate::format::index::{Derived, IndexId, STALE};
 use crate::format::keys::prefixed;
 use crate::format::record::{Content, RecordKey};
 use crate::shell::Shell;
@@ -70,10 +70,7 @@ impl Shell {
             if needs_barrier {
                 self.barrier().await?;
             }
-            let catalog = catalog_of(&self.scan_unfenced(&one_row(SHARD, CATALOG_KEY.0)).await?)?;
-            claimed
-                .step(|shard, hold| shard.adopt(hold, catalog))
-                .map_err(|_| self.unavailable())?;
+            self.read_catalog(claimed).await?;
         }
         is_known().then_some(()).ok_or_else(|| self.unavailable())
     }
@@ -92,6 +89,7 @@ impl Shell {
     }
 
     async fn visit(&self, owned: OwnedShard, id: &IndexId, entity: RecordKey) -> Result<(), Error> {
+        let _permit = self.node().indexes.visits.acquire().await;
         loop {
             let held = self.hold(owned, &entity, Access::Read).await?;
             self.check_not_suspended()?;
@@ -101,19 +99,37 @@ impl Shell {
                 Err(_) => {}
             }
         }
-        let held = self.hold(owned, &entity, Access::Lock).await?;
+        let held = self.lock_with_room(owned, &entity).await?;
+        // A drop must not add the terms of other indexes, which a full store would reject.
+        let is_build = held.step(|shard, _| shard.catalog().version(&id.kind, &id.name).is_some());
         // An entity whose terms cannot be derived gets a mark, and does not hold up the pass.
-        self.refresh(held).await.map(drop)
+        self.refresh(held, is_build).await.map(drop)
     }
 
-    /// Writes an entity so that it conforms, with the terms that this program can derive. The inner error says why it could not.
-    async fn refresh(&self, held: Held) -> Result<Result<(), Error>, Error> {
+    /// Locks an entity once its shard has room for a change that no client waits for.
+    async fn lock_with_room(&self, owned: OwnedShard, entity: &RecordKey) -> Result<Held, Error> {
+        loop {
+            let held = self.hold(owned, entity, Access::Lock).await?;
+            if held.step(|shard, _| shard.has_spare_room()) {
+                return Ok(held);
+            }
+            drop(held);
+            self.sync_accepted(&self.await_claim(owned).await?).await?;
+        }
+    }
+
+    /// Writes an entity so that it conforms, and `derives` the terms that this program can. The inner error says why it could not.
+    async fn refresh(&self, held: Held, derives: bool) -> Result<Result<(), Error>, Error> {
         let failed = |_| self.unavailable();
         let view = held.read(self).map_err(failed)??;
         let (entity, mut content) = (&held.hold.key, view.content.clone());
         let kind = entity.as_entity().unwrap_or_default().0;
         let catalog = held.step(|shard, _| shard.catalog().clone());
-        let derived = self.kinds.derive(entity, &content).and_then(|derived| {
+        let derived = match derives {
+            true => self.kinds.derive(entity, &content),
+            false => Ok(Derived::new()),
+        };
+        let derived = derived.and_then(|derived| {
             // The state stays, so the terms of other versions and indexes do too.
             for (name, own) in derived {
                 if catalog.version(kind, name) == Some(own.version) {
@@ -147,7 +163,7 @@ impl Shell {
         if self.cluster()?.shard_of(key) != Some(owned.shard) {
             return Err(Error::invalid("the key is not in this shard"));
         }
-        let held = self.hold(owned, &entity, Access::Lock).await?;
+        let held = self.lock_with_room(owned, &entity).await?;
         held.read(self).map_err(failed)??;
         self.check_not_suspended()?;
         if !held
@@ -156,7 +172,7 @@ impl Shell {
         {
             return self.sync_accepted(&held).await;
         }
-        self.refresh(held).await??;
+        self.refresh(held, true).await??;
         let is_marked = |content: Content| {
             let own = content.head().indexes.get(&id.name);
             own.is_some_and(|own| own.version == STALE)
@@ -164,6 +180,7 @@ impl Shell {
         if let Some(ask) = &self.kinds.ask_for_terms
             && is_marked(self.snapshot(owned, &entity).await?)
         {
+            let _permit = self.node().indexes.posts.acquire().await;
             let _paced = self.kinds.pace(Background::Timer).await;
             let asked = ask(self.clone(), owned, entity.clone()).await;
             asked.map_err(|reason| {

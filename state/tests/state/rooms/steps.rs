@@ -24,8 +24,27 @@ thread_local! {
 
 /// Runs the job `order` with the test's program.
 pub(super) fn with_handlers(kind: Kind<Room>) -> Kind<Room> {
-    let order = |job| PROGRAM.with_borrow(|program| program.as_ref().unwrap()(job));
     kind.job("order", order).on_job_failed(compensate)
+}
+
+fn order(job: Job<Room>) -> BoxFuture<'static, Result<(), BoxError>> {
+    PROGRAM.with_borrow(|program| program.as_ref().unwrap()(job))
+}
+
+async fn await_refund(job: Job<Room>, _: String) -> Result<(), BoxError> {
+    effect(job.wait_for::<u64>("refund", HOUR).await?.unwrap_or(0));
+    Ok(())
+}
+
+/// A program whose handler of failures waits for a signal.
+fn refunding() -> EntitiesBuilder {
+    Entities::builder().kind(kind().job("order", order).on_job_failed(await_refund))
+}
+
+/// A program that knows no job.
+fn without_jobs() -> EntitiesBuilder {
+    let run = |room, Do(script)| SCRIPTS.with_borrow(|scripts| scripts[script](room));
+    Entities::builder().kind(Kind::<Room>::new("room").on(run))
 }
 
 async fn compensate(job: Job<Room>, reason: String) -> Result<(), BoxError> {
@@ -125,6 +144,12 @@ impl World {
             line.is_ok_and(|line| line.is_none_or(|line| line.jobs.is_empty()))
         })
         .await;
+    }
+
+    async fn restart_with(&mut self, entities: fn() -> EntitiesBuilder) {
+        self.stop_all().await;
+        self.entities = Box::new(move |_| Some(entities()));
+        self.start_all().await;
     }
 
     async fn crash_owner(&mut self) {
@@ -339,6 +364,92 @@ fn w3_steps_that_crash_their_nodes_leave_them_ever_more_time() {
 }
 
 #[test]
+fn w3_steps_lose_no_attempt_to_a_crash_after_their_success() {
+    simulate(async {
+        let mut world = World::with(rooms).await;
+        program(async |job| {
+            effect(job.attempt());
+            sleep(1_000).await;
+            Ok(())
+        });
+        world.order_with(RetryPolicy::default().attempts(1)).await;
+        effects(1).await;
+        let _busy = world.begin("a", async |_room| sleep(5_000).await);
+        sleep(2_000).await;
+        world.crash_owner().await;
+        assert_eq!(effects(2).await[..2], ["1", "1"]);
+    });
+}
+
+#[test]
+fn w3_steps_outlast_a_program_that_does_not_know_their_job() {
+    simulate(async {
+        let mut world = World::with(without_jobs).await;
+        program(async |_| Err(GiveUp::new("no").into()));
+        world.order_with(RetryPolicy::default().attempts(1)).await;
+        assert_eq!(world.await_job(|job| job.failures > 2).await.attempt, 1);
+        world.restart_with(refunding).await;
+        world.await_wait("refund").await;
+        // Nor does it end a job that has failed for good.
+        world.restart_with(without_jobs).await;
+        assert!(world.signal("refund", 5).await);
+        world.await_job(|job| job.failures > 2).await;
+        world.restart_with(refunding).await;
+        assert_eq!(effects(1).await, ["5"]);
+    });
+}
+
+#[test]
+fn w4_steps_of_a_failure_get_only_the_signal_that_they_wait_for() {
+    simulate(async {
+        let world = World::with(refunding).await;
+        program(async |_| Err(GiveUp::new("no").into()));
+        world.order().await;
+        world.await_wait("refund").await;
+        assert!(!world.signal("payment", 1).await && world.signal("refund", 2).await);
+        assert_eq!(effects(1).await, ["2"]);
+    });
+}
+
+#[test]
+fn steps_inside_an_update_are_an_error() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let job = &job;
+            job.update(move |_room| async move { Ok(job.sleep("a", HOUR).await?) })
+                .await
+        });
+        world.order().await;
+        let job = world.await_job(|job| job.failures > 0).await;
+        assert!(job.last_error.unwrap().contains("inside `Job::update`"));
+    });
+}
+
+#[test]
+fn steps_that_end_during_an_export_take_their_job_out_of_it() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        let mut keys = (0..).map(|n| format!("{n}"));
+        let earlier = keys.find(|key| shard_of(key) == shard_of("a")).unwrap();
+        world
+            .change(earlier.leak(), async |mut room| room.value = 1)
+            .await;
+        world.change("a", async |mut room| room.value = 2).await;
+        program(fulfil);
+        world.order().await;
+        world.await_wait("payment").await;
+        let mut lines = Box::pin(world.client.export(shard_of("a")));
+        lines.try_next().await.unwrap();
+        assert!(world.signal("payment", 1).await);
+        world.await_no_job().await;
+        sleep(2_000).await;
+        let rest: Vec<_> = lines.try_collect().await.unwrap();
+        assert!(rest.len() == 1 && rest[0].jobs.is_empty(), "{rest:?}");
+    });
+}
+
+#[test]
 fn w4_steps_that_fail_for_good_tell_their_entity_once() {
     on_both_stores(async |world| {
         program(async |job| {
@@ -395,7 +506,7 @@ fn steps_have_limits_of_their_own() {
             }
             let name = "n".repeat(funk_state::limits::MAX_NAME_BYTES);
             room.start_job_with(&name, RetryPolicy::default().backoff(HOUR));
-            room.start_job("order");
+            room.start_job_with("order", RetryPolicy::default().attempts(1));
             let error = room.signal_job("order", &(name + "n"), &1).await;
             assert_eq!(error.unwrap_err().kind(), funk_state::ErrorKind::TooLarge);
         };
@@ -419,6 +530,8 @@ fn steps_have_limits_of_their_own() {
             })
             .await;
         assert!(world.signal("payment", 1).await);
+        // The next step is one too many, but the handler of that failure has room for its own.
+        until(async || world.room().await.text.contains("at most 10000")).await;
     });
 }
 

@@ -4,7 +4,24 @@ use serde_json::{Value, json};
 
 use super::postgres_server::Postgres;
 use super::puppet::{Handler, Puppet, send};
-use crate::common::Scratch;
+use crate::common::{Scratch, until};
+
+/// A proxy, and a function that reads its counter `funk_entities_NAME_total`.
+pub(super) fn with_metrics(
+    scratch: &Scratch,
+    arguments: &str,
+) -> (Puppet, impl Fn(&str) -> u64 + use<>) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0");
+    let web = listener.unwrap().local_addr().unwrap().to_string();
+    let arguments = format!("{arguments} --node-http {web} --node-http-host test");
+    let read = move |name: &str| {
+        let text = send(&web, "GET /metrics", "", b"").read().text();
+        let prefix = format!("funk_entities_{name}_total{{node=\"n1\"}} ");
+        let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
+        value.unwrap().parse().unwrap()
+    };
+    (Puppet::alone(scratch, &arguments), read)
+}
 
 /// Runs these operations in one request.
 #[track_caller]
@@ -125,7 +142,7 @@ fn derive(mut handler: Handler) {
 #[test]
 fn x4_the_program_is_asked_for_the_terms_that_a_declared_index_lacks() {
     let scratch = Scratch::new("state-declared");
-    let proxy = Puppet::alone(&scratch, "--state log");
+    let (proxy, metrics) = with_metrics(&scratch, "--state log");
     let run = |command: &str| state(&scratch, &proxy, command);
     let terms = ("PUT", "/indexes/item?version=1", "tea\n");
     proxy.store("ann", "tea");
@@ -152,5 +169,69 @@ fn x4_the_program_is_asked_for_the_terms_that_a_declared_index_lacks() {
     derive(again);
     assert_eq!(run("find proxy item"), "ann\nbob\n");
     assert_eq!(run("find proxy item --term jam"), "ann\n");
+    for counter in [
+        "queries",
+        "incomplete_queries",
+        "index_visits",
+        "index_failures",
+    ] {
+        assert!(metrics(counter) > 0, "{counter}");
+    }
     run("drop-index proxy item");
+}
+
+/// Runs one operation, which must fail.
+#[track_caller]
+fn rejects(proxy: &Puppet, method: &str, below: &str, status: u16, text: &str) {
+    let (mut client, mut handler) = proxy.call("POST /c/joe", "");
+    handler.state(method, below).is(status, text);
+    handler.respond(500, "");
+    client.read();
+}
+
+#[test]
+fn terms_of_an_index_are_either_set_one_by_one_or_declared() {
+    let scratch = Scratch::new("state-terms-mixed");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    let run = |command: &str| state(&scratch, &proxy, command);
+    let drop_index = || {
+        run("drop-index proxy item");
+        until(|| run("indexes --json"), String::is_empty);
+    };
+    let (single, declared) = ("/indexes/item/tea", "/indexes/item?version=1");
+    change(&proxy, "ann", &[("PUT", single, "")]);
+    rejects(
+        &proxy,
+        "GET",
+        "/find?index=item&version=1",
+        400,
+        "drop-index",
+    );
+    rejects(&proxy, "PUT", declared, 500, "drop-index");
+    assert_eq!(run("find proxy item"), "ann\n");
+
+    drop_index();
+    assert_eq!(run("find proxy item"), "");
+    change(
+        &proxy,
+        "bob",
+        &[("PUT", declared, "jam\n"), ("PUT", "", "jam")],
+    );
+    assert_eq!(run("find proxy item"), "bob\n");
+    rejects(&proxy, "PUT", single, 500, "is declared");
+
+    drop_index();
+    change(&proxy, "bob", &[("PUT", single, "")]);
+    assert_eq!(run("find proxy item --term tea"), "bob\n");
+}
+
+#[test]
+fn terms_are_rejected_if_their_index_cannot_be_declared() {
+    let scratch = Scratch::new("state-terms-limit");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    for number in 0..funk_state::limits::MAX_INDEXES {
+        let path = format!("/indexes/i{number}?version=1");
+        change(&proxy, "ann", &[("PUT", &path, "")]);
+    }
+    rejects(&proxy, "PUT", "/indexes/more?version=1", 413, "drop-index");
 }

@@ -1,6 +1,7 @@
 //! The steps, waits and retries of jobs in the state protocol, and `funk state jobs`.
 
 use super::collections::{change, request, respond_with};
+use super::indexes::with_metrics;
 use super::postgres_server::Postgres;
 use super::puppet::{Handler, Puppet};
 use crate::common::{Ran, Scratch, until};
@@ -114,6 +115,30 @@ fn steps_that_fail_for_good_are_posted_with_the_reason() {
     state(&scratch, &proxy, "cancel proxy k --job b").succeeds();
     state(&scratch, &proxy, "cancel proxy k --job b").fails(1, &["no such job"]);
     assert_eq!(state(&scratch, &proxy, "jobs").succeeds(), "");
+}
+
+#[test]
+fn w2_steps_whose_wait_is_discarded_do_not_end_their_job() {
+    let scratch = Scratch::new("state-steps-lost-wait");
+    let (proxy, metrics) = with_metrics(&scratch, "--state log --job /job");
+    request(&proxy, "k", &["PUT /jobs/a?attempts=1&backoff=0.01"], 200);
+    for (path, status) in [("/steps/b", 409), ("/rollback", 204)] {
+        let mut job = attempt(&proxy, "1", None);
+        job.state("POST", "/waits/payment").is(202, "");
+        job.state("POST", path).is(status, "");
+        job.respond(200, "");
+    }
+    // A program that does not know the job uses up no attempt either.
+    attempt(&proxy, "1", None).respond(501, "");
+    let mut job = attempt(&proxy, "1", None);
+    change(&job, &["PUT /steps/b done"]);
+    job.peer
+        .write("HTTP/1.1 500 X\r\ncontent-type: text/plain\r\nContent-Length: 4\r\n\r\noops");
+    let reason = "POST%20%2Fjob%20failed%20with%20500%20Internal%20Server%20Error%3A%20oops";
+    drop(attempt(&proxy, "1", Some(reason)));
+    let _hanging = attempt(&proxy, "2", Some(reason));
+    let counters = ["job_waits", "job_steps", "jobs_given_up", "job_crashes"];
+    assert_eq!(counters.map(metrics), [2, 1, 1, 1]);
 }
 
 #[test]
