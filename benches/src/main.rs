@@ -78,6 +78,8 @@ enum Part {
     /// Long logs, durable messages, subscribers and an entity of 1 GB
     // First, because memory that other parts have freed would hide its growth.
     Collections,
+    /// The processor time and memory of 100,000 jobs that wait for a signal
+    WaitingJobs,
     Lookups,
     Maps,
     Departure,
@@ -86,6 +88,8 @@ enum Part {
     Sidecar,
     Proposals,
     Entities,
+    /// Pages of an index among a million entities, and writes with and without an index
+    Indexes,
     /// A million entities and 100,000 timers; measured only if it is named
     ManyEntities,
     /// A counter with the TypeScript SDK, beside PostgreSQL
@@ -122,6 +126,8 @@ impl Arguments {
             Part::Sidecar => sidecar::run(bench).await,
             Part::Proposals => proposals::run(bench).await,
             Part::Entities => entities::run(bench).await,
+            Part::Indexes => entities::run_indexes(bench).await,
+            Part::WaitingJobs => entities::run_waiting_jobs(bench).await,
             Part::Node => entities::run_node(bench).await,
             Part::Failover => failover::run(bench).await,
             Part::Rollout => rollout::run(bench).await,

@@ -1,10 +1,12 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
+mod indexes;
 mod nodes;
 mod proxies;
 mod rooms;
 mod scale;
 mod transfers;
+mod waiting;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,8 +18,10 @@ use funk::{Cluster, Request};
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use funk_harness::postgres_server::Postgres;
+pub(crate) use indexes::run_indexes;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
 pub(crate) use proxies::run_node;
+pub(crate) use waiting::run_waiting_jobs;
 
 const IN_FLIGHT: u64 = 64;
 const KEYS: u64 = 1_000;

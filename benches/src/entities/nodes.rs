@@ -10,7 +10,7 @@ use funk::transport::{BoxFuture, Transport};
 use funk::typed::Message;
 use funk::{Cluster, NodeId, Service, ServiceError, ServiceRequest, Storage, Timing};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
-use funk_state::{BoxError, Entities, Entity, EntityClient, Kind};
+use funk_state::{BoxError, Entities, EntitiesBuilder, Entity, EntityClient, Kind};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,9 @@ impl Service for Echo {
     }
 }
 
+/// Adds the kinds and settings of one benchmark.
+type Configure = fn(EntitiesBuilder) -> EntitiesBuilder;
+
 /// Three nodes with data directories.
 #[derive(Clone)]
 pub(crate) struct Nodes {
@@ -62,16 +65,26 @@ pub(crate) struct Nodes {
     authority: Arc<Authority>,
     store: String,
     dir: PathBuf,
+    configure: Configure,
 }
 
 impl Nodes {
     pub(crate) async fn start(store: &str, dir: &Path) -> Result<Arc<Self>, BoxError> {
+        Self::start_with(store, dir, |entities| entities).await
+    }
+
+    pub(crate) async fn start_with(
+        store: &str,
+        dir: &Path,
+        configure: Configure,
+    ) -> Result<Arc<Self>, BoxError> {
         let mut nodes = Self {
             clusters: Vec::new(),
             clients: Vec::new(),
             authority: Arc::new(Authority::new()?),
             store: store.to_owned(),
             dir: dir.to_owned(),
+            configure,
         };
         for name in ["n1", "n2", "n3"] {
             nodes.add(name).await?;
@@ -99,7 +112,7 @@ impl Nodes {
             .chain([transport.local_addr()])
             .collect();
         let entities = Entities::builder().kind(Kind::new("counter").on(count).on_timer(fire));
-        let entities = entities
+        let entities = (self.configure)(entities)
             .kind(super::rooms::kind())
             .kind(super::transfers::kind())
             .store_url(&self.store)?
@@ -133,25 +146,31 @@ impl Nodes {
         Ok(Arc::new(self))
     }
 
-    /// Retries what was not executed, as a client would.
     pub(crate) async fn ask(
         &self,
         lane: u64,
         key: u64,
         message: impl Fn() -> Count,
     ) -> Result<u64, BoxError> {
+        self.ask_key(lane, key.to_string(), message).await
+    }
+
+    /// Retries what was not executed, as a client would.
+    pub(crate) async fn ask_key<M: Message>(
+        &self,
+        lane: u64,
+        key: String,
+        message: impl Fn() -> M,
+    ) -> Result<M::Reply, BoxError> {
+        let key = Bytes::from(key);
         let (client, begun) = (&self.clients[lane as usize % 3], Instant::now());
         loop {
-            match client
-                .ask(key.to_string(), message())
-                .deadline(DEADLINE)
-                .await
-            {
-                Err(error) if error.is_retryable() && begun.elapsed() < DEADLINE => {
-                    tokio::time::sleep(Duration::from_millis(5)).await
-                }
+            let ask = client.ask(key.clone(), message()).deadline(DEADLINE);
+            match ask.await {
+                Err(error) if error.is_retryable() && begun.elapsed() < DEADLINE => {}
                 result => return Ok(result?),
             }
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
