@@ -6,6 +6,7 @@ import { callerOf } from './caller.js';
 import type { Definition } from './definition.js';
 import { FunkError } from './error.js';
 import { header, kindOf, open, ownership, runHandler } from './handlers.js';
+import { Job } from './job.js';
 import type { Kind } from './kind.js';
 import { decodeMessage, encodeReply } from './messages.js';
 
@@ -17,13 +18,28 @@ function respond(response: ServerResponse, status: number, body = ''): void {
   response.end(body);
 }
 
+/** What follows the colon in the name of a timer or job. */
+const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
+
+/** This status uses up no attempt, because another version of the program may know the job. */
+const UNKNOWN_JOB = 501;
+
+function handleJob(definition: Definition<unknown>, job: Job): unknown {
+  const handler = definition.handler('job', job.jobName);
+  if (job.jobFailure !== undefined) return definition.onJobFailed?.(job as never, job.jobFailure as never);
+  return handler(job as never, suffix(job.jobName) as never);
+}
+
 async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
-  const { session, entity } = open(request, response, { definition, key: ownership(request.headers).key });
+  const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key });
+  const job = caller === 'job' ? new Job(session, origin, definition) : undefined;
   try {
     const reply = await runHandler(session, true, async () => {
-      if (caller === 'timer' || caller === 'job') {
-        const name = entity.timerName ?? entity.jobName ?? '';
-        return void (await definition.handler(caller, name)(entity as never, name.replace(/^[^:]*:?/, '') as never));
+      if (job) return void (await job.run(() => handleJob(definition, job)));
+      if (caller === 'index') return void (await session.reindex());
+      if (caller === 'timer') {
+        const name = entity.timerName ?? '';
+        return void (await definition.handler(caller, name)(entity as never, suffix(name) as never));
       }
       const message = decodeMessage(await buffer(request));
       const data = await definition.handler('message', message.type)(entity as never, message as never);
@@ -35,14 +51,17 @@ async function serve(definition: Definition<unknown>, caller: string, request: I
     if (!entity.signal.aborted) respond(response, reply === undefined ? 204 : 200, reply);
   } catch (error) {
     if (entity.signal.aborted) return;
-    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : 500;
+    const failed = job && !definition.findHandler('job', job.jobName) ? UNKNOWN_JOB : 500;
+    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : failed;
     if (status >= 500) console.error(error);
     respond(response, status, error instanceof Error ? error.message : String(error));
+  } finally {
+    job?.cutOff();
   }
 }
 
 /**
- * Makes a server run the handlers of these kinds for their timers, messages, calls and jobs, which pass none of its middleware.
+ * Makes a server run the handlers of these kinds for their timers, messages, calls, jobs and indexes, which pass none of its middleware.
  *
  * `server` is the result of Express's `app.listen`, Hono's `serve` or `createServer`, or Fastify's `app.server`.
  */
@@ -62,7 +81,7 @@ export function attach<S extends Server>(server: S, kinds: readonly Kind<any>[])
     const definition = isPosted ? definitions.get(kind) : undefined;
     if (definition) serve(definition, caller, request, response).catch((error: Error) => respond(response, 500, error.message));
     else if (request.url !== PATH) return false;
-    else if (isPosted) respond(response, 500, `the program has no kind ${kind}; pass it to attach()`);
+    else if (isPosted) respond(response, caller === 'job' ? UNKNOWN_JOB : 500, `the program has no kind ${kind}; pass it to attach()`);
     else respond(response, 403, 'this path is reserved for the proxy');
     return true;
   }
