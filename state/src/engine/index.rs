@@ -1,7 +1,6 @@
 //! The rows of indexes that are committed with an entity (rules X1, X3 and X4 of `docs/internals/indexes.md`).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::ShardId;
@@ -10,7 +9,7 @@ use funk::mutants::{Mutant, mutated};
 use super::rows::Edits;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Terms;
-use crate::format::index::{Catalog, EXPLICIT, IndexId, LISTING, SHARD, STALE};
+use crate::format::index::{Catalog, EXPLICIT, IndexId, LISTING, SHARD, STALE, SharedCatalog};
 use crate::format::record::{Content, RecordKey};
 use crate::store::batch::{Change, Fence};
 
@@ -100,12 +99,12 @@ impl Catalog {
 
 impl Shard {
     /// What the shard's changes conform to.
-    pub(crate) fn catalog(&self) -> &Arc<Catalog> {
+    pub(crate) fn catalog(&self) -> &SharedCatalog {
         &self.catalog
     }
 
     /// Like [`claimed`](Self::claimed), with a catalog that was read after the store had accepted the claim (rule X3).
-    pub(crate) fn claimed_with(&mut self, claim: Fence, catalog: &Arc<Catalog>) {
+    pub(crate) fn claimed_with(&mut self, claim: Fence, catalog: &SharedCatalog) {
         if self.pending_claim() == Some(claim) {
             self.catalog = catalog.clone();
         }
@@ -122,7 +121,7 @@ impl Shard {
     pub(crate) fn adopt(&mut self, hold: &Hold, catalog: Catalog) -> Result<(), Reset> {
         self.check_generation(hold)?;
         if catalog.revision > self.catalog.revision {
-            self.catalog = Arc::new(catalog);
+            self.catalog = catalog.into();
         }
         Ok(())
     }

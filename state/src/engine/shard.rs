@@ -1,7 +1,6 @@
 //! [`Shard`]: one shard on one node, through all its claims.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::{Epoch, ShardId};
@@ -11,7 +10,7 @@ use super::durable::{News, Unsaved};
 use super::invariants::Sampler;
 use super::slot::{Outputs, Slot};
 use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
-use crate::format::index::Catalog;
+use crate::format::index::SharedCatalog;
 use crate::format::keys::{ARRIVAL, ROW};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::store::batch::{Batch, Change, Fence};
@@ -42,7 +41,7 @@ pub(crate) struct Shard {
     pub(super) unsaved: Unsaved,
     pub(super) news: News,
     /// Read after each claim.
-    pub(super) catalog: Arc<Catalog>,
+    pub(super) catalog: SharedCatalog,
     /// Counts the messages that were sent, through all claims.
     pub(super) sent: u64,
 }
@@ -71,7 +70,7 @@ impl Shard {
             outputs: Outputs::default(),
             unsaved: Unsaved::default(),
             news: News::default(),
-            catalog: Arc::default(),
+            catalog: SharedCatalog::default(),
             sent: 0,
         }
     }

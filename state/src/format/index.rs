@@ -273,6 +273,9 @@ pub(crate) struct Catalog {
     pub(crate) kinds: BTreeMap<String, BTreeMap<String, Declared>>,
 }
 
+/// An immutable catalog, which the shards of a node share.
+pub(crate) type SharedCatalog = std::sync::Arc<Catalog>;
+
 fn corrupt() -> Error {
     let message = "the catalog of indexes is corrupt; restore a backup";
     Error::new(ErrorKind::Unreadable, message)
