@@ -94,6 +94,9 @@ impl Shell {
         // Waits for the claim.
         self.hold(owned, &RecordKey::checked("", b"")?, Access::Read)
             .await?;
+        if range.start.first() == Some(&ARRIVAL) {
+            self.barrier().await?;
+        }
         let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
         let rows = self.read_step(owned, &mut scan, Layers::default()).await?;
         Ok((rows, scan.range))
@@ -211,6 +214,7 @@ impl Shell {
         if !self.store.has_rows() {
             return Ok((0, false));
         }
+        self.barrier().await?;
         // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
         let inbox = entity.part(INBOX, b"");
         let inbox = self.hold(owned, &inbox, Access::Lock).await?;

@@ -60,6 +60,16 @@ impl<'a> Layers<'a> {
 }
 
 impl Shell {
+    /// After this, reads see all that any node has acknowledged. A database always does. Only rows that other shards write need it:
+    /// those of indexes (rule X2), and arriving messages.
+    pub(super) async fn barrier(&self) -> Result<(), Error> {
+        if self.log.is_some() && !mutated(Mutant::QuerySkipsBarrier) {
+            let applied = self.request(self.store.claim(&[])).await;
+            applied.map_err(|_| self.unavailable())?;
+        }
+        Ok(())
+    }
+
     /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.
     pub(crate) fn check_rows(&self) -> Result<(), Error> {
         self.check_version(

@@ -210,15 +210,6 @@ impl Shell {
         })))
     }
 
-    /// Rule X2: after this, reads see all that any node has acknowledged. A database always does.
-    async fn barrier(&self) -> Result<(), Error> {
-        if self.log.is_some() {
-            let applied = self.request(self.store.claim(&[])).await;
-            applied.map_err(|_| self.unavailable())?;
-        }
-        Ok(())
-    }
-
     /// Waits for the shard's claim. No kind has the empty name.
     async fn await_claim(&self, owned: OwnedShard) -> Result<Held, Error> {
         self.hold(owned, &RecordKey::checked("", b"")?, Access::Read)

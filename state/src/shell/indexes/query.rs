@@ -38,9 +38,7 @@ impl Shell {
         find.id.check()?;
         self.kinds.by_name(&find.id.kind)?;
         let claimed = self.await_claim(owned).await?;
-        if !mutated(Mutant::QuerySkipsBarrier) {
-            self.barrier().await?;
-        }
+        self.barrier().await?;
         let answer = self.read_page(find).await?;
         // A restore has begun meanwhile, if the shard was reset (rule O6).
         claimed

@@ -180,6 +180,34 @@ fn waiting_messages_are_found_and_discarded_in_a_full_store() {
 }
 
 #[test]
+fn operators_find_and_discard_messages_that_a_lagging_owner_has_not_applied_yet() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        let sender = world.owner("a");
+        let can_lag = |key: &&str| {
+            let cluster = &world.nodes[&world.owner(key)].cluster;
+            world.owner(key) != sender && cluster.leader().as_ref() != Some(cluster.node_id())
+        };
+        let mut keys = "b c d e f g h i j k l m".split(' ');
+        let receiver = keys.find(can_lag).unwrap();
+        let send = || {
+            world.change("a", move |mut room| async move {
+                room.send_after(MONTH, receiver, Post(0));
+            })
+        };
+        let lagging = &world.nodes[&world.owner(receiver)].cluster;
+        lagging
+            .environment()
+            .pace_state(|| Duration::from_millis(50));
+        send().await;
+        let found = world.client.waiting_messages_of("room", receiver).await;
+        assert_eq!(found.unwrap().map(|found| found.waiting), Some(1));
+        send().await;
+        assert_eq!(world.client.discard_messages("room", receiver).await, Ok(2));
+    });
+}
+
+#[test]
 fn a_message_that_is_discarded_while_it_is_handled_takes_no_effect() {
     on_both_stores(async |world| {
         let slow = script(async |mut room| {
