@@ -450,6 +450,11 @@ fn c7_a_distant_client_waits_for_an_answer_that_is_on_its_way() {
 
 #[test]
 fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
+    answer_after_goodbye(|request| request);
+    answer_after_goodbye(Request::idempotent);
+}
+
+fn answer_after_goodbye(configure: fn(Request) -> Request) {
     simulate(async {
         let diary = Diary::default();
         let mut world = three(10, &diary).await;
@@ -460,7 +465,7 @@ fn c7_an_answer_counts_that_arrives_after_its_owners_goodbye() {
         world.settled().await;
         let caller = &world.node(4).cluster;
         let mut events = caller.events();
-        let call = caller.call(request(&key_of(&owner), "wait"));
+        let call = caller.call(configure(request(&key_of(&owner), "wait")));
         let leave = async {
             diary.begun.notified().await;
             let _held_back = late.gate.lock().await;

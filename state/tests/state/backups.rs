@@ -127,6 +127,10 @@ fn o5_a_backup_is_one_point_in_time_and_restores_into_other_shards() {
             add.idempotency_key("i").await.unwrap().unwrap().value
         };
         once(&old).await;
+        // Several increments then fall between the first page and the last.
+        for key in 0..KEYS {
+            old.run(&key.to_string(), &[Pad(300_000)]).await;
+        }
         // The last shard is incremented second, and read last.
         let key_in = |shard| {
             (0..)
