@@ -12,9 +12,9 @@ use funk::OwnedShard;
 use funk::mutants::{Mutant, mutated};
 use futures_util::FutureExt;
 
-use super::Shell;
 use super::cycles::Calling;
 use super::locking::{Held, Outcome};
+use super::{MAX_HOLD, Shell};
 use crate::engine::inbox::Duty;
 use crate::engine::{Access, Due, Hold, Reset, View, Write};
 use crate::format::record::{Content, RecordKey};
@@ -159,6 +159,17 @@ impl Shell {
             error.context = Context::AfterCall;
         }
         Err(error)
+    }
+}
+
+impl Shell {
+    /// Rule E19: a task that a job has spawned is not held with its attempt. Without a lease, it may have loaded a successor's state.
+    async fn await_lease(&self, owned: OwnedShard) -> Result<(), Error> {
+        match self.cluster()?.resumable_guard(owned.shard, MAX_HOLD) {
+            Some(guard) if !guard.resumed().await => Err(self.unavailable()),
+            // The attempts of a closed shard are being ended.
+            _ => Ok(()),
+        }
     }
 }
 
@@ -357,6 +368,9 @@ impl Transaction {
                 Outcome::New(held) => held,
                 Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
             };
+            if matches!(self.request.duty.as_deref(), Some(Duty::Job(_))) {
+                Box::pin(self.shell.await_lease(*owned)).await?;
+            }
             // A reset in between has ended the first lock (rule E5).
             let view = entity.step(|shard, hold| {
                 idempotency_key
