@@ -160,9 +160,7 @@ impl Shell {
         }
         Err(error)
     }
-}
 
-impl Shell {
     /// Rule E19: a task that a job has spawned is not held with its attempt. Without a lease, it may have loaded a successor's state.
     async fn await_lease(&self, owned: OwnedShard) -> Result<(), Error> {
         match self.cluster()?.resumable_guard(owned.shard, MAX_HOLD) {

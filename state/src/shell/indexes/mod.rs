@@ -182,7 +182,7 @@ impl Shell {
         id: &IndexId,
     ) -> Result<bool, Error> {
         let is_free = || held.step(|shard, _| shard.catalog().get(&id.kind, &id.name).is_none());
-        // No shard is told when a drop has ended.
+        // The shard's catalog may still have an index that has been dropped.
         if !is_free() {
             self.barrier().await?;
             self.read_catalog(held).await?;
