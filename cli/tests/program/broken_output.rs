@@ -1,13 +1,13 @@
 //! Standard output and standard error that are closed, full or never read.
 
 use std::io::{PipeReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::Stdio;
 
 use funk_harness::Signal;
 use funk_harness::process::Running;
 
-use crate::common::{Scratch, until};
+use crate::common::{Scratch, free, until};
 
 fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
@@ -34,8 +34,7 @@ fn get(addr: &str, path: &str) -> String {
 /// A node that logs all that it does serves calls, counts the lines that it loses, and leaves on SIGTERM.
 fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
     let scratch = Scratch::new(name);
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
-    let http = free.unwrap().to_string();
+    let [http] = free();
     let mut command = scratch.command(&["node", "--name", "n1", "--listen", "127.0.0.1:0"]);
     command.args(["--http", &http]).env("FUNK_LOG", "trace");
     let mut node = Running(command.stdout(stdout).stderr(stderr).spawn().unwrap());

@@ -314,10 +314,11 @@ async fn two_nodes_of_one_name_refuse_each_other_and_a_node_ignores_itself() {
         advertised: Some("192.0.2.1:0".parse().unwrap()),
         ..QuicConfig::default()
     };
-    let addr = {
-        let probe = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        probe.local_addr().unwrap()
-    };
+    // Below the ports that the system assigns, so that no other test takes it before the node does.
+    let mut addrs = (11_000..12_000).map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
+    let addr = addrs
+        .find(|addr| std::net::UdpSocket::bind(addr).is_ok())
+        .unwrap();
     let hidden = Node::at(addr, credentials, "n3", 1, "test", config);
     assert_eq!(
         hidden.addr(),

@@ -1,12 +1,13 @@
 //! The program's health is the node's health.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
 use axum::Router;
 use axum::extract::State;
+use funk_harness::test_dir::free_address;
 use http::Uri;
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -89,10 +90,7 @@ impl Proxy {
             _ => format!("--join {} --bootstrap-expect {N}", addrs.join(",")),
         };
         std::array::from_fn(|index| {
-            // Other tests do not use this address, so the port stays free while the program is down.
-            let upstream =
-                TcpListener::bind("127.0.0.33:0").or_else(|_| TcpListener::bind("127.0.0.1:0"));
-            let upstream = upstream.unwrap().local_addr().unwrap();
+            let upstream = free_address();
             let arguments = format!(
                 "--name n{} --listen {} {join} --shards 24 --http 127.0.0.1:0 --node-http 127.0.0.1:0 \
                  --upstream http://{upstream} --key path:1 {flags}",

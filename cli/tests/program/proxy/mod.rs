@@ -37,7 +37,9 @@ struct Program {
 
 impl Program {
     fn start(name: &'static str) -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap(), name)
+        // Not port 0: a client could take such a port while the program is down.
+        let [addr] = free();
+        Self::start_at(addr.parse().unwrap(), name)
     }
 
     fn start_at(addr: SocketAddr, name: &'static str) -> Self {

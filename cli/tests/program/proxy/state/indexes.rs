@@ -4,15 +4,14 @@ use serde_json::{Value, json};
 
 use super::postgres_server::Postgres;
 use super::puppet::{Handler, Puppet, send};
-use crate::common::{Scratch, until};
+use crate::common::{Scratch, free, until};
 
 /// A proxy, and a function that reads its counter `funk_entities_NAME_total`.
 pub(super) fn with_metrics(
     scratch: &Scratch,
     arguments: &str,
 ) -> (Puppet, impl Fn(&str) -> u64 + use<>) {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0");
-    let web = listener.unwrap().local_addr().unwrap().to_string();
+    let [web] = free();
     let arguments = format!("{arguments} --node-http {web} --node-http-host test");
     let read = move |name: &str| {
         let text = send(&web, "GET /metrics", "", b"").read().text();

@@ -103,11 +103,7 @@ fn clients_cannot_supply_the_headers_of_state_and_timers() {
 #[test]
 fn commits_are_counted_in_the_metrics() {
     let scratch = Scratch::new("state-metrics");
-    let web = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let [web] = free();
     let proxy = Puppet::alone(
         &scratch,
         &format!("--state log --node-http {web} --node-http-host test"),

@@ -1,11 +1,11 @@
 //! What the repeat of a request with an `Idempotency-Key` gets.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use super::KEY;
 use super::puppet::{Peer, Puppet, send};
-use crate::common::{Scratch, until};
+use crate::common::{Scratch, free, until};
 
 #[test]
 fn a_response_is_replayed_only_to_its_caller_and_only_if_it_fits() {
@@ -88,11 +88,7 @@ fn a_program_cannot_pass_on_that_nothing_was_executed() {
 fn recorded_responses_do_not_count_against_the_limit_of_the_store() {
     const BYTES: usize = 60_000;
     let scratch = Scratch::new("state-replies");
-    let web = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let [web] = free();
     let proxy = Puppet::alone(
         &scratch,
         &format!("--state log --node-http {web} --node-http-host test"),

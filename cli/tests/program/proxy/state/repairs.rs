@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::puppet::{Puppet, send};
-use crate::common::{Ran, Scratch, until};
+use crate::common::{Ran, Scratch, free, until};
 
 struct Site {
     proxy: Puppet,
@@ -14,9 +14,7 @@ struct Site {
 impl Site {
     fn new(name: &str, arguments: &str) -> Self {
         let scratch = Scratch::new(name);
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let web = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        let [web] = free();
         let arguments = format!(
             "--state log --inbox /inbox --job /job --node-http {web} --node-http-host test {arguments}"
         );
