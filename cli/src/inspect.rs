@@ -1,10 +1,13 @@
 //! `funk inspect`: verifies a data directory and shows its contents.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use funk::inspect::{Inspection, inspect};
+use funk::inspect::Inspection;
+use funk_state::store::{StoredEntities, inspect};
+use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 use crate::write_out;
@@ -33,19 +36,40 @@ pub(crate) struct InspectArgs {
 }
 
 pub(crate) fn run(arguments: &InspectArgs) -> Result<u8, Failure> {
-    let found = inspect(&arguments.data_dir)?;
+    let (directory, entities) = check(&arguments.data_dir)?;
+    let found = Found {
+        directory,
+        entities,
+    };
     let text = match arguments.json {
         true => serde_json::to_string(&found).map_err(Failure::error)? + "\n",
-        false => table(&found),
+        false => table(&found.directory, found.entities.as_ref()),
     };
     write_out(&text)
+}
+
+#[derive(serde::Serialize)]
+struct Found {
+    #[serde(flatten)]
+    directory: Inspection,
+    entities: Option<StoredEntities>,
+}
+
+/// Shows a spinner on a terminal, because a large store takes minutes.
+pub(crate) fn check(dir: &Path) -> Result<(Inspection, Option<StoredEntities>), Failure> {
+    let style = ProgressStyle::with_template("{spinner} checking the directory, for {elapsed}");
+    let spinner = ProgressBar::new_spinner().with_style(style.map_err(Failure::error)?);
+    spinner.enable_steady_tick(Duration::from_millis(200));
+    let found = inspect(dir);
+    spinner.finish_and_clear();
+    Ok(found?)
 }
 
 fn shown<T: std::fmt::Display>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn table(found: &Inspection) -> String {
+fn table(found: &Inspection, entities: Option<&StoredEntities>) -> String {
     let mut text = String::new();
     let mut line = |name: &str, value: String| {
         let _ = writeln!(text, "{name:<12} {value}");
@@ -79,6 +103,9 @@ fn table(found: &Inspection) -> String {
         format!("up to entry {last}, {bytes} bytes")
     });
     line("snapshot", shown(snapshot));
+    if let Some(StoredEntities { last, bytes, .. }) = entities {
+        line("entities", format!("up to entry {last}, {bytes} bytes"));
+    }
     for (at, set) in found.membership.voters.iter().enumerate() {
         let names: Vec<String> = set.iter().map(ToString::to_string).collect();
         line(if at == 0 { "voters" } else { "and" }, names.join(" "));

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal};
 use std::path::PathBuf;
 
 use clap::Args;
-use funk::inspect::{Inspection, inspect};
+use funk::inspect::Inspection;
 use funk::recover::{RecoverError, force_new_cluster_of_any};
 
 use crate::failure::Failure;
@@ -48,7 +48,7 @@ pub(crate) struct RecoverArgs {
 
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
     debug_assert!(arguments.force_new_cluster, "it is the only way there is");
-    let found = inspect(&arguments.data_dir)?;
+    let (found, _) = crate::inspect::check(&arguments.data_dir)?;
     if !arguments.yes {
         confirm(&found)?;
     }

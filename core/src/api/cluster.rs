@@ -16,9 +16,9 @@ use crate::node::rpc::cordon::{self, CordonError};
 use crate::node::rpc::weights::{self, WeightsError};
 use crate::node::rpc::{orders, proposals};
 use crate::node::{Command, Ending, routing};
+use crate::raft::combined_state::application_entry;
 use crate::storage::StorageError;
 use crate::types::call::{Answer, CallError, ProposeError, Proposed, Request};
-use crate::types::combined_state::application_entry;
 use crate::types::cordons::Cordon;
 use crate::types::events::{Event, MemberState, NodeState, Role};
 use crate::types::ids::{

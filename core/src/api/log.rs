@@ -26,7 +26,7 @@
 use super::cluster::Cluster;
 #[doc(inline)]
 pub use crate::engine::log::entry::{LogMessage, LogMessageError, MAX_REASON_BYTES};
-use crate::types::combined_state::application_bytes;
+use crate::raft::combined_state::application_bytes;
 use crate::types::ids::{Epoch, LogIndex, Term};
 #[doc(inline)]
 pub use crate::types::orders::StandingOrder;

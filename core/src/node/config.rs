@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::moves::Mover;
 use crate::api::service::ErasedService;
+use crate::raft::extension_state::ExtensionState;
 use crate::storage::{Storage, StorageError};
 use crate::testing::observer::Observer;
 use crate::transport::{Transport, TransportError};
@@ -65,7 +66,7 @@ pub(crate) struct Parts {
     /// Those of the services that prepare or transfer shards.
     pub(crate) movers: BTreeMap<String, Mover>,
     pub(crate) state: Option<Box<dyn ReplicatedState>>,
-    pub(crate) extension_state: Option<Box<dyn ReplicatedState>>,
+    pub(crate) extension_state: Option<Arc<dyn ExtensionState>>,
     pub(crate) storage: Storage,
     pub(crate) on_start: Vec<StartHook>,
     /// The conditions with which the node starts.

@@ -14,11 +14,12 @@ use bytes::Bytes;
 use openraft::storage::ApplyResponder;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::combined_state::{CombinedSnapshot, CombinedState};
+use super::extension_state::ExtensionState;
 use super::types::{Response, TypeConfig};
 use super::{Failure, Stopped};
 use crate::engine::Input;
 use crate::runtime::{Environment, Worker};
-use crate::types::combined_state::{CombinedSnapshot, CombinedState};
 use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, ReplicatedState};
@@ -34,6 +35,8 @@ pub(crate) struct SharedState(Arc<Inner>);
 
 struct Inner {
     state: Mutex<CombinedState>,
+    /// A part of `state`, for those who must not wait for its lock.
+    extension: Option<Arc<dyn ExtensionState>>,
     /// A snapshot of the initial state.
     initial: Bytes,
     /// The application has no replicated state, so it needs no thread.
@@ -44,27 +47,32 @@ impl SharedState {
     /// Either state is `None` if the program has none.
     pub(crate) fn new(
         application: Option<Box<dyn ReplicatedState>>,
-        extension: Option<Box<dyn ReplicatedState>>,
+        extension: Option<Arc<dyn ExtensionState>>,
     ) -> io::Result<Self> {
         let is_empty = application.is_none() && extension.is_none();
-        let state = CombinedState::new(application, extension);
+        let state = CombinedState::new(application, extension.clone())?;
         let initial = state
-            .begin_snapshot()
+            .begin_snapshot(LogIndex(0))
             .write(MAX_STATE_BYTES, MAX_STATE_BYTES)?;
         Ok(Self(Arc::new(Inner {
             initial: initial.into_iter().next().unwrap_or_default(),
             state: Mutex::new(state),
+            extension,
             is_empty,
         })))
+    }
+
+    pub(super) fn extension(&self) -> Option<Arc<dyn ExtensionState>> {
+        self.0.extension.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, CombinedState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Restores the initial state, after any call in progress has returned.
+    /// Restores the initial state, after any call in progress has returned. The extension's is reset when raft opens it.
     pub(crate) fn reset(&self) {
-        if let Err(error) = self.lock().restore(self.0.initial.clone()) {
+        if let Err(error) = self.lock().restore(self.0.initial.clone(), LogIndex(0)) {
             tracing::error!(%error, "the application cannot restore its own empty state");
         }
     }
@@ -250,17 +258,16 @@ impl Application {
         let _ = self.shared.inputs.send(Input::Behind(index));
     }
 
-    /// Begins a snapshot of the state after all entries queued so far.
-    pub(super) fn begin_snapshot(&mut self) -> oneshot::Receiver<CombinedSnapshot> {
-        self.submit(|_, state| guarded("snapshot", || state.begin_snapshot()))
+    /// Begins a snapshot of the state after all entries queued so far, which are those before `end`.
+    pub(super) fn begin_snapshot(&mut self, end: LogIndex) -> oneshot::Receiver<CombinedSnapshot> {
+        self.submit(move |_, state| guarded("snapshot", || state.begin_snapshot(end)))
     }
 
     /// Restores a snapshot that covers all entries before `end`. `None` restores the initial state.
     pub(super) fn restore(&mut self, snapshot: Option<Bytes>, end: u64) {
         drop(self.submit(move |shared, state| {
             let snapshot = snapshot.unwrap_or_else(|| shared.state.0.initial.clone());
-            let restored = guarded("restore", || state.restore(snapshot))?;
-            restored.map_err(io::Error::other)?;
+            guarded("restore", || state.restore(snapshot, LogIndex(end)))??;
             shared.progress.reach(end);
             Ok(())
         }));

@@ -101,7 +101,8 @@ impl Drop for Sending {
 
 impl LocalMember {
     /// The lowest index from which a member needs the log, among those that are receiving a snapshot or have responded recently.
-    fn oldest_needed(&self, seen: &Metrics) -> Option<u64> {
+    /// With `awaits_silent`, the others count too.
+    fn oldest_needed(&self, seen: &Metrics, awaits_silent: bool) -> Option<u64> {
         let now = self.environment.now();
         let matched = seen.replication.iter().flatten();
         let matched: BTreeMap<RaftId, Option<u64>> = matched
@@ -118,10 +119,15 @@ impl LocalMember {
         };
         let follows = matched
             .iter()
-            .filter(|(id, matched)| **matched >= purged && answered(id))
+            .filter(|(id, matched)| **matched >= purged && (awaits_silent || answered(id)))
             .filter_map(|(_, matched)| *matched);
         sent.chain(follows).min()
     }
+}
+
+/// Whether a log of this size is kept for members that are down, so that a restart does not cost a transfer of all entities.
+fn awaits_silent(log_bytes: usize, stored_bytes: u64) -> bool {
+    log_bytes <= LOG_RETENTION_BYTES && log_bytes as u64 * 4 < stored_bytes
 }
 
 /// Bytes of new entries required for the next snapshot. It grows with the latest one, so that disk writes stay proportional to
@@ -152,6 +158,11 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
             () = local.new_snapshot.notified() => {}
             () = again => {}
         }
+        let stored = local.transfers.as_ref().and_then(|transfers| {
+            transfers.expire(local.environment.now());
+            transfers.checkpoints.state.stored_bytes()
+        });
+        let ((bytes, new), stored) = (stores.log_bytes(), stored.unwrap_or(0));
         let (applied, snapshot, purged, oldest_needed) = {
             let metrics = local.raft.metrics();
             let seen = metrics.borrow_watched();
@@ -159,10 +170,9 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
                 seen.last_applied,
                 seen.snapshot,
                 seen.purged,
-                local.oldest_needed(&seen),
+                local.oldest_needed(&seen, awaits_silent(bytes, stored)),
             )
         };
-        let (bytes, new) = stores.log_bytes();
         if latest.0 != snapshot {
             latest = (snapshot, 0);
         }
@@ -180,9 +190,8 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
         };
         let covered = snapshot.and_then(|snapshot| snapshot.index.checked_sub(keep));
         if let Some(covered) = covered {
-            let size = stores
-                .snapshot()
-                .map_or(0, |snapshot| snapshot.data.len() as usize);
+            let size = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
+            let size = (size + stored).min(MAX_LOG_BYTES as u64) as usize;
             let retention = (2 * size).clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2);
             let upto = covered.min(oldest_needed.unwrap_or(covered));
             let upto = if bytes > retention { covered } else { upto };

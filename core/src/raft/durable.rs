@@ -7,18 +7,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
+use super::combined_state::split;
 use super::format;
 use super::journal::{Journal, Writer, encode};
 use super::log_record::{Head, LogRecord, Replay};
 use super::log_store::{SavedSnapshot, Stores};
-use super::snapshot::{SnapshotData, Unsaved};
+use super::snapshot::{SnapshotData, Unsaved, decode};
 use super::types::{LogEntry, SnapshotMeta, index_of, snapshot_number, term_of};
 use crate::types::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
+use crate::types::versions::VersionRange;
 use crate::wal::files::Files;
 use crate::wal::identity::{self, IDENTITY_FILE, Identity};
 use crate::wal::inspection::{Inspection, LogInspection, MembershipInspection, SnapshotInspection};
 use crate::wal::segments::{self, Log, Scan};
-use crate::wal::{Fault, StorageError, snapshot_file};
+use crate::wal::{Fault, StorageError, snapshot_file, volume};
 
 /// Maximum size of the log of a store whose creation was interrupted. It holds only an empty checkpoint.
 const MAX_INCOMPLETE_LOG_BYTES: u64 = 128;
@@ -221,6 +223,21 @@ pub(crate) fn inspect(files: &dyn Files, dir: &Path) -> Result<Inspection, Stora
     })
 }
 
+/// The extension's part of the snapshot in a directory, if it has one.
+pub(crate) fn extension_snapshot(
+    files: &dyn Files,
+    store: StoreId,
+) -> Result<Option<Bytes>, Fault> {
+    let Some(number) = snapshot_file::newest(files, store)? else {
+        return Ok(None);
+    };
+    let whole = snapshot_file::open(files, store, number)?.whole()?;
+    // That of a later release cannot be decoded, and is still worth inspecting.
+    let part = decode(&whole, VersionRange::SPOKEN).ok();
+    let written = part.and_then(|(_, part)| part.written);
+    Ok(written.and_then(|written| Some(split(&written)?.0)))
+}
+
 impl Contents {
     /// The last configuration, committed or not.
     pub(super) fn membership(&self) -> MembershipInspection {
@@ -252,7 +269,7 @@ fn check_uninitialised(files: &dyn Files) -> Result<(), Fault> {
         let snapshot = snapshot_file::parse_snapshot_name(&name);
         let len = || files.open(&name).and_then(|file| file.len());
         let is_harmless = match (log, snapshot) {
-            (None, None) => true,
+            (None, None) => name != volume::FILE,
             (Some((_, 0)), None) => {
                 len().map_err(Fault::io("open", &name))? <= MAX_INCOMPLETE_LOG_BYTES
             }
@@ -272,6 +289,8 @@ fn create(
     owner: &Owner,
     store: StoreId,
 ) -> Result<(StoreId, Stores), Fault> {
+    // First, because the file's name does not tell which store it belongs to.
+    remove_entities(&**files).map_err(Fault::io("remove", volume::FILE))?;
     let nothing = StoreImage::default();
     let writer = write(files, &owner.identity(store), nothing).map_err(Fault::io("write", ""))?;
     let journal = Journal::new(files.clone(), writer);
@@ -279,6 +298,14 @@ fn create(
         store,
         Stores::durable(journal, store, Replay::default(), None),
     ))
+}
+
+fn remove_entities(files: &dyn Files) -> io::Result<()> {
+    if files.list()?.iter().any(|name| name == volume::FILE) {
+        files.remove(volume::FILE)?;
+        files.sync_dir()?;
+    }
+    Ok(())
 }
 
 /// Everything that a store holds.
@@ -389,7 +416,8 @@ fn remove_leftovers(files: &dyn Files, store: StoreId) -> io::Result<()> {
         let is_other = log.or(snapshot).is_some_and(|of| of != store);
         let is_temporary = identity::is_temporary(&name)
             || snapshot_file::is_temporary(&name)
-            || segments::is_temporary(&name);
+            || segments::is_temporary(&name)
+            || volume::is_temporary(&name);
         if is_other || is_temporary {
             files.remove(&name)?;
         }

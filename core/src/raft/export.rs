@@ -9,6 +9,7 @@ use super::durable::{self, Owner};
 use crate::types::ids::ClusterName;
 use crate::wal::disk::{Disk, LOCK_FILE};
 use crate::wal::files::Files;
+use crate::wal::volume::Volume;
 use crate::wal::{self, StorageError};
 
 impl RaftHandle {
@@ -19,6 +20,7 @@ impl RaftHandle {
             node: self.0.me.node.clone(),
         };
         let (store, stores, path) = (self.0.me.store, self.0.stores.clone(), dir.to_owned());
+        let transfers = self.0.transfers.clone();
         let job = move || {
             let files: Arc<dyn Files> = Arc::new(Disk::create(&path)?);
             let others = files.list()?;
@@ -32,7 +34,21 @@ impl RaftHandle {
             if stores.last().is_none() {
                 return Err(io::Error::other("this node has no log yet"));
             }
-            durable::write(&files, &owner.identity(store), stores.image()?).map(|_| ())
+            // The entities must be neither older than the snapshot nor newer than the log (rules D1 and D4).
+            let (export, image) = loop {
+                let covered = stores.snapshot().map(|kept| kept.meta);
+                let export = transfers
+                    .as_ref()
+                    .and_then(|own| own.checkpoints.state.export());
+                let image = stores.image()?;
+                if image.snapshot.as_ref().map(|(meta, _)| meta) == covered.as_ref() {
+                    break (export, image);
+                }
+            };
+            if let Some(export) = export {
+                export.save(&Volume::offline(files.clone()))?;
+            }
+            durable::write(&files, &owner.identity(store), image).map(|_| ())
         };
         let saved = self.0.environment.blocking(job).await;
         let saved = saved.unwrap_or_else(|| Err(io::Error::other("its writer panicked")));

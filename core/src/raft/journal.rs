@@ -100,12 +100,7 @@ pub(super) struct Failure {
 
 impl Failure {
     fn new(error: &io::Error) -> Self {
-        let advice = match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                "free some disk space, then restart the node"
-            }
-            _ => "check the disk and the system log, then restart the node",
-        };
+        let advice = crate::wal::advice(error);
         let text = format!(
             "the data directory cannot be written: {error}. Nothing is retried, because the disk's contents are now \
              unknown: {advice}"

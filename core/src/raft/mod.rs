@@ -15,6 +15,8 @@
 //! | [`export`] | writes a running member's store to a data directory |
 //! | [`state_machine`], [`application`] | apply entries to the shard maps and, on another thread, to the application's state |
 //! | [`snapshot`] | the contents and storage of a snapshot |
+//! | [`combined_state`], [`extension_state`] | the application's state and that of `funk-state`, side by side |
+//! | [`checkpoints`], [`transfer`] | the extension's state: when it is written to its file, and how it reaches a member |
 //! | [`network`] | outgoing RPCs |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
@@ -59,11 +61,14 @@ mod accepted_cluster;
 mod acknowledge;
 mod application;
 mod change;
+mod checkpoints;
 mod cleaner;
+pub(crate) mod combined_state;
 mod compaction;
 pub(crate) mod durable;
 mod events;
 mod export;
+pub mod extension_state;
 mod format;
 pub(crate) mod fuzzing;
 mod journal;
@@ -79,6 +84,7 @@ mod serve;
 mod snapshot;
 mod state_machine;
 mod timers;
+mod transfer;
 mod types;
 
 #[cfg(test)]
@@ -94,6 +100,7 @@ pub(crate) use network::{RaftPeers, RpcFailure};
 
 use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};
+use checkpoints::Checkpoints;
 use compaction::Receivers;
 use network::Network;
 use reversions::Reversions;
@@ -101,6 +108,7 @@ use rollback::RollbackGuard;
 use serve::IncomingSnapshot;
 use state_machine::StateMachine;
 use timers::NonVoters;
+use transfer::Transfers;
 use types::{Entry, Fatal, MemberAddr, Response, TypeConfig};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -224,6 +232,8 @@ struct LocalMember {
     non_voters: NonVoters,
     receivers: Receivers,
     reversions: Reversions,
+    /// `None` without an extension.
+    transfers: Option<Transfers>,
     /// Notified when the latest snapshot changes.
     new_snapshot: Notify,
     /// Unbounded, because neither the state machine nor the driver may wait for the other. It holds one input per protocol entry
@@ -267,6 +277,16 @@ impl RaftHandle {
         let timing = Arc::new(config.settings.timing.clone());
         let accepted = AcceptedCluster::new(stores.clone());
         let receivers = Receivers::default();
+        let (progress, failure) = (Arc::new(Progress::default()), Failure::default());
+        let unreadable = |error: std::io::Error| RaftStartError::Store(error.to_string());
+        let checkpoints = match state.extension() {
+            Some(state) => {
+                let (progress, failure) = (progress.clone(), failure.clone());
+                let opened = Checkpoints::open(state, stores.clone(), progress, failure);
+                Some(opened.await.map_err(unreadable)?)
+            }
+            None => None,
+        };
         let network = Network {
             me: me.clone(),
             peers,
@@ -274,20 +294,21 @@ impl RaftHandle {
             non_voters: NonVoters::default(),
             receivers: receivers.clone(),
             reversions: Reversions::default(),
+            transfers: checkpoints.clone().map(Transfers::new),
             is_stopping: watch::Sender::new(false),
             timing: timing.clone(),
         };
-        let (progress, failure) = (Arc::new(Progress::default()), Failure::default());
         let application =
             Application::new(state, progress.clone(), inputs.clone(), failure.clone())
-                .map_err(|error| RaftStartError::Store(error.to_string()))?;
-        let machine = StateMachine::new(
+                .map_err(unreadable)?;
+        let mut machine = StateMachine::new(
             &config,
             application,
             stores.clone(),
             inputs.clone(),
             receivers.clone(),
         );
+        machine.checkpoints = checkpoints.clone();
         let has_started = machine.has_started();
         let raft = Raft::new(
             me.clone(),
@@ -310,6 +331,7 @@ impl RaftHandle {
             non_voters: network.non_voters.clone(),
             receivers,
             reversions: network.reversions.clone(),
+            transfers: network.transfers.clone(),
             new_snapshot: Notify::new(),
             inputs,
             application: progress,
@@ -329,6 +351,8 @@ impl RaftHandle {
         let keep = config.settings.snapshot_every / 2;
         let compaction = environment.spawn(compaction::run(local.clone(), stores, keep));
         local.tasks().extend([inputs, compaction]);
+        let checkpoints = checkpoints.map(|checkpoints| environment.spawn(checkpoints.run()));
+        local.tasks().extend(checkpoints);
         if checks_rollback {
             let rollback = environment.spawn(rollback::run(local.clone(), network));
             local.tasks().push(rollback);

@@ -26,12 +26,13 @@ use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
-use super::types::{MemberAddr, RpcError, TypeConfig, Vote};
+use super::transfer::Transfers;
+use super::types::{MemberAddr, RpcError, TypeConfig, Vote, snapshot_number};
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::BoxFuture;
-use crate::types::ids::{PeerAddr, RaftId};
+use crate::types::ids::{LogIndex, PeerAddr, RaftId};
 use crate::types::timing::Timing;
 
 /// The lowest bandwidth at which entries and snapshots do not time out.
@@ -76,6 +77,7 @@ pub(super) struct Network {
     pub(super) non_voters: NonVoters,
     pub(super) receivers: Receivers,
     pub(super) reversions: Reversions,
+    pub(super) transfers: Option<Transfers>,
     pub(super) is_stopping: watch::Sender<bool>,
     pub(super) timing: Arc<Timing>,
 }
@@ -142,7 +144,12 @@ impl Client {
         }
     }
 
-    async fn call(&self, call: Call, action: RPCTypes, ttl: Duration) -> Result<Reply, RpcError> {
+    pub(super) async fn call(
+        &self,
+        call: Call,
+        action: RPCTypes,
+        ttl: Duration,
+    ) -> Result<Reply, RpcError> {
         let reversions = self.reversions.get();
         let reply = match self.exchange(call, ttl).await {
             Ok(reply) => reply,
@@ -161,7 +168,9 @@ impl Client {
             && !self.is_for_heartbeats
             && !mutated(Mutant::StaleSuccessCounted);
         match reply {
-            Ok(Reply::Append(AppendReply::Success) | Reply::Snapshot { .. }) if is_stale => {
+            Ok(
+                Reply::Append(AppendReply::Success) | Reply::Snapshot { .. } | Reply::Transfer(_),
+            ) if is_stale => {
                 let reason = "the member may have lost entries since it replied";
                 Err(RPCError::Network(NetworkError::from_string(reason)))
             }
@@ -215,11 +224,11 @@ impl Client {
     }
 }
 
-fn unreachable(reason: impl ToString) -> RpcError {
+pub(super) fn unreachable(reason: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-fn unexpected_reply() -> RpcError {
+pub(super) fn unexpected_reply() -> RpcError {
     RPCError::Network(NetworkError::from_string(
         "the reply does not match the request",
     ))
@@ -347,6 +356,10 @@ impl Client {
             return Err(StreamingError::Unreachable(Unreachable::from_string(
                 reason,
             )));
+        }
+        if let Some(transfers) = &self.network.transfers {
+            let end = LogIndex(snapshot_number(&snapshot.meta));
+            transfers.send(self, &vote, end, option.soft_ttl()).await?;
         }
         // The first, empty chunk queries the offset to resume from, in case an earlier attempt was interrupted.
         let (mut offset, mut bytes) = (0, Bytes::new());

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use openraft::Membership;
 
 use super::application::guarded;
+use super::combined_state::is_marked;
 use super::durable::{self, Contents, StoreImage};
 use super::log_record::{Head, Origin};
 use super::snapshot::{self, ApplicationPart, SNAPSHOT_CHUNK_BYTES, SnapshotData, unreadable};
@@ -19,7 +20,6 @@ use super::state_machine::fold;
 use super::types::{MemberAddr, SnapshotMeta, StoredMembership, Vote};
 use crate::engine::log::state::EPOCH_LEAP;
 use crate::runtime::Environment;
-use crate::types::combined_state::is_marked;
 use crate::types::ids::{ClusterId, LogIndex, NodeId, RaftId, StoreId};
 use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, ReplicatedState};

@@ -8,9 +8,10 @@ use openraft::raft::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::extension_state::Page;
 use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
-use crate::types::ids::{ClusterId, RaftId};
+use crate::types::ids::{ClusterId, LogIndex, RaftId};
 use crate::types::versions::FIRST;
 
 /// Version of the encoding. A request in another version is rejected, and the reply's first byte carries this one.
@@ -36,6 +37,33 @@ pub(super) enum Call {
     Snapshot(SnapshotChunk),
     /// Carries the sender's log status, and the reply carries the receiver's (rule P6). Since protocol version 2.
     RollbackCheck(LogStatus),
+    /// Since protocol version 6.
+    Transfer(TransferPart),
+}
+
+/// A part of the extension's state. Without a page, it queries how much the receiver has.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct TransferPart {
+    #[serde(with = "format")]
+    pub(super) vote: Vote,
+    /// The least end of a state from which the leader's snapshot can continue.
+    pub(super) needed: LogIndex,
+    pub(super) page: Option<(TransferPosition, Page)>,
+}
+
+/// Names a page: its export by the end, and its place there.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct TransferPosition {
+    pub(super) end: LogIndex,
+    pub(super) cursor: Bytes,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) enum TransferReply {
+    /// The page that the receiver needs next, if it has received any.
+    Continue(Option<TransferPosition>),
+    /// The receiver's durable state has reached the needed end.
+    Complete,
 }
 
 /// A member's view of the log, from which another member can detect that its own store was rolled back.
@@ -68,6 +96,7 @@ impl Call {
     pub(super) fn version(&self) -> u8 {
         match self {
             Self::RollbackCheck(_) => 2,
+            Self::Transfer(_) => super::checkpoints::SINCE_VERSION,
             _ => FIRST,
         }
     }
@@ -107,6 +136,7 @@ pub(super) enum Reply {
     },
     Rejected(Rejection),
     RollbackCheck(LogStatus),
+    Transfer(TransferReply),
 }
 
 /// The reply to entries or a heartbeat.

@@ -72,6 +72,7 @@ impl LocalMember {
             Call::Vote(vote) | Call::PreVote(vote) => (&vote.vote, false),
             Call::TransferLeader(transfer) => (transfer.from_leader(), true),
             Call::Snapshot(chunk) => (&chunk.vote, true),
+            Call::Transfer(part) => (&part.vote, true),
         };
         if vote.committed != committed || vote.leader_id.voted_for != request.from {
             return Err(Rejection::Malformed);
@@ -138,6 +139,10 @@ impl LocalMember {
                     .await
                     .map_err(stopped)?;
                 Ok(Reply::TransferLeader(response))
+            }
+            Call::Transfer(part) => {
+                self.fix(&request.cluster)?;
+                self.receive_transfer(part).await
             }
             Call::Snapshot(chunk) => {
                 self.check_chunk(&chunk)?;

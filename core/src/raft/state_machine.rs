@@ -12,6 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::RaftConfig;
 use super::application::{AppEntry, Application};
+use super::checkpoints::Checkpoints;
+use super::combined_state::CombinedSnapshot;
 use super::compaction::{Receivers, is_snapshot_due};
 use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::{
@@ -26,7 +28,6 @@ use crate::engine::log::entry::LogMessage;
 use crate::engine::log::state::{Change, Replicated};
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::combined_state::CombinedSnapshot;
 use crate::types::ids::{Instance, LogIndex};
 use crate::types::versions::VersionRange;
 
@@ -46,6 +47,8 @@ pub(crate) struct StateMachine {
     receivers: Receivers,
     /// Size limit of the application's snapshot.
     max_state_bytes: usize,
+    /// `None` without an extension.
+    pub(super) checkpoints: Option<Checkpoints>,
 }
 
 impl StateMachine {
@@ -68,6 +71,7 @@ impl StateMachine {
             has_started: Arc::default(),
             receivers,
             max_state_bytes: config.bounds.state,
+            checkpoints: None,
         }
     }
 
@@ -154,6 +158,12 @@ impl StateMachine {
         self.application.mark(index, is_owner);
     }
 
+    fn publish_version(&self) {
+        if let Some(checkpoints) = &self.checkpoints {
+            checkpoints.set_version(self.replicated.version);
+        }
+    }
+
     async fn wait_if_starting(&mut self) -> io::Result<()> {
         match self.has_started.load(Ordering::Relaxed) {
             true => Ok(()),
@@ -226,6 +236,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let applied = self.apply_all(entries, &mut due).await;
         // If an entry fails, those before it are still applied.
         let end = self.last_applied.map_or(0, |last| last.index + 1);
+        self.publish_version();
         self.application.apply(due, end);
         applied?;
         self.wait_if_starting().await
@@ -244,6 +255,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             true => StoredMembership::default(),
             false => self.membership.clone(),
         };
+        let end = LogIndex(self.last_applied.map_or(0, |last| last.index + 1));
         Builder {
             meta: SnapshotMeta {
                 last_log_id: self.last_applied,
@@ -255,9 +267,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 replicated: self.replicated.encode(),
             },
             version: self.replicated.version,
-            application: Some(self.application.begin_snapshot()),
+            application: Some(self.application.begin_snapshot(end)),
             max_state_bytes: self.max_state_bytes,
             stores: self.stores.clone(),
+            checkpoints: self.checkpoints.clone(),
             replaces: false,
         }
     }
@@ -288,6 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         self.stores.save_snapshot(kept).await?;
         self.replicated = replicated.clone();
+        self.publish_version();
         self.membership = meta.last_membership.clone();
         self.last_applied = meta.last_log_id;
         let end = meta.last_log_id.map_or(0, |last| last.index + 1);
@@ -337,6 +351,7 @@ pub(crate) struct Builder {
     /// Size limit of the application's part.
     max_state_bytes: usize,
     stores: Stores,
+    checkpoints: Option<Checkpoints>,
     /// Whether it replaces a snapshot that ends with the same entry.
     replaces: bool,
 }
@@ -348,6 +363,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let gone = || io::Error::other("the application's state is no longer available");
         let begun = self.application.take().ok_or_else(gone)?;
         let begun = begun.await.map_err(|_| gone())?;
+        // Rule D1.
+        if let Some(checkpoints) = &self.checkpoints
+            && !mutated(Mutant::SnapshotBeforeCheckpoint)
+        {
+            checkpoints.write(false).await?;
+        }
         let most = self.max_state_bytes;
         let write = move || begun.measure(SNAPSHOT_CHUNK_BYTES, most);
         let written = Environment::current().blocking(write).await;

@@ -495,6 +495,28 @@ mutants! {
     FollowerKeepsEmptyLog = "follower-keeps-empty-log",
     /// The members of a set ask not to be waited for although a quorum of it is present (rule B3).
     PresentSetNotAwaited = "present-set-not-awaited",
+    /// A snapshot is saved before the entities that it refers to are durable (rule D1).
+    SnapshotBeforeCheckpoint = "snapshot-before-checkpoint",
+    /// Entries that the file of the entities already includes are applied again (rule D2).
+    CheckpointedEntriesReapplied = "checkpointed-entries-reapplied",
+    /// A member that has the needed entities only in memory reports a transfer as complete (rule D3).
+    TransferAcknowledgedFromMemory = "transfer-acknowledged-from-memory",
+    /// A checkpoint that began before a transfer replaces the received entities (rule D3).
+    OvertakenCheckpointAdopted = "overtaken-checkpoint-adopted",
+    /// A checkpoint is written before the log has its entries durably (rule D4).
+    CheckpointBeforeLog = "checkpoint-before-log",
+    /// A file of entities that is ahead of its log is accepted (rule D4).
+    EntitiesAheadOfLogAccepted = "entities-ahead-of-log-accepted",
+    /// Pages of the entities are read without checking them (rule D5).
+    PagesUnverified = "pages-unverified",
+    /// A copy of the entities that was made during a checkpoint is trusted (rule D6).
+    TornCopyTrusted = "torn-copy-trusted",
+    /// The entities move to their file while a node can still go back to an older release (rule D7).
+    MigratesBeforeUpgrade = "migrates-before-upgrade",
+    /// A checkpoint is synchronised only at its end (rule D8).
+    CheckpointSyncedAtOnce = "checkpoint-synced-at-once",
+    /// Owners accept growth although another member's disk is nearly full (rule D9).
+    FullMemberIgnored = "full-member-ignored",
 }
 
 /// Whether this fault is switched on: never, in this build.

@@ -3,7 +3,6 @@
 pub mod call;
 pub(crate) mod chunks;
 pub(crate) mod collect;
-pub(crate) mod combined_state;
 pub(crate) mod conditions;
 pub(crate) mod context;
 pub mod cordons;

@@ -171,7 +171,7 @@ impl SnapshotWriter {
     }
 }
 
-pub(super) fn too_large(most: usize) -> io::Error {
+pub(crate) fn too_large(most: usize) -> io::Error {
     let what = format!("it has more than {most} bytes");
     io::Error::new(io::ErrorKind::FileTooLarge, what)
 }

@@ -1,11 +1,10 @@
 //! The file layer on a real file system.
 
 use std::fs::{self, OpenOptions, TryLockError};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
-use super::files::{File, Files, Lock};
+use super::files::{File, Files, Lock, STEP_BYTES};
 
 /// The file that is locked while the directory is in use. It is not removed on unlock.
 pub const LOCK_FILE: &str = "lock";
@@ -69,7 +68,7 @@ impl Files for Disk {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(true);
         let file = options.open(self.path(name))?;
-        Ok(Box::new(DiskFile(Mutex::new(file))))
+        Ok(Box::new(DiskFile(file)))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
@@ -80,7 +79,7 @@ impl Files for Disk {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => fs::File::open(&path)?,
             opened => opened?,
         };
-        Ok(Box::new(DiskFile(Mutex::new(file))))
+        Ok(Box::new(DiskFile(file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -109,6 +108,16 @@ impl Files for Disk {
     fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
+
+    #[cfg(unix)]
+    fn space(&self) -> Option<super::files::Space> {
+        let found = rustix::fs::statvfs(&self.dir).ok()?;
+        // Some virtual file systems report no size.
+        (found.f_blocks > 0).then(|| super::files::Space {
+            available: found.f_bavail.saturating_mul(found.f_frsize),
+            total: found.f_blocks.saturating_mul(found.f_frsize),
+        })
+    }
 }
 
 /// The operating system releases the lock when the file is closed, however the process exits.
@@ -119,43 +128,71 @@ struct DiskLock {
 
 impl Lock for DiskLock {}
 
-/// Reading moves the file's cursor, hence the lock.
 #[derive(Debug)]
-struct DiskFile(Mutex<fs::File>);
+struct DiskFile(fs::File);
 
+#[cfg(unix)]
 impl DiskFile {
-    fn exclusive(&mut self) -> &mut fs::File {
-        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
+    fn read_some(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
+        std::os::unix::fs::FileExt::read_at(&self.0, bytes, offset)
+    }
+
+    fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        std::os::unix::fs::FileExt::write_all_at(&self.0, bytes, offset)
+    }
+}
+
+#[cfg(windows)]
+impl DiskFile {
+    fn read_some(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
+        std::os::windows::fs::FileExt::seek_read(&self.0, bytes, offset)
+    }
+
+    fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.seek(SeekFrom::Start(offset))?;
+        self.0.write_all(bytes)
     }
 }
 
 impl File for DiskFile {
     fn len(&self) -> io::Result<u64> {
-        let file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(file.metadata()?.len())
+        Ok(self.0.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let mut file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        file.seek(SeekFrom::Start(offset))?;
-        let mut bytes = Vec::new();
-        (&mut *file).take(len as u64).read_to_end(&mut bytes)?;
+    fn read(&self, offset: u64, mut len: usize) -> io::Result<Vec<u8>> {
+        // A corrupt header may claim any length.
+        if len as u64 > STEP_BYTES {
+            len = self.len()?.saturating_sub(offset).min(len as u64) as usize;
+        }
+        let (mut bytes, mut filled) = (vec![0; len], 0);
+        while filled < len {
+            match self.read_some(&mut bytes[filled..], offset + filled as u64) {
+                Ok(0) => break,
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        bytes.truncate(filled);
         Ok(bytes)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let file = self.exclusive();
-        file.seek(SeekFrom::End(0))?;
-        file.write_all(bytes)
+        self.0.seek(SeekFrom::End(0))?;
+        self.0.write_all(bytes)
+    }
+
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 
     fn truncate(&mut self, len: u64) -> io::Result<()> {
-        self.exclusive().set_len(len)
+        self.0.set_len(len)
     }
 
     fn sync(&mut self) -> io::Result<()> {
         // This syncs the length with the data, but not the timestamps.
-        self.exclusive().sync_data()
+        self.0.sync_data()
     }
 
     #[cfg(unix)]
@@ -163,14 +200,10 @@ impl File for DiskFile {
         use std::os::unix::fs::MetadataExt;
 
         // A backup may have a hard link to it.
-        let unlinked = self
-            .exclusive()
-            .metadata()
-            .ok()
-            .filter(|file| file.nlink() == 0);
+        let unlinked = self.0.metadata().ok().filter(|file| file.nlink() == 0);
         let mut len = unlinked.map_or(0, |file| file.len());
         while len > 0 {
-            len = len.saturating_sub(super::files::STEP_BYTES);
+            len = len.saturating_sub(STEP_BYTES);
             if self.truncate(len).and_then(|()| self.sync()).is_err() {
                 return;
             }

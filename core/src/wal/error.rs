@@ -101,6 +101,16 @@ impl StorageError {
     }
 }
 
+/// What an operator should do about a disk that has failed with this error.
+pub(crate) fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "free some disk space, then restart the node"
+        }
+        _ => "check the disk and the system log, then restart the node",
+    }
+}
+
 /// A [`StorageError`] that has only a file name. [`at`](Self::at) adds the directory.
 #[derive(Debug)]
 pub(crate) enum Fault {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Bytes that background work writes or frees between two syncs. A sync of the log may wait for as many.
-pub(crate) const STEP_BYTES: u64 = 2 << 20;
+pub const STEP_BYTES: u64 = 2 << 20;
 
 /// A directory without subdirectories. Names are plain file names.
 ///
@@ -44,10 +44,24 @@ pub trait Files: Send + Sync + Debug + 'static {
     fn delay(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// The size of the file system, if it is known.
+    fn space(&self) -> Option<Space> {
+        None
+    }
+}
+
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Space {
+    /// What this process can still write.
+    pub available: u64,
+    /// All of it.
+    pub total: u64,
 }
 
 /// An open file.
-pub trait File: Send + Debug {
+pub trait File: Send + Sync + Debug {
     /// Its length in bytes.
     fn len(&self) -> io::Result<u64>;
 
@@ -61,6 +75,9 @@ pub trait File: Send + Debug {
 
     /// Appends bytes at the end.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
+
+    /// Writes bytes at an offset. A gap before it reads as zeros.
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Truncates the file to this length.
     fn truncate(&mut self, len: u64) -> io::Result<()>;

@@ -10,6 +10,7 @@
 //! | `identity` | the cluster, node and store that the directory belongs to |
 //! | `small_file`, `incarnation` | small files beside the log: the cluster's successor, and the latest incarnation |
 //! | `snapshot_file` | a snapshot of the state machine |
+//! | [`volume`], `memory` | the file of the extension's state, and its home on a node without a directory |
 //! | `inspection` | a description of a directory, for operators |
 //! | `error` | why a directory cannot be used |
 
@@ -19,16 +20,18 @@ pub mod files;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub(crate) mod inspection;
+pub(crate) mod memory;
 pub(crate) mod record;
 pub(crate) mod segments;
 pub mod sim_disk;
 pub(crate) mod small_file;
 pub(crate) mod snapshot_file;
+pub mod volume;
 
 pub use error::StorageError;
 
 pub(crate) use crate::types::ids::StoreId;
-pub(crate) use error::Fault;
+pub(crate) use error::{Fault, advice};
 
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::LogIndex;

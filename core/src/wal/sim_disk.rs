@@ -17,7 +17,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-use super::files::{File, Files, Lock};
+use super::files::{File, Files, Lock, Space};
 
 /// The unit that is lost or kept atomically.
 pub const BLOCK_BYTES: usize = 512;
@@ -525,6 +525,14 @@ impl Files for SimDisk {
     fn delay(&self) -> Duration {
         self.state().delay
     }
+
+    fn space(&self) -> Option<Space> {
+        let state = self.state();
+        state.capacity.map(|total| Space {
+            available: total.saturating_sub(state.used()) as u64,
+            total: total as u64,
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -566,18 +574,24 @@ impl File for SimFile {
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let mut state = self.disk.state();
-        state.contents(self.file, self.boot)?;
+        self.write_at(self.len()?, bytes)
+    }
+
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let (mut state, offset) = (self.disk.state(), offset as usize);
+        let len = state.contents(self.file, self.boot)?.bytes.len();
         state.operate()?;
         let free = state.capacity.map(|most| most.saturating_sub(state.used()));
-        let fits = bytes.len().min(free.unwrap_or(usize::MAX));
-        let contents = state.contents(self.file, self.boot)?;
-        let offset = contents.bytes.len();
-        contents.bytes.extend_from_slice(&bytes[..fits]);
-        contents.unsynced.push(Change::Write {
-            offset,
-            bytes: bytes[..fits].to_vec(),
-        });
+        let limit = len.saturating_add(free.unwrap_or(usize::MAX));
+        let fits = bytes.len().min(limit.saturating_sub(offset));
+        if offset <= limit {
+            let contents = state.contents(self.file, self.boot)?;
+            write_at(&mut contents.bytes, offset, &bytes[..fits]);
+            contents.unsynced.push(Change::Write {
+                offset,
+                bytes: bytes[..fits].to_vec(),
+            });
+        }
         if fits < bytes.len() {
             state.faults += 1;
             return Err(io::Error::new(

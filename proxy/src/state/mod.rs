@@ -54,7 +54,7 @@ use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::internal::blob::Uploads;
 use funk_state::internal::rerun::with_reruns;
-use funk_state::limits::{MAX_LOG_LIMIT_BYTES, MAX_RUNNING_JOBS};
+use funk_state::limits::MAX_RUNNING_JOBS;
 use http::{HeaderName, Response};
 use tokio::net::TcpListener;
 
@@ -97,9 +97,9 @@ pub(crate) struct StateArgs {
     /// postgres://USER@HOST/DATABASE, with the password in PGPASSWORD
     #[arg(long, value_name = "STORE")]
     state: Option<StoreUrl>,
-    /// Size from which --state log rejects growth, in MiB; a proxy needs up to four times as much memory
-    #[arg(long, value_name = "MIB", default_value = "256", value_parser = state_limit)]
-    state_limit: usize,
+    /// Size from which --state log rejects growth, in MiB [default: 65536; without --data-dir 256, and at most 768]
+    #[arg(long, value_name = "MIB", value_parser = state_limit)]
+    state_limit: Option<usize>,
     /// Path of the program to which timers of --state are posted; the kinds of routes default to /.funk, as with --inbox and --job
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) timer: Option<String>,
@@ -161,9 +161,11 @@ impl StateArgs {
 }
 
 fn state_limit(text: &str) -> Result<usize, String> {
-    let max = MAX_LOG_LIMIT_BYTES >> 20;
-    let limit = text.parse().ok().filter(|mib| (1..=max).contains(mib));
-    limit.ok_or_else(|| format!("expected 1 to {max} MiB; keep more state in PostgreSQL"))
+    let limit = text
+        .parse()
+        .ok()
+        .filter(|mib| (1..=usize::MAX >> 20).contains(mib));
+    limit.ok_or_else(|| "expected a number of MiB, at least 1".to_owned())
 }
 
 fn lock_timeout(text: &str) -> Result<Duration, String> {
@@ -218,7 +220,6 @@ impl State {
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)
-            .log_limit(arguments.state_limit << 20)
             .timer_concurrency(
                 arguments
                     .timer_concurrency
@@ -230,6 +231,9 @@ impl State {
                     .map_or(MAX_RUNNING_JOBS, usize::from),
             )
             .keep_idempotency_keys(arguments.keep_idempotency_keys);
+        if let Some(mib) = arguments.state_limit {
+            entities = entities.log_limit(mib << 20);
+        }
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
         }

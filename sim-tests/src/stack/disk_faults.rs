@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use funk::ids::{BootId, LogIndex, NodeId, RaftId, StoreId};
-use funk::store::sim_disk::SimDisk;
+use funk::store::files::Files;
+use funk::store::sim_disk::{BLOCK_BYTES, SimDisk};
+use funk::store::volume;
 use funk::{Durability, Storage};
 use funk_sim::{Disk, End, SimCluster};
 
@@ -281,6 +283,34 @@ pub(super) fn look(sim: &mut SimCluster, names: &[NodeId], shared: &Shared) {
     }
 }
 
+/// Counts migrations and transfers. Only a transfer's draft outlasts a step.
+pub(super) fn count_entity_files(
+    sim: &SimCluster,
+    names: &[NodeId],
+    shared: &Shared,
+    migrates: bool,
+) {
+    for (at, name) in names.iter().enumerate() {
+        let Some(Ok(files)) = sim.disk(name).map(|disk| disk.list()) else {
+            continue;
+        };
+        let found = files.iter().filter(|file| file.starts_with(volume::FILE));
+        let has_file = found.clone().any(|file| file == volume::FILE);
+        let has_draft = found.count() > usize::from(has_file);
+        let mut record = shared.lock();
+        let seen = &mut record.nodes[at].disk.entity_files;
+        match (
+            std::mem::replace(seen, (has_file, has_draft)),
+            has_file,
+            has_draft,
+        ) {
+            ((_, false), _, true) => record.tally.add("entity transfers begun"),
+            ((false, false), true, _) if migrates => record.tally.add("entity stores migrated"),
+            _ => {}
+        }
+    }
+}
+
 /// Tells the record how a run has ended. After how long the node comes back, if it is to.
 fn tell(
     sim: &SimCluster,
@@ -542,7 +572,6 @@ impl Hand<'_> {
 
 /// A byte of this raft member's store that is read at its start, and is no part of an end that may be torn.
 fn byte_to_damage(disk: &SimDisk, raft: &RaftId, place: u32) -> Option<(String, usize)> {
-    use funk::store::files::Files;
     let store = raft.store.to_string();
     let names = disk.list().ok()?;
     let of_store = names.iter().filter(|name| name.starts_with(&store));
@@ -554,6 +583,9 @@ fn byte_to_damage(disk: &SimDisk, raft: &RaftId, place: u32) -> Option<(String, 
     let whole = whole.map(|name| (name, disk.look(name).map_or(0, |bytes| bytes.len())));
     let logs = of_store.filter(|name| name.ends_with(".log"));
     let logs = logs.map(|name| (name, disk.synced_before(name)));
+    // Its other blocks are verified only when they are read.
+    let entities = names.iter().filter(|name| *name == volume::FILE);
+    let whole = whole.chain(entities.map(|name| (name, BLOCK_BYTES)));
     let files: Vec<(&String, usize)> = whole.chain(logs).filter(|(_, len)| *len > 0).collect();
     // Each file as likely as any other, whatever its size.
     let at = place as usize * files.len();

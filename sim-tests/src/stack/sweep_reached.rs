@@ -70,6 +70,8 @@ pub const WITH_ENTITIES: &[&str] = &[
     "entity replies withheld from other callers",
     "entity requests left in doubt",
     "entity timers fired",
+    "entity stores migrated",
+    "entity transfers begun",
     "queries compared with the states",
     "queries rejected during a build",
     "queries rejected by a stale index",

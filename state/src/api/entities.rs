@@ -15,7 +15,7 @@ use crate::shell::{Settings, Shell};
 use crate::store::Store;
 use crate::store::log::{LogStore, TAG};
 use crate::types::error::Error;
-use crate::types::limits::{MAX_LOG_LIMIT_BYTES, MAX_RUNNING_JOBS};
+use crate::types::limits::MAX_RUNNING_JOBS;
 use crate::wire::SERVICE;
 
 /// The entities of one node. All nodes of a cluster must have the same kinds and the same store.
@@ -41,11 +41,11 @@ impl Entities {
             store: None,
             #[cfg(feature = "http")]
             http: Default::default(),
-            log_limit: 256 << 20,
+            log_limit: None,
             settings: Settings {
                 awaits_restore: false,
                 idle_timeout: Duration::from_secs(300),
-                memory_budget: 256 << 20,
+                memory_budget: None,
                 keep_idempotency_keys: Duration::from_secs(600),
                 timer_concurrency: 2_048,
                 job_concurrency: MAX_RUNNING_JOBS,
@@ -80,7 +80,7 @@ pub struct EntitiesBuilder {
     #[cfg(feature = "http")]
     pub(crate) http: crate::http::Shared,
     store: Option<Arc<dyn Store>>,
-    log_limit: usize,
+    log_limit: Option<u64>,
     settings: Settings,
 }
 
@@ -132,19 +132,12 @@ impl EntitiesBuilder {
         }
     }
 
-    /// Sets the size from which the log store rejects growth: 256 MiB by default. Every node needs up to four times as much memory.
+    /// Sets the size from which the log store rejects growth: 64 GiB by default. Recorded replies have a budget of their own.
     ///
-    /// Recorded replies may take a quarter of it in addition, up to 64 MiB.
-    ///
-    /// # Panics
-    ///
-    /// If it exceeds [`MAX_LOG_LIMIT_BYTES`].
+    /// A node without a data directory keeps the store in memory, and needs up to four times its size. There the default is 256 MiB,
+    /// and the limit is at most [`MAX_LOG_LIMIT_BYTES`](crate::limits::MAX_LOG_LIMIT_BYTES).
     pub fn log_limit(mut self, bytes: usize) -> Self {
-        assert!(
-            bytes <= MAX_LOG_LIMIT_BYTES,
-            "the log store holds at most {MAX_LOG_LIMIT_BYTES} bytes; use PostgreSQL"
-        );
-        self.log_limit = bytes;
+        self.log_limit = Some(bytes as u64);
         self
     }
 
@@ -154,9 +147,10 @@ impl EntitiesBuilder {
         self
     }
 
-    /// Sets how much memory this node's loaded entities may take: 256 MiB by default.
+    /// Sets how much memory this node's loaded entities may take: 256 MiB by default. With the log store, from which a load is
+    /// cheap, unused ones are by default evicted from 64 MiB on.
     pub fn memory_budget(mut self, bytes: usize) -> Self {
-        self.settings.memory_budget = bytes;
+        self.settings.memory_budget = Some(bytes);
         self
     }
 

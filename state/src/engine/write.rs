@@ -33,7 +33,7 @@ pub(crate) enum ReplyBudget {
 }
 
 impl ReplyBudget {
-    pub(crate) fn of(used: usize, budget: usize) -> Self {
+    pub(crate) fn of(used: u64, budget: u64) -> Self {
         match used {
             _ if used >= budget => Self::Spent,
             _ if used >= budget / 2 => Self::Tight,

@@ -10,21 +10,33 @@ use tokio::task::coop::consume_budget;
 use super::Shell;
 use crate::engine::cache::{self, OVERDRAFT_BYTES};
 
+const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
+const LOCAL_STORE_BUDGET_BYTES: usize = 64 << 20;
 /// Bounds the cost of sweeps while the records that are in use exceed the budget by themselves.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Memory {
+    /// Unused records are evicted above this size.
     budget: usize,
+    /// Records that are in use may take this much.
+    most: usize,
     records: AtomicUsize,
     bytes: AtomicUsize,
     exceeded: Notify,
 }
 
 impl Memory {
-    pub(super) fn new(budget: usize) -> Self {
+    pub(super) fn new(budget: Option<usize>, is_store_local: bool) -> Self {
+        let default = match is_store_local {
+            true => LOCAL_STORE_BUDGET_BYTES,
+            false => DEFAULT_BUDGET_BYTES,
+        };
         Self {
-            budget,
+            budget: budget.unwrap_or(default),
+            most: budget
+                .unwrap_or(DEFAULT_BUDGET_BYTES)
+                .saturating_add(OVERDRAFT_BYTES),
             ..Self::default()
         }
     }
@@ -51,7 +63,7 @@ impl Memory {
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
-        self.bytes.load(Relaxed) > self.budget.saturating_add(OVERDRAFT_BYTES)
+        self.bytes.load(Relaxed) > self.most
     }
 }
 

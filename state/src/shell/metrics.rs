@@ -177,10 +177,11 @@ impl Shell {
                 .is_full()
                 .then(|| "the store of the entities is full".to_owned());
         };
-        let percent = log.bytes() as u64 * 100 / log.limit_bytes().max(1) as u64;
-        (percent >= NEARLY_FULL_PERCENT).then(|| {
+        let percent = log.bytes() * 100 / log.limit_bytes().max(1);
+        let near_limit = (percent >= NEARLY_FULL_PERCENT).then(|| {
             format!("the store of the entities is {percent} % full, and `funk state usage` shows of what; delete that, raise its limit, or move to PostgreSQL")
-        })
+        });
+        log.shortage().or(near_limit)
     }
 
     pub(super) async fn report(self: Arc<Self>) {
@@ -194,7 +195,7 @@ impl Shell {
             counts.commit_micros = metrics.commit_micros.swap(0, Relaxed) / commits;
             counts.commit_records = metrics.records.swap(0, Relaxed).div_ceil(commits);
             counts.overdue_timers = metrics.overdue.load(Relaxed);
-            counts.log_bytes = self.log.as_ref().map_or(0, |log| log.bytes() as u64);
+            counts.log_bytes = self.log.as_ref().map_or(0, |log| log.bytes());
             counts.store_error = self.outage();
             #[cfg(feature = "metrics")]
             if let Some(recorder) = &metrics.recorder {
@@ -219,6 +220,9 @@ impl Shell {
                 }
             };
             warn("store-space", self.lack_of_space());
+            // Logged by the transfer.
+            let transfer = self.replica.transfer().map(|progress| progress.to_string());
+            cluster.set_condition("store-transfer", Effect::Warning, transfer);
             for background in Background::ALL {
                 let (failure, late) = match background {
                     // A survey would have to read every entity to find the timers in backoff.

@@ -75,7 +75,7 @@ pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
 pub(crate) struct Settings {
     pub(crate) awaits_restore: bool,
     pub(crate) idle_timeout: Duration,
-    pub(crate) memory_budget: usize,
+    pub(crate) memory_budget: Option<usize>,
     pub(crate) keep_idempotency_keys: Duration,
     pub(crate) timer_concurrency: usize,
     pub(crate) job_concurrency: usize,
@@ -195,7 +195,7 @@ impl Shell {
                 loads: loads.0,
                 scans: scans.0,
                 timers: timers.0,
-                memory: Memory::new(self.settings.memory_budget),
+                memory: Memory::new(self.settings.memory_budget, self.log.is_some()),
             }),
         };
         if self.node.set(node).is_err() {
@@ -221,7 +221,8 @@ impl Shell {
             Box::pin(self.clone().report()),
             Box::pin(self.clone().maintain_indexes()),
         ];
-        for task in tasks {
+        let space = self.log.clone().map(|log| Box::pin(log.watch_space()) as _);
+        for task in tasks.into_iter().chain(space) {
             let ended = cluster.ended();
             cluster.spawn_supervised("a task of the entities", async move {
                 tokio::select! {

@@ -4,9 +4,9 @@
 //! writes of former owners (rules E4 and E5 in `docs/internals/entities.md`).
 
 pub(crate) mod batch;
-mod chunks;
 pub mod conformance;
 pub(crate) mod control;
+mod disk;
 pub(crate) mod log;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -19,6 +19,7 @@ use funk::ShardId;
 pub use funk::transport::BoxFuture;
 
 pub use batch::{Batch, Change, Fence};
+pub use log::inspect::{StoredEntities, inspect};
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresStore;
 pub use scan::{Scan, Scanned};
@@ -37,6 +38,13 @@ pub enum StoreError {
     /// The request may have been applied, or may be later.
     #[error("{0}")]
     Unknown(String),
+}
+
+/// The error for a store that another cluster has opened.
+fn other_cluster(name: &str, shards: u32) -> StoreError {
+    StoreError::NotApplied(format!(
+        "the store belongs to the cluster {name:?} with {shards} shards; use these settings, or an empty store"
+    ))
 }
 
 /// A durable home for entities, shared by all nodes.

@@ -69,6 +69,11 @@ impl Scan {
         &self,
         rows: impl DoubleEndedIterator<Item = (Bytes, Bytes)>,
     ) -> Vec<(Bytes, Bytes)> {
+        self.take(self.ordered(rows))
+    }
+
+    /// Applies the limits to the rows of the range, which are in the scan's direction.
+    pub(crate) fn take(&self, rows: impl Iterator<Item = (Bytes, Bytes)>) -> Vec<(Bytes, Bytes)> {
         let mut bytes = 0;
         let within = |(key, value): (Bytes, Bytes)| {
             let value = if self.has_values { value } else { Bytes::new() };
@@ -76,10 +81,7 @@ impl Scan {
             bytes += key.len() + value.len();
             fits.then_some((key, value))
         };
-        self.ordered(rows)
-            .take(self.limit)
-            .map_while(within)
-            .collect()
+        rows.take(self.limit).map_while(within).collect()
     }
 }
 

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use funk::ShardId;
 use funk::runtime::Environment;
 
-use super::control::{Control, Inspection, Position, SHARD, Snapshot, Swap};
-use super::table::Table;
-use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
+use super::control::{Control, Inspection, Position, Row, SHARD, Snapshot, Swap};
+use super::table::{Table, View, batch_rows, swap_rows};
+use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError, other_cluster};
 use crate::lock;
 
 /// How long a request to a store that cannot be reached takes to fail.
@@ -59,11 +59,36 @@ pub struct SimulatedStore {
     is_unreachable: Arc<AtomicBool>,
 }
 
-type LateWrite = Box<dyn FnOnce(&mut Table) + Send>;
+type LateWrite = Box<dyn FnOnce(&mut Content) + Send>;
+
+#[derive(Clone, Default)]
+struct Content {
+    table: Table,
+    /// The name of the cluster that has opened it, and its number of shards.
+    cluster: Option<(String, u32)>,
+}
+
+impl Content {
+    fn open(&mut self, cluster: String, shards: u32) -> Result<(), StoreError> {
+        match self
+            .cluster
+            .get_or_insert_with(|| (cluster.clone(), shards))
+        {
+            (name, count) if *name == cluster && *count == shards => Ok(()),
+            (name, count) => Err(other_cluster(name, *count)),
+        }
+    }
+}
+
+impl Snapshot for View {
+    fn page(&self, after: Position, bytes: usize) -> Pending<'_, Vec<Row>> {
+        Box::pin(std::future::ready(Ok(self.page(&after, bytes).in_memory())))
+    }
+}
 
 #[derive(Default)]
 struct Shared {
-    table: Table,
+    content: Content,
     faults: StoreFaults,
     requests: u64,
     loads: u64,
@@ -116,9 +141,9 @@ impl SimulatedStore {
     /// Replaces the content, fences included, without telling any node. An earlier [`backup`](Self::backup) simulates a failover to a
     /// replica that lags, and a new store a database that was replaced.
     pub fn restore(&self, backup: &Self) {
-        let table = lock(&backup.shared).table.clone();
+        let content = lock(&backup.shared).content.clone();
         let mut shared = lock(&self.shared);
-        shared.table = table;
+        shared.content = content;
         shared.late.clear();
     }
 
@@ -129,7 +154,7 @@ impl SimulatedStore {
 
     /// The memory that the stored keys and values take, in bytes.
     pub fn bytes(&self) -> usize {
-        lock(&self.shared).table.bytes
+        lock(&self.shared).content.table.totals.bytes as usize
     }
 
     async fn check_reachable(&self) -> Result<(), StoreError> {
@@ -144,7 +169,7 @@ impl SimulatedStore {
 
     fn request<T: Send>(
         &self,
-        apply: impl FnOnce(&mut Table) -> T + Send + 'static,
+        apply: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> Pending<'_, T> {
         Box::pin(async move {
             let (environment, faults) = (Environment::current(), lock(&self.shared).faults);
@@ -153,26 +178,26 @@ impl SimulatedStore {
             self.check_reachable().await?;
             let result = {
                 let Shared {
-                    table,
+                    content,
                     requests,
                     late,
                     ..
                 } = &mut *lock(&self.shared);
                 *requests += 1;
                 late.extract_if(.., |(at, _)| at <= requests)
-                    .for_each(|(_, write)| write(table));
+                    .for_each(|(_, write)| write(content));
                 if fraction() < faults.rejected {
                     Err(StoreError::NotApplied(
                         "the simulated store is down".to_owned(),
                     ))
                 } else if fraction() < faults.late {
                     let at = *requests + 1 + environment.next_seed() % 30;
-                    late.push((at, Box::new(|table| drop(apply(table)))));
+                    late.push((at, Box::new(|content| drop(apply(content)))));
                     Err(StoreError::Unknown(
                         "the simulated store timed out".to_owned(),
                     ))
                 } else {
-                    Ok(apply(table))
+                    Ok(apply(content))
                 }
             };
             environment.sleep(faults.latency.mul_f64(fraction())).await;
@@ -191,7 +216,7 @@ impl Store for SimulatedStore {
     fn open<'a>(&'a self, cluster: &'a str, shards: u32) -> Pending<'a, ()> {
         let cluster = cluster.to_owned();
         Box::pin(async move {
-            self.request(move |table| table.open(&cluster, shards))
+            self.request(move |content| content.open(cluster, shards))
                 .await?
         })
     }
@@ -202,18 +227,20 @@ impl Store for SimulatedStore {
 
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {
         let claims = claims.to_vec();
-        self.request(move |table| table.claim(&claims))
+        self.request(move |content| content.table.claim(&claims))
     }
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
         let batches = batches.to_vec();
-        self.request(move |table| table.commit(&batches))
+        self.request(move |Content { table, .. }| {
+            table.commit(&batches, table.known(batch_rows(&batches)).in_memory())
+        })
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
         lock(&self.shared).loads += keys.iter().filter(|(shard, _)| *shard != SHARD).count() as u64;
         let keys = keys.to_vec();
-        self.request(move |table| table.load(&keys))
+        self.request(move |content| content.table.load(&keys).in_memory())
     }
 
     fn has_rows(&self) -> bool {
@@ -226,7 +253,7 @@ impl Store for SimulatedStore {
 
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
         let scans = scans.to_vec();
-        self.request(move |table| table.scan(&scans))
+        self.request(move |content| content.table.scan(&scans).in_memory())
     }
 
     fn due<'a>(
@@ -236,7 +263,7 @@ impl Store for SimulatedStore {
         limit: usize,
     ) -> Pending<'a, Vec<(u64, ShardId, Bytes)>> {
         let shards = shards.to_vec();
-        self.request(move |table| table.due(&shards, until_ms, limit))
+        self.request(move |content| content.table.due(&shards, until_ms, limit).in_memory())
     }
 
     fn list<'a>(
@@ -246,7 +273,7 @@ impl Store for SimulatedStore {
         limit: usize,
     ) -> Pending<'a, Vec<Bytes>> {
         let after = after.to_vec();
-        self.request(move |table| table.list(shard, &after, limit))
+        self.request(move |content| content.table.list(shard, &after, limit).in_memory())
     }
 }
 
@@ -261,19 +288,22 @@ impl Control for SimulatedStore {
             .now_ms
             .max(Environment::current().wall_nanos() / 1_000_000);
         let (shards, now_ms) = (shards.to_vec(), shared.now_ms);
-        self.request(move |table| table.inspect(&shards, now_ms))
+        self.request(move |content| content.table.inspect(&shards, now_ms).in_memory())
     }
 
     fn swap(&self, swap: Swap) -> Pending<'_, bool> {
-        self.request(move |table| table.swap(swap))
+        self.request(move |Content { table, .. }| {
+            let known = table.known(swap_rows(&swap)).in_memory();
+            table.swap(swap, known)
+        })
     }
 
     fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>> {
-        self.request(move |table| table.positions(&after, limit))
+        self.request(move |content| content.table.positions(&after, limit).in_memory())
     }
 
     fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {
-        self.request(|table| Box::new(table.shards.clone()) as _)
+        self.request(|content| Box::new(content.table.view()) as _)
     }
 }
 

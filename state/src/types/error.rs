@@ -103,7 +103,7 @@ impl Error {
     pub(crate) fn full() -> Self {
         Self::new(
             ErrorKind::Full,
-            "the store is full, and `funk state usage` shows of what; delete that, raise `log_limit` (--state-limit), or move to PostgreSQL",
+            "the store is full, and `funk state usage` shows of what; delete that, raise `log_limit` (--state-limit), or enlarge the disk that `funk status` names",
         )
     }
 

@@ -36,7 +36,9 @@ pub const MAX_REPLIES_BYTES: usize = 192 << 10;
 pub const MAX_CALL_DEPTH: usize = 16;
 /// Maximum size of the keys and values in one [`commit`](crate::store::Store::commit), in bytes.
 pub const MAX_COMMIT_BYTES: usize = 1_000 << 10;
-/// Highest limit that the log store can be given, in bytes. It leaves room in a snapshot for the program's own state.
+/// The default limit of the log store on a node with a data directory, in bytes.
+pub const DEFAULT_LOG_LIMIT_BYTES: u64 = 64 << 30;
+/// Highest limit of the log store on a node without a data directory, in bytes. It leaves room in a snapshot for the program's own state.
 pub const MAX_LOG_LIMIT_BYTES: usize = 768 << 20;
 /// How much of a request's body is read before its entity is locked, in bytes. By default, axum's extractors accept no more.
 pub const MAX_READ_AHEAD_BYTES: usize = 2 << 20;

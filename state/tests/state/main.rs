@@ -8,6 +8,7 @@ mod backups;
 mod conditions;
 mod counter;
 mod custody;
+mod disk;
 mod evolution;
 mod http;
 mod indexes;

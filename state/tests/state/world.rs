@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::transport::memory::MemoryNetwork;
-use funk::{Builder, Client, Cluster, ShardId, Storage};
+use funk::{Builder, Client, Cluster, ShardId, StartError, Storage};
 use funk_sim::SimDisk;
 use funk_state::store::{Batch, Fence, Pending, Scan, Scanned, SimulatedStore, Store};
 use funk_state::{Entities, EntitiesBuilder, EntityClient, Error};
@@ -192,13 +192,13 @@ pub(crate) struct World {
     pub(crate) describe: Box<dyn Fn(u16, Builder) -> Builder>,
     pub(crate) nodes: BTreeMap<u16, Node>,
     pub(crate) client: EntityClient,
-    network: MemoryNetwork,
-    disks: BTreeMap<u16, SimDisk>,
+    pub(crate) network: MemoryNetwork,
+    pub(crate) disks: BTreeMap<u16, SimDisk>,
     starts: u64,
     origin: tokio::time::Instant,
 }
 
-fn addr(n: u16) -> SocketAddr {
+pub(crate) fn addr(n: u16) -> SocketAddr {
     ([127, 0, 0, 1], 7_000 + n).into()
 }
 
@@ -254,6 +254,10 @@ impl World {
     }
 
     pub(crate) async fn start(&mut self, n: u16) {
+        self.try_start(n).await.unwrap();
+    }
+
+    pub(crate) async fn try_start(&mut self, n: u16) -> Result<(), StartError> {
         self.starts += 1;
         let environment =
             Environment::simulated(self.starts, 1.0, Duration::from_secs(1_000 * self.starts));
@@ -270,9 +274,10 @@ impl World {
         if let Some(entities) = &entities {
             builder = entities.install(builder);
         }
-        let cluster = environment.scope(builder.start()).await.unwrap();
+        let cluster = environment.scope(builder.start()).await?;
         let entities = entities.unwrap_or_else(|| Entities::builder().build());
         self.nodes.insert(n, Node { cluster, entities });
+        Ok(())
     }
 
     pub(crate) async fn start_all(&mut self) {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::api::builder::Builder;
 use crate::api::cluster::Cluster;
+use crate::raft::extension_state::ExtensionState;
 use crate::testing::observer::Observer;
 use crate::types::conditions::{Condition, Effect};
-use crate::types::state::ReplicatedState;
 use crate::types::versions::VersionRange;
 
 #[doc(hidden)]
@@ -28,9 +28,8 @@ impl Builder {
     }
 
     /// Sets the state that applies the entries of [`Cluster::propose_extension`], beside the application's. For `funk-state`.
-    /// Two snapshots of the same state must have the same length.
-    pub fn extension_state(mut self, state: impl ReplicatedState) -> Self {
-        self.parts.extension_state = Some(Box::new(state));
+    pub fn extension_state(mut self, state: impl ExtensionState) -> Self {
+        self.parts.extension_state = Some(Arc::new(state));
         self
     }
 

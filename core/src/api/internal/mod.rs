@@ -18,6 +18,7 @@ mod cluster;
 
 use crate::api::typed::AskError;
 pub use crate::node::extension;
+pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
 use crate::types::call::CallError;

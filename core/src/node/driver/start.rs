@@ -303,7 +303,7 @@ impl RaftMember {
         let peers: Arc<dyn RaftPeers> = Arc::new(PeersOverStreams { pool, routes });
         let started = RaftHandle::start(
             config.clone(),
-            stores,
+            stores.clone(),
             state.clone(),
             peers.clone(),
             inputs.clone(),
@@ -312,7 +312,12 @@ impl RaftMember {
             Ok(handle) => handle,
             Err(error) => {
                 storage.close(environment).await;
-                return Err(StartError::Raft(error.to_string()));
+                return Err(
+                    match stores.volume().and_then(|volume| volume.corruption()) {
+                        Some(corruption) => corruption.into(),
+                        None => StartError::Raft(error.to_string()),
+                    },
+                );
             }
         };
         Ok(Self {

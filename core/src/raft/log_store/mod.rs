@@ -24,6 +24,8 @@ use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 use crate::wal::Durability;
+use crate::wal::memory::MemoryFiles;
+use crate::wal::volume::Volume;
 
 mod snapshots;
 mod traits;
@@ -40,6 +42,10 @@ const ENTRY_OVERHEAD: usize = 256;
 pub(crate) struct Stores {
     contents: Arc<Mutex<Contents>>,
     durable: Option<Durable>,
+    /// The files of an in-memory store.
+    memory: Arc<MemoryFiles>,
+    /// The volume that was opened last.
+    volume: Arc<Mutex<Option<Volume>>>,
 }
 
 /// The on-disk part of a durable store.
@@ -156,14 +162,56 @@ impl Stores {
         Self {
             contents: Arc::new(Mutex::new(contents)),
             durable: Some(Durable { journal, store }),
+            ..Self::default()
         }
     }
 
     /// Flushes pending writes and rejects all later changes. Blocks. Has no effect on an in-memory store.
     pub(crate) fn close(&self) {
         if let Some(durable) = &self.durable {
+            self.close_volume();
             durable.journal.close();
         }
+    }
+
+    fn close_volume(&self) {
+        if let Some(volume) = self.volume() {
+            volume.close();
+        }
+    }
+
+    /// Opens a volume for the extension's state, and closes the previous one. Blocks.
+    pub(super) fn open_volume(
+        &self,
+        on_failure: impl Fn(String) + Send + Sync + 'static,
+    ) -> Volume {
+        self.close_volume();
+        let files = match &self.durable {
+            Some(durable) => durable.journal.files.clone(),
+            None => self.memory.clone(),
+        };
+        let volume = Volume::new(files, self.durable.is_some(), on_failure);
+        lock(&self.volume).insert(volume).clone()
+    }
+
+    /// The volume that was opened last.
+    pub(crate) fn volume(&self) -> Option<Volume> {
+        lock(&self.volume).clone()
+    }
+
+    /// Waits until all changes so far are durable.
+    pub(super) async fn sync(&self) -> io::Result<()> {
+        match &self.durable {
+            Some(durable) => self.flush(durable, None).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The index after the last entry, in the log or in the snapshot.
+    pub(super) fn end(&self) -> LogIndex {
+        let covered = self.snapshot().and_then(|kept| kept.meta.last_log_id);
+        let last = [self.last(), covered].into_iter().flatten();
+        LogIndex(last.map(|last| last.index + 1).max().unwrap_or(0))
     }
 
     /// Starts writing the queued records.

@@ -87,6 +87,16 @@ fn calls() -> Vec<(&'static str, Call)> {
         total: 1_000,
         bytes: Bytes::from_static(b"chunk"),
     };
+    let bytes = bytes::Bytes::from_static(b"rows");
+    let next = Some(bytes::Bytes::from_static(b"n"));
+    let page = rpc::TransferPart {
+        vote: leader(),
+        needed: LogIndex(300),
+        page: Some((
+            position(),
+            crate::raft::extension_state::Page { bytes, next },
+        )),
+    };
     vec![
         ("append", Call::Append(append)),
         ("vote", Call::Vote(vote.clone())),
@@ -95,7 +105,15 @@ fn calls() -> Vec<(&'static str, Call)> {
         ("transfer", Call::TransferLeader(transfer)),
         ("snapshot", Call::Snapshot(chunk)),
         ("recall", Call::RollbackCheck(knowledge())),
+        ("page", Call::Transfer(page)),
     ]
+}
+
+fn position() -> rpc::TransferPosition {
+    rpc::TransferPosition {
+        end: LogIndex(400),
+        cursor: bytes::Bytes::from_static(b"c"),
+    }
 }
 
 fn replies() -> Vec<(&'static str, Reply)> {
@@ -125,6 +143,11 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("not-flushed", Reply::TransferLeader(Err(not_flushed))),
         ("snapshot", snapshot),
         ("recall", Reply::RollbackCheck(knowledge())),
+        (
+            "next-page",
+            Reply::Transfer(rpc::TransferReply::Continue(Some(position()))),
+        ),
+        ("last-page", Reply::Transfer(rpc::TransferReply::Complete)),
         ("malformed", Reply::Rejected(Rejection::Malformed)),
         ("other-version", Reply::Rejected(Rejection::OtherVersion)),
         ("other-cluster", Reply::Rejected(Rejection::OtherCluster)),

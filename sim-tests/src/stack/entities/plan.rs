@@ -109,6 +109,9 @@ pub struct EntityPlan {
     /// Whether the only faults are short pauses, one at a time. The store then works throughout, so invariant I14 applies.
     #[serde(default)]
     pub has_only_pauses: bool,
+    /// Whether each node first runs a release that keeps entities in memory. They move to their file once all have restarted (rule D7).
+    #[serde(default)]
+    pub migrates: bool,
     /// What ends the run.
     pub drill: Option<Drill>,
 }
@@ -159,6 +162,11 @@ impl EntityPlan {
             has_shop,
             has_older_programs: has_shop && !has_only_pauses && seed % 7 < 3,
             has_only_pauses,
+            migrates: store.faults().is_none()
+                && !has_shop
+                && !has_only_pauses
+                && drill.is_none()
+                && seed % 3 != 1,
             drill,
         }
     }
@@ -232,14 +240,16 @@ impl Plan {
             plan.strikes.extend(plan_swarm::set_back(&plan));
             plan.strikes.extend(plan_swarm::departure(&plan));
         }
-        if random.chance(0.2) {
+        let migrates = plan.entities.is_some_and(|plan| plan.migrates);
+        if random.chance(0.2) || migrates {
             add_rollout(&mut plan, random);
         }
         if seed % 5 == 4 {
             plan.strikes.extend(pauses);
         }
         plan.strikes.sort_by_key(|strike| strike.at);
-        if drill.is_none() && random.chance(0.6) {
+        // A node of the earlier release could not join later.
+        if drill.is_none() && !migrates && random.chance(0.6) {
             plan.set_operations(plan_swarm::operations(seed).into_iter().take(1).collect());
         }
         plan
@@ -328,7 +338,9 @@ fn add_rollout(plan: &mut Plan, random: &mut Random) {
         bad_exports: 0.0,
     });
     plan.strikes.truncate(4);
-    let step = plan.calm_at / plan.nodes.len() as u32;
+    // A migration needs time for faults after its last step.
+    let migrates = plan.entities.is_some_and(|plan| plan.migrates);
+    let step = plan.calm_at / (plan.nodes.len() as u32 + u32::from(migrates));
     plan.strikes
         .extend((0..plan.nodes.len()).map(|node| Strike {
             at: step * node as u32 + step / 4,

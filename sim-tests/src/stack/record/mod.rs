@@ -67,6 +67,8 @@ pub(super) struct DiskView {
     pub(super) down: Duration,
     /// The record was told how the latest run has ended.
     pub(super) is_told: bool,
+    /// Whether it had the file of the entities at the latest look, and a draft of one.
+    pub(super) entity_files: (bool, bool),
 }
 
 impl Default for DiskView {
@@ -80,6 +82,7 @@ impl Default for DiskView {
             failures: 0,
             down: Duration::ZERO,
             is_told: false,
+            entity_files: (false, false),
         }
     }
 }

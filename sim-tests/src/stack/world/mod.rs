@@ -62,6 +62,12 @@ impl fmt::Display for Failure {
     }
 }
 
+/// The protocol versions of the last release that kept entities only in memory.
+const BEFORE_DISK_STORE: VersionRange = VersionRange {
+    oldest: 1,
+    newest: 5,
+};
+
 /// A release and its configuration.
 #[derive(Clone)]
 pub(super) struct Installed {
@@ -119,7 +125,10 @@ impl World {
         let shared = Shared::new(count, trace.then(Trace::default));
         let replicas = Arc::new(Mutex::new(vec![Replica::default(); count]));
         let installed = Installed {
-            versions: VersionRange::SPOKEN,
+            versions: match plan.entities.is_some_and(|plan| plan.migrates) {
+                true => BEFORE_DISK_STORE,
+                false => VersionRange::SPOKEN,
+            },
             timing: plan.timing.clone(),
             app_version: "v1",
             only_joins: false,
@@ -161,6 +170,9 @@ impl World {
                 let builder = builder
                     .versions(installed.versions)
                     .timing(installed.timing.clone());
+                if plan.entities.is_some_and(|plan| plan.migrates) {
+                    installed.versions = VersionRange::SPOKEN;
+                }
                 if plan.manners.slow_state > 0.0 {
                     let pace = plan.manners.pace(&node.environment, shared.clone());
                     node.environment.pace_state(pace);
@@ -254,6 +266,9 @@ impl World {
             return Err(self.failure(Violation::new(super::record::NODE_RUNS, failure.reason)));
         }
         disk_faults::look(&mut self.sim, &self.names, &self.shared);
+        if let Some(plan) = self.plan.entities {
+            disk_faults::count_entity_files(&self.sim, &self.names, &self.shared, plan.migrates);
+        }
         self.look();
         self.load_new_runs();
         let violation = self.shared.lock().violation();

@@ -135,7 +135,7 @@ impl Shell {
                 replaces,
             } => {
                 if let Some(log) = &self.log {
-                    log.check_room(rows, bytes)?;
+                    log.check_room(rows, bytes).await?;
                 }
                 let begun = self.begin_restore(cluster, &origin, replaces, random);
                 return Ok(encode(&begun.await?));
@@ -436,6 +436,9 @@ impl Shell {
         let (Mode::Loading, found) = self.restoring(generation).await? else {
             return Err(superseded());
         };
+        if let Some(log) = &self.log {
+            log.check_members_have_room()?;
+        }
         let shards = cluster.shard_map().shards();
         let rows = rows
             .into_iter()

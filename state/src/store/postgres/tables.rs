@@ -5,7 +5,7 @@ use tokio_postgres::types::Type;
 use super::pool::Parameter;
 use super::{PostgresStore, column, expand, quoted};
 use crate::store::StoreError;
-use crate::store::table::other_cluster;
+use crate::store::other_cluster;
 
 const FORMAT: i32 = 1;
 const TABLES: [&str; 3] = ["funk_cluster", "funk_fence", "funk_state"];

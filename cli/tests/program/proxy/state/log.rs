@@ -17,10 +17,10 @@ fn the_limit_is_a_flag() {
     handler.put("more");
     handler.respond(200, "");
     client.read().is(507, "--state-limit");
-    for wrong in ["0", "769", "1GiB"] {
+    for wrong in ["0", "99999999999999999", "1GiB"] {
         let ran = scratch.funk(&["proxy", "--state-limit", wrong]);
         assert!(
-            ran.status == Some(2) && ran.err.contains("1 to 768 MiB"),
+            ran.status == Some(2) && ran.err.contains("a number of MiB"),
             "{ran:?}"
         );
     }

@@ -81,6 +81,10 @@ impl Files for Gated<SimDisk> {
 }
 
 impl File for Gated<Box<dyn File>> {
+    fn write_at(&mut self, _: u64, _: &[u8]) -> io::Result<()> {
+        unreachable!("the log only appends")
+    }
+
     fn free(&mut self) {
         let _open = self.gate.lock().unwrap();
         self.freed.send(self.name.clone()).unwrap();

@@ -6,17 +6,22 @@
 //! own bytes, so a program without it can still read them (rule V2).
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::state::{Applied, NoState, ReplicatedState, RestoreError, SnapshotWriter, too_large};
+use super::extension_state::{ExtensionSnapshot, ExtensionState};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::ids::LogIndex;
+use crate::types::state::{
+    Applied, NoState, ReplicatedState, RestoreError, SnapshotWriter, too_large,
+};
 
 const MARK: &[u8] = b"\xf0funk\0entities\x8c\x17";
 const APPLICATION: u8 = 0;
 const EXTENSION: u8 = 1;
 
-const NO_EXTENSION: &str = "the cluster keeps entities in its log, and this program has none; run the same program as the other nodes, \
+pub(crate) const NO_EXTENSION: &str = "the cluster keeps entities in its log, and this program has none; run the same program as the other nodes, \
                             or start this node as a non-member";
 
 /// Whether these bytes, an unguarded entry or a snapshot, are not for the application alone.
@@ -47,24 +52,25 @@ pub(crate) fn extension_entry(bytes: &[u8]) -> Bytes {
 pub(crate) struct CombinedState {
     application: Box<dyn ReplicatedState>,
     /// With a snapshot of its initial state.
-    extension: Option<(Box<dyn ReplicatedState>, Bytes)>,
+    extension: Option<(Arc<dyn ExtensionState>, Bytes)>,
     is_extension_used: bool,
 }
 
 impl CombinedState {
     pub(crate) fn new(
         application: Option<Box<dyn ReplicatedState>>,
-        extension: Option<Box<dyn ReplicatedState>>,
-    ) -> Self {
-        let with_initial = |state: Box<dyn ReplicatedState>| {
-            let initial = state.snapshot();
-            (state, initial)
+        extension: Option<Arc<dyn ExtensionState>>,
+    ) -> io::Result<Self> {
+        let with_initial = |state: Arc<dyn ExtensionState>| {
+            let mut initial = Vec::new();
+            state.begin_snapshot(LogIndex(0))(&mut initial)?;
+            io::Result::Ok((state, initial.into()))
         };
-        Self {
+        Ok(Self {
             application: application.unwrap_or_else(|| Box::new(NoState)),
-            extension: extension.map(with_initial),
+            extension: extension.map(with_initial).transpose()?,
             is_extension_used: false,
-        }
+        })
     }
 
     /// Fails for an extension's entry if there is none: skipping it would lose data once this node sends a snapshot.
@@ -80,7 +86,7 @@ impl CombinedState {
             Some([EXTENSION, bytes @ ..]) => match &mut self.extension {
                 Some((extension, _)) => {
                     self.is_extension_used = true;
-                    Ok(extension.apply(Applied { bytes, ..entry }))
+                    extension.apply(Applied { bytes, ..entry })
                 }
                 None => Err(io::Error::other(NO_EXTENSION)),
             },
@@ -88,35 +94,41 @@ impl CombinedState {
         }
     }
 
-    pub(crate) fn begin_snapshot(&self) -> CombinedSnapshot {
+    /// Begins a snapshot that includes the entries before `end`.
+    pub(crate) fn begin_snapshot(&self, end: LogIndex) -> CombinedSnapshot {
         let is_saved = self.is_extension_used || mutated(Mutant::UnusedExtensionSaved);
         let extension = self.extension.as_ref().filter(|_| is_saved);
         CombinedSnapshot {
             application: self.application.begin_snapshot(),
-            extension: extension.map(|(state, _)| [(); 2].map(|()| state.begin_snapshot())),
+            extension: extension.map(|(state, _)| state.begin_snapshot(end)),
         }
     }
 
-    pub(crate) fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
+    /// Restores a snapshot that includes the entries before `end`.
+    pub(crate) fn restore(&mut self, snapshot: Bytes, end: LogIndex) -> io::Result<()> {
         let (extension, application) = split(&snapshot).unwrap_or((Bytes::new(), snapshot));
         // Older releases save an unused extension, too.
         let initial = self.extension.as_ref().map(|(_, initial)| initial);
         self.is_extension_used = !extension.is_empty() && initial != Some(&extension);
         match &mut self.extension {
-            Some((state, initial)) if extension.is_empty() => state.restore(initial.clone())?,
-            Some((state, _)) => state.restore(extension)?,
+            Some((state, initial)) if extension.is_empty() => {
+                state.restore(initial.clone(), end)?
+            }
+            Some((state, _)) => state.restore(extension, end)?,
             None if extension.is_empty() => {}
-            None => return Err(RestoreError(NO_EXTENSION.to_owned())),
+            None => return Err(io::Error::other(RestoreError(NO_EXTENSION.to_owned()))),
         }
-        self.application.restore(application)
+        self.application
+            .restore(application)
+            .map_err(io::Error::other)
     }
 }
 
 /// Both states at one point of the log.
 pub(crate) struct CombinedSnapshot {
     application: SnapshotWriter,
-    /// One writer to measure and one to write: a snapshot begins with its length, and a buffer would double the state's memory.
-    extension: Option<[SnapshotWriter; 2]>,
+    /// Run twice, to measure and to write: a snapshot begins with its length, and a buffer would double the state's memory.
+    extension: Option<ExtensionSnapshot>,
 }
 
 impl CombinedSnapshot {
@@ -126,7 +138,7 @@ impl CombinedSnapshot {
         let application = self.application.write(piece, most)?;
         let mut counted = Counted(0);
         let extension = match self.extension {
-            Some([measured, written]) => measured.write_to(&mut counted).map(|()| Some(written))?,
+            Some(write) => write(&mut counted).map(|()| Some(SnapshotWriter::new(write)))?,
             None if application.first().is_some_and(|first| is_marked(first)) => {
                 Some(Bytes::new().into())
             }
@@ -163,7 +175,7 @@ impl CombinedSnapshot {
 }
 
 /// The extension's part of a snapshot and the application's, if it has both.
-fn split(snapshot: &Bytes) -> Option<(Bytes, Bytes)> {
+pub(crate) fn split(snapshot: &Bytes) -> Option<(Bytes, Bytes)> {
     let (parts, length) = snapshot.strip_prefix(MARK)?.split_last_chunk()?;
     let (extension, application) =
         parts.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;
@@ -190,7 +202,12 @@ impl Write for Counted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ids::{Epoch, LogIndex};
+    use crate::raft::extension_state::{Checkpoint, Export, Import};
+    use crate::types::ids::Epoch;
+    use crate::wal::volume::Volume;
+    use std::sync::Mutex;
+
+    const END: LogIndex = LogIndex(2);
 
     /// Holds its last entry, and responds with the one before.
     struct Register(Bytes);
@@ -210,10 +227,49 @@ mod tests {
         }
     }
 
+    impl ExtensionState for Mutex<Register> {
+        fn open(&self, _: Volume, _: LogIndex) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn apply(&self, entry: Applied<'_>) -> io::Result<Bytes> {
+            Ok(self.lock().unwrap().apply(entry))
+        }
+
+        fn begin_snapshot(&self, _: LogIndex) -> ExtensionSnapshot {
+            let bytes = self.lock().unwrap().snapshot();
+            Box::new(move |out| out.write_all(&bytes))
+        }
+
+        fn restore(&self, snapshot: Bytes, _: LogIndex) -> io::Result<()> {
+            self.lock().unwrap().0 = snapshot;
+            Ok(())
+        }
+
+        fn end(&self) -> LogIndex {
+            END
+        }
+
+        fn stored_bytes(&self) -> Option<u64> {
+            None
+        }
+
+        fn begin_checkpoint(&self, _: bool) -> Option<Checkpoint> {
+            None
+        }
+
+        fn export(&self) -> Option<Arc<dyn Export>> {
+            None
+        }
+
+        fn import(&self) -> io::Result<Box<dyn Import>> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+    }
+
     fn state(has_extension: bool) -> CombinedState {
-        let register =
-            |initial: &'static str| Box::new(Register(initial.into())) as Box<dyn ReplicatedState>;
-        CombinedState::new(Some(register("a0")), has_extension.then(|| register("e0")))
+        let extension = has_extension.then(|| Arc::new(Mutex::new(Register("e0".into()))) as _);
+        CombinedState::new(Some(Box::new(Register("a0".into()))), extension).unwrap()
     }
 
     fn apply(state: &mut CombinedState, bytes: &[u8]) -> io::Result<Bytes> {
@@ -227,7 +283,7 @@ mod tests {
 
     fn snapshot(state: &CombinedState) -> Bytes {
         state
-            .begin_snapshot()
+            .begin_snapshot(END)
             .write(1_000, 1_000)
             .unwrap()
             .concat()
@@ -245,7 +301,7 @@ mod tests {
         assert_eq!(snapshot(&state(true)), "a0");
         let of_older_release = [MARK, b"e0a1", &2_u64.to_le_bytes()].concat();
         let mut both = used();
-        both.restore(of_older_release.into()).unwrap();
+        both.restore(of_older_release.into(), END).unwrap();
         assert_eq!(snapshot(&both), "a1");
     }
 
@@ -254,10 +310,10 @@ mod tests {
         for state in [state(false), used()] {
             let length = snapshot(&state).len();
             assert_eq!(
-                state.begin_snapshot().measure(100, length).unwrap().0,
+                state.begin_snapshot(END).measure(100, length).unwrap().0,
                 length
             );
-            assert!(state.begin_snapshot().measure(100, length - 1).is_err());
+            assert!(state.begin_snapshot(END).measure(100, length - 1).is_err());
         }
     }
 
@@ -276,7 +332,7 @@ mod tests {
         let golden = Bytes::from_static(b"\xf0funk\0entities\x8c\x17e1a1\x02\0\0\0\0\0\0\0");
         assert_eq!(snapshot(&both), golden);
         let mut restored = state(true);
-        restored.restore(golden.clone()).unwrap();
+        restored.restore(golden.clone(), END).unwrap();
         assert_eq!(snapshot(&restored), golden);
     }
 
@@ -284,7 +340,7 @@ mod tests {
     fn a_snapshot_from_before_the_extension_is_the_applications() {
         let mut both = state(true);
         apply(&mut both, &extension_entry(b"e1")).unwrap();
-        both.restore(snapshot(&state(false))).unwrap();
+        both.restore(snapshot(&state(false)), END).unwrap();
         assert_eq!(snapshot(&state(false)), "a0");
         assert_eq!(snapshot(&both), snapshot(&state(true)));
     }
@@ -292,7 +348,7 @@ mod tests {
     #[test]
     fn a_program_without_the_extension_stops_instead_of_losing_it() {
         assert!(apply(&mut state(false), &extension_entry(b"e1")).is_err());
-        assert!(state(false).restore(snapshot(&used())).is_err());
+        assert!(state(false).restore(snapshot(&used()), END).is_err());
     }
 
     #[test]
@@ -300,7 +356,7 @@ mod tests {
         for lookalike in [extension_entry(b"x"), snapshot(&used())] {
             let (mut first, mut second) = (state(false), state(false));
             apply(&mut first, &application_entry(lookalike.clone())).unwrap();
-            second.restore(snapshot(&first)).unwrap();
+            second.restore(snapshot(&first), END).unwrap();
             assert_eq!(apply(&mut second, b"").unwrap(), lookalike);
         }
     }

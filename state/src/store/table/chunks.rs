@@ -5,13 +5,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::ser::SerializeMap;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const MAX_CHUNK_ROWS: usize = 512;
 
-/// After a clone, a change copies one chunk. One shard holds the rows of all indexes, and copying it after each snapshot would stall
-/// the log. Encoded like a `BTreeMap`.
+/// After a clone, a change copies one chunk. Copying the whole map after each snapshot would stall the log.
 ///
 /// Each chunk has the least key that it may hold. Invariant: that of the first is empty, and no chunk is.
 #[derive(Clone, Default)]
@@ -56,6 +53,16 @@ impl<V: Clone> Chunks<V> {
         old
     }
 
+    /// A clone that has at least the keys from `start` to `end`.
+    pub(super) fn slice(&self, start: &[u8], end: &[u8]) -> Self {
+        let chunks = self.0.get(self.position(start)..=self.position(end));
+        let mut chunks = chunks.unwrap_or_default().to_vec();
+        if let Some((least, _)) = chunks.first_mut() {
+            least.clear();
+        }
+        Self(chunks)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &V)> {
         self.0.iter().flat_map(|(_, chunk)| chunk.iter())
     }
@@ -73,34 +80,6 @@ impl<V: Clone> Chunks<V> {
         let positions = first.unwrap_or(0)..last.map_or(self.0.len(), |last| last + 1);
         let chunks = self.0.get(positions).unwrap_or_default().iter();
         chunks.flat_map(move |(_, chunk)| chunk.range::<[u8], _>((start, end)))
-    }
-}
-
-impl<V: Clone + Serialize> Serialize for Chunks<V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let length = self.0.iter().map(|(_, chunk)| chunk.len()).sum();
-        let mut map = serializer.serialize_map(Some(length))?;
-        self.iter()
-            .try_for_each(|(key, value)| map.serialize_entry(key, value))?;
-        map.end()
-    }
-}
-
-impl<'de, V: Clone + Deserialize<'de>> Deserialize<'de> for Chunks<V> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut rows = BTreeMap::<Bytes, V>::deserialize(deserializer)?
-            .into_iter()
-            .peekable();
-        let mut chunks = Vec::new();
-        while let Some((first, _)) = rows.peek() {
-            let least = match chunks.is_empty() {
-                true => Bytes::new(),
-                false => first.clone(),
-            };
-            let chunk = rows.by_ref().take(MAX_CHUNK_ROWS / 2).collect();
-            chunks.push((least, Arc::new(chunk)));
-        }
-        Ok(Self(chunks))
     }
 }
 
@@ -131,13 +110,12 @@ mod tests {
                 let (low, high) = (key(n).min(key(n + 1)), key(n).max(key(n + 1)));
                 let found = chunks.range(Bound::Included(&low), Bound::Excluded(&high));
                 assert!(found.rev().eq(model.range(low.clone()..high.clone()).rev()));
+                let slice = chunks.slice(&low, &high);
+                let found = slice.range(Bound::Included(&low), Bound::Excluded(&high));
+                assert!(found.eq(model.range(low.clone()..high.clone())));
                 assert_eq!(chunks.get(&low), model.get(&low));
             }
-            let encoded = postcard::to_extend(&chunks, Vec::new()).unwrap();
-            assert_eq!(encoded, postcard::to_extend(&model, Vec::new()).unwrap());
-            if round == 1 {
-                chunks = postcard::from_bytes::<Chunks<u8>>(&encoded).unwrap();
-            }
+            assert!(chunks.iter().eq(&model));
         }
     }
 }

@@ -1,0 +1,79 @@
+//! [`ExtensionState`]: the replicated state of `funk-state`, which can be larger than memory.
+//!
+//! It keeps a file in the data directory, and a raft snapshot only refers to that. `docs/internals/disk.md` has the rules.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::types::ids::LogIndex;
+use crate::types::state::Applied;
+use crate::wal::volume::Volume;
+
+/// Writes the bytes of a snapshot, the same ones each time. Blocks.
+pub type ExtensionSnapshot = Box<dyn Fn(&mut dyn io::Write) -> io::Result<()> + Send>;
+
+/// Writes the changes that were in memory when it began. Blocks.
+pub type Checkpoint = Box<dyn FnOnce() -> io::Result<()> + Send>;
+
+/// Like [`ReplicatedState`](crate::ReplicatedState), with a file. Any error stops the node.
+///
+/// The *end* of a state is an index: the state includes all entries before it, and none from it on. The end may be ahead of raft.
+pub trait ExtensionState: Send + Sync + 'static {
+    /// Discards everything in memory, and continues from the volume's file, if there is one. Fails if the file is ahead of a log
+    /// with this end (rule D4). Blocks.
+    fn open(&self, volume: Volume, log_end: LogIndex) -> io::Result<()>;
+
+    /// Applies an entry, unless it precedes the end (rule D2). Blocks.
+    fn apply(&self, entry: Applied<'_>) -> io::Result<Bytes>;
+
+    /// The whole state or, if it has a file, a reference to that. The snapshot includes the entries before `end`.
+    fn begin_snapshot(&self, end: LogIndex) -> ExtensionSnapshot;
+
+    /// Advances to a snapshot that includes the entries before `end`. Blocks.
+    fn restore(&self, snapshot: Bytes, end: LogIndex) -> io::Result<()>;
+
+    /// The current end.
+    fn end(&self) -> LogIndex;
+
+    /// The approximate size of the state if it has a file.
+    fn stored_bytes(&self) -> Option<u64>;
+
+    /// `None` if there is nothing to write, or no file to write to. The caller runs one checkpoint at a time.
+    fn begin_checkpoint(&self, may_create: bool) -> Option<Checkpoint>;
+
+    /// The state as it is now, if it has a file.
+    fn export(&self) -> Option<Arc<dyn Export>>;
+
+    /// Begins to receive the pages of another node's export. Blocks.
+    fn import(&self) -> io::Result<Box<dyn Import>>;
+}
+
+/// A state at one point of the log.
+pub trait Export: Send + Sync {
+    /// Two exports with the same end have the same content.
+    fn end(&self) -> LogIndex;
+
+    /// The page that follows a cursor. The first cursor is empty. `None` if the export must be dropped, to protect the disk. Blocks.
+    fn page(&self, cursor: &[u8]) -> io::Result<Option<Page>>;
+
+    /// Writes it as the file of another volume. Blocks.
+    fn save(&self, volume: &Volume) -> io::Result<()>;
+}
+
+/// A part of an [`Export`].
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Page {
+    /// At most a few megabytes.
+    pub bytes: Bytes,
+    /// The cursor of the next page, unless this is the last.
+    pub next: Option<Bytes>,
+}
+
+/// A state that is being received. Dropping it discards its pages.
+pub trait Import: Send {
+    /// Stores the next page. The last one makes the received state the node's own, unless that is further ahead. Returns `false`
+    /// for a malformed page. Blocks.
+    fn push(&mut self, page: &Page) -> io::Result<bool>;
+}

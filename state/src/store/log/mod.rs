@@ -1,0 +1,256 @@
+//! The default store: a table on every node, replicated by the cluster's own log.
+//!
+//! A proposal returns once it is applied on the proposing node. So after a claim the local table holds every earlier write of the
+//! shard, and loads need no message.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`entry`] | the encoding of entries and snapshots |
+//! | [`replica`] | applies entries, and writes checkpoints to the file |
+//! | [`transfer`] | sends and receives the table in pages |
+//! | [`space`] | limits, and disks that fill up |
+//! | [`inspect`](mod@inspect) | checks a data directory offline |
+
+mod entry;
+pub(crate) mod inspect;
+mod replica;
+mod space;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use std::future::ready;
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, RwLock};
+
+use bytes::Bytes;
+use funk::internal::extension::Watched;
+use funk::wal::volume::{Lane, Volume};
+use funk::{Cluster, ProposeError, ShardId};
+
+use super::control::{Control, Inspection, Position, Row, Snapshot, Swap};
+use super::table::{Read, Table, View};
+use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
+use crate::lock;
+use entry::{Entry, decode_response};
+use space::{Hold, Space};
+use transfer::Progress;
+
+/// The tag of nodes whose program can apply the entries of this store.
+pub(crate) const TAG: &str = "funk.entities";
+
+#[derive(Clone)]
+pub(crate) struct LogStore(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// The end of the volume's file, or 0. Whoever changes the table's content or replaces the file holds it throughout, and locks it
+    /// first. Async threads never do.
+    file_end: Mutex<u64>,
+    /// Never held while the disk is read or written.
+    table: Mutex<Table>,
+    checkpoint_ended: Condvar,
+    /// `None` until raft has started, and on a non-member.
+    volume: RwLock<Option<Volume>>,
+    transfer: Mutex<Option<Progress>>,
+    space: Space,
+    node: OnceLock<Watched>,
+}
+
+impl LogStore {
+    /// Without a limit, the default depends on whether the node has a data directory.
+    pub(crate) fn new(limit_bytes: Option<u64>) -> Self {
+        Self(Arc::new(Shared {
+            space: Space::new(limit_bytes),
+            ..Shared::default()
+        }))
+    }
+
+    pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool) {
+        if self.0.node.set(cluster.watch()).is_ok() && is_used && !cluster.is_durable() {
+            tracing::warn!(
+                node = %cluster.node_id(),
+                "entities are kept in the log, but this node has no data directory, so they are lost when all nodes stop; set --data-dir"
+            );
+        }
+    }
+
+    /// The transfer that this node is receiving.
+    pub(crate) fn transfer(&self) -> Option<Progress> {
+        *lock(&self.0.transfer)
+    }
+
+    fn opened_volume(&self) -> Option<Volume> {
+        let volume = self.0.volume.read();
+        volume.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn volume(&self) -> Volume {
+        self.opened_volume().expect("raft has opened it")
+    }
+
+    /// Begins a read under the table's lock.
+    fn read<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        begin: impl FnOnce(&Table) -> Read<T>,
+    ) -> Pending<'static, T> {
+        let read = begin(&lock(&self.0.table));
+        self.finish(lane, read)
+    }
+
+    /// An error stops the node (rule D5).
+    fn finish<T: Send + 'static>(&self, lane: Lane, read: Read<T>) -> Pending<'static, T> {
+        if !read.blocks {
+            return Box::pin(ready(Ok(read.in_memory())));
+        }
+        let volume = self.volume();
+        let found = volume.read(lane, move || read.finish());
+        Box::pin(async move {
+            let panicked = || Err(std::io::Error::other("reading it panicked"));
+            found.await.unwrap_or_else(panicked).map_err(|error| {
+                volume.fail(&error);
+                StoreError::NotApplied(error.to_string())
+            })
+        })
+    }
+
+    fn cluster(&self) -> Result<Cluster, StoreError> {
+        let cluster = self.0.node.get().and_then(Watched::upgrade);
+        cluster.ok_or_else(|| StoreError::NotApplied("the node has stopped".to_owned()))
+    }
+
+    async fn propose(&self, entry: Entry<'_>) -> Result<Vec<bool>, StoreError> {
+        match self.cluster()?.propose_extension(&entry.encode()).await {
+            Ok(proposed) => decode_response(&proposed.response),
+            Err(error @ (ProposeError::Ambiguous(_) | ProposeError::Stopped)) => {
+                Err(StoreError::Unknown(error.to_string()))
+            }
+            Err(error) => Err(StoreError::NotApplied(error.to_string())),
+        }
+    }
+
+    /// Whether a rollout that adds this store is incomplete.
+    #[cfg(feature = "http")]
+    pub(crate) fn awaits_members(&self) -> bool {
+        self.bytes() == 0 && self.check_members().is_err()
+    }
+
+    /// A node whose program has no entities would pass their entries to the application's own state.
+    fn check_members(&self) -> Result<(), StoreError> {
+        if !lock(&self.0.table).is_unused() {
+            return Ok(());
+        }
+        match self.cluster()?.member_without_tag(TAG) {
+            None => Ok(()),
+            Some(node) => Err(StoreError::NotApplied(format!(
+                "{node} does not run a program with entities in the log yet; upgrade or remove it"
+            ))),
+        }
+    }
+}
+
+impl Store for LogStore {
+    // The log belongs to one cluster by itself.
+    fn open<'a>(&'a self, _: &'a str, _: u32) -> Pending<'a, ()> {
+        Box::pin(ready(self.check_members()))
+    }
+
+    fn control(&self) -> Option<&dyn Control> {
+        Some(self)
+    }
+
+    fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {
+        Box::pin(self.propose(Entry::Claim(claims.into())))
+    }
+
+    fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
+        Box::pin(self.propose(Entry::commit(batches)))
+    }
+
+    fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
+        self.read(Lane::Loads, |table| table.load(keys))
+    }
+
+    fn has_rows(&self) -> bool {
+        true
+    }
+
+    fn has_indexes(&self) -> bool {
+        true
+    }
+
+    fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
+        self.read(Lane::Scans, |table| table.scan(scans))
+    }
+
+    fn due<'a>(
+        &'a self,
+        shards: &'a [ShardId],
+        until_ms: u64,
+        limit: usize,
+    ) -> Pending<'a, Vec<(u64, ShardId, Bytes)>> {
+        self.read(Lane::Background, |table| table.due(shards, until_ms, limit))
+    }
+
+    fn list<'a>(
+        &'a self,
+        shard: ShardId,
+        after: &'a [u8],
+        limit: usize,
+    ) -> Pending<'a, Vec<Bytes>> {
+        self.read(Lane::Background, |table| table.list(shard, after, limit))
+    }
+
+    fn is_full(&self) -> bool {
+        self.has_no_room()
+    }
+}
+
+/// Reads are local, and current after any proposal of this node.
+impl Control for LogStore {
+    fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, _: bool) -> Pending<'a, ()> {
+        self.open(cluster, shards)
+    }
+
+    fn inspect<'a>(&'a self, shards: &'a [ShardId]) -> Pending<'a, Inspection> {
+        self.read(Lane::Loads, |table| table.inspect(shards, 0))
+    }
+
+    fn swap(&self, swap: Swap) -> Pending<'_, bool> {
+        Box::pin(async { Ok(self.propose(Entry::Swap(swap)).await? == [true]) })
+    }
+
+    fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>> {
+        self.read(Lane::Background, |table| table.positions(&after, limit))
+    }
+
+    fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {
+        Box::pin(async {
+            self.claim(&[]).await?;
+            let view = Mutex::new(Some(lock(&self.0.table).view()));
+            let (store, hold) = (self.clone(), self.hold());
+            Ok(Box::new(Backup { store, view, hold }) as _)
+        })
+    }
+}
+
+/// The table for a backup.
+struct Backup {
+    store: LogStore,
+    /// `None` once its hold has ended.
+    view: Mutex<Option<View>>,
+    hold: Hold,
+}
+
+impl Snapshot for Backup {
+    fn page(&self, after: Position, bytes: usize) -> Pending<'_, Vec<Row>> {
+        let mut view = lock(&self.view);
+        view.take_if(|_| self.hold.must_end());
+        let Some(view) = &*view else {
+            let reason = "the backup was abandoned, because it makes the store's file grow and the disk is nearly full; free some space";
+            return Box::pin(ready(Err(StoreError::NotApplied(reason.to_owned()))));
+        };
+        self.store
+            .finish(Lane::Background, view.page(&after, bytes))
+    }
+}

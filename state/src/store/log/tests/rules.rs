@@ -1,0 +1,159 @@
+//! How the file relates to the log, to snapshots and to transfers.
+
+use funk::wal::files::Files;
+use funk::wal::volume::FILE;
+
+use super::*;
+
+#[test]
+fn d1_a_snapshot_needs_the_file_that_it_refers_to() {
+    let (disk, needs) = (SimDisk::new(), Replica::on(&SimDisk::new(), 30).snapshot());
+    let restore = |disk| Replica::open(disk)?.0.restore(needs.clone(), LogIndex(99));
+    assert!(
+        restore(&disk)
+            .unwrap_err()
+            .to_string()
+            .contains("the file is missing")
+    );
+    drop(Replica::on(&disk, 29));
+    assert!(
+        restore(&disk)
+            .unwrap_err()
+            .to_string()
+            .contains("older than the snapshot")
+    );
+    drop(Replica::on(&disk, 30));
+    restore(&disk).unwrap();
+}
+
+#[test]
+fn d2_a_file_that_is_ahead_skips_the_entries_that_it_has() {
+    let replica = Replica::on(&SimDisk::new(), 41);
+    let expected = replica.content().unwrap();
+    replica
+        .0
+        .restore(Replica::in_memory(5).snapshot(), LogIndex(5))
+        .unwrap();
+    for index in 5..41 {
+        let response = replica.apply(index, &entry(index)).unwrap();
+        assert!(replica.content().unwrap() == expected, "at {index}");
+        assert!(matches!(
+            decode_response(&response),
+            Err(StoreError::Unknown(_))
+        ));
+    }
+}
+
+#[test]
+fn a_newer_snapshot_with_a_whole_table_replaces_the_file() {
+    let disk = SimDisk::new();
+    let replica = Replica::on(&disk, 20);
+    replica.advance(25).unwrap();
+    let overtaken = replica.0.begin_checkpoint(true).unwrap();
+    replica
+        .0
+        .restore(Replica::in_memory(50).snapshot(), LogIndex(50))
+        .unwrap();
+    overtaken().unwrap();
+    replica.assert_exact();
+    replica.checkpoint().unwrap();
+    let replica = Replica::open(&disk).unwrap();
+    assert_eq!(replica.end(), 50);
+    replica.assert_exact();
+}
+
+#[test]
+fn d3_a_transfer_is_not_undone_by_an_earlier_checkpoint() {
+    let (disk, source) = (SimDisk::new(), Replica::on(&SimDisk::new(), 50));
+    let replica = Replica::open(&disk).unwrap();
+    replica.advance(10).unwrap();
+    let migration = replica.0.begin_checkpoint(true).unwrap();
+    replica.receive(&source).unwrap();
+    migration().unwrap();
+    replica.assert_exact();
+    assert_eq!(Replica::open(&disk).unwrap().end(), 50);
+    assert_eq!(disk.list().unwrap(), [FILE]);
+}
+
+#[test]
+fn an_export_has_one_point_in_time_and_never_sets_a_replica_back() {
+    let source = Replica::on(&SimDisk::new(), 50);
+    source.advance(55).unwrap();
+    let export = source.0.export().unwrap();
+    for end in [70, 90, 110] {
+        source.advance(end).unwrap();
+        source.checkpoint().unwrap();
+    }
+    let disk = SimDisk::new();
+    export
+        .save(&Volume::offline(Arc::new(disk.clone())))
+        .unwrap();
+    assert!(Replica::open_beside_log(&disk, 54).is_err(), "rule D4");
+    let saved = Replica::open(&disk).unwrap();
+    assert_eq!(saved.end(), 55);
+    saved.assert_exact();
+    source.receive(&saved).unwrap();
+    assert_eq!(source.end(), 110);
+}
+
+#[test]
+fn a_transfer_reports_progress_and_leaves_nothing_if_it_is_abandoned() {
+    let (disk, export) = (
+        SimDisk::new(),
+        Replica::on(&SimDisk::new(), 50).0.export().unwrap(),
+    );
+    let replica = Replica::open(&disk).unwrap();
+    let mut import = replica.0.import().unwrap();
+    assert!(import.push(&export.page(b"").unwrap().unwrap()).unwrap());
+    let progress = replica.0.transfer().unwrap().to_string();
+    assert!(
+        progress.ends_with("% of 1 MiB") && !progress.contains(" 0 %"),
+        "{progress}"
+    );
+    drop(import);
+    assert_eq!((replica.0.transfer(), disk.used()), (None, 0));
+
+    let mut import = replica.0.import().unwrap();
+    disk.limit(Some(disk.used() + 1_000));
+    let error = import
+        .push(&export.page(b"").unwrap().unwrap())
+        .unwrap_err();
+    assert!(error.to_string().contains("takes about 1 MiB"), "{error}");
+}
+
+#[test]
+fn d4_only_a_received_file_may_be_ahead_of_the_log() {
+    let (own, received) = (SimDisk::new(), SimDisk::new());
+    Replica::open(&received)
+        .unwrap()
+        .receive(&Replica::on(&own, 30))
+        .unwrap();
+    let error = Replica::open_beside_log(&own, 29)
+        .err()
+        .unwrap()
+        .to_string();
+    assert!(error.contains("entry 29, which the log lacks"), "{error}");
+    Replica::open_beside_log(&own, 30).unwrap();
+    let replica = Replica::open_beside_log(&received, 0).unwrap();
+    replica.advance(31).unwrap();
+    replica.checkpoint().unwrap();
+    assert!(Replica::open_beside_log(&received, 30).is_err());
+}
+
+#[test]
+fn d5_a_corrupt_block_is_never_sent() {
+    let disk = SimDisk::new();
+    drop(Replica::on(&disk, 100));
+    let source = Replica::open(&disk).unwrap();
+    let file = disk.look(FILE).unwrap();
+    // Inside the large values, which the start has not read.
+    let is_value =
+        |at: &usize| file[*at] != 0 && file[*at..][..2_000].iter().all(|byte| *byte == file[*at]);
+    for at in (8_192..file.len() - 4_096).step_by(4_096).filter(is_value) {
+        disk.flip(FILE, at + 1_000);
+    }
+    let replica = Replica::in_memory(0);
+    let error = replica.receive(&source).unwrap_err().to_string();
+    assert!(error.contains("does not match its checksum"), "{error}");
+    assert_eq!(replica.end(), 0);
+}
