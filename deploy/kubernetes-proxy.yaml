@@ -179,7 +179,7 @@ spec:
             # No limit for the processor: a node that is throttled loses its leases.
             requests:
               cpu: 250m
-              # Four times --state-limit, for --state=log. Without that store, 256Mi is enough.
+              # For --state=log, whatever its size. Without that store, 256Mi is enough.
               memory: 1Gi
             limits:
               memory: 2Gi

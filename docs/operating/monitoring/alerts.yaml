@@ -131,7 +131,7 @@ groups:
           severity: warning
         annotations:
           summary: "The store of the entities is nearly full, according to {{ $labels.node }}"
-          description: "At its limit, writes that grow it fail. Delete what `funk state usage` shows, raise the limit, or move to PostgreSQL."
+          description: "At its limit, or when a disk is full, writes that grow it fail. `funk status` says which. Delete what `funk state usage` shows, raise the limit, or enlarge the disk."
       - alert: FunkStoreRolledBack
         expr: funk_condition{condition="store-rolled-back"} == 1
         labels:
