@@ -158,6 +158,21 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
             addrs,
             http: Mutex::default(),
         };
+        if store == "log" {
+            let nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
+            check(&proxies.addrs[0], "before the migration");
+            let dirs = ["n1", "n2", "n3"].map(|name| scratch.join(&format!("log/{name}")));
+            let is_migrated = |dir: &String| std::path::Path::new(dir).join("entities").exists();
+            until(|| dirs.iter().all(is_migrated), |all| *all);
+            drop(nodes);
+            let found = scratch
+                .funk(&["inspect", "--data-dir", &dirs[0], "--json"])
+                .json();
+            assert!(
+                found[0]["entities"]["bytes"].as_u64() > Some(20_000),
+                "{found:?}"
+            );
+        }
         let _nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
         check(&proxies.addrs[0], folder);
         assert_eq!(proxies.increment("deleted", 1_000), 1);
