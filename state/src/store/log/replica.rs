@@ -94,7 +94,11 @@ impl LogStore {
     /// Reports the table's size, and requests a checkpoint if one is due.
     fn publish(&self, table: &Table) {
         let volume = self.volume();
-        self.0.space.record(&table.totals, volume.wants_file());
+        // A node has its file before it has read the cluster's version from the log.
+        let has_file = volume.is_durable() && table.base().disk.is_some();
+        self.0
+            .space
+            .record(&table.totals, has_file || volume.wants_file());
         let threshold = (self.limit_bytes() / 4).min(CHECKPOINT_BYTES as u64);
         let is_due = match table.base().disk {
             Some(_) => table.changed_bytes() as u64 >= threshold,

@@ -71,6 +71,10 @@ fn d3_a_transfer_is_not_undone_by_an_earlier_checkpoint() {
     replica.receive(&source).unwrap();
     migration().unwrap();
     replica.assert_exact();
+    assert_eq!(
+        replica.0.limit_bytes(),
+        crate::limits::DEFAULT_LOG_LIMIT_BYTES
+    );
     assert_eq!(Replica::open(&disk).unwrap().end(), 50);
     assert_eq!(disk.list().unwrap(), [FILE]);
 }
