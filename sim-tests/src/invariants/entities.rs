@@ -141,6 +141,8 @@ struct Execution {
 pub struct Ledger {
     /// Whether large replies may exceed their budget.
     pub may_drop_replies: bool,
+    /// Whether a disk was made nearly full, after which the log store may reject growth (rule D9).
+    pub has_full_disk: bool,
     requests: Vec<Progress>,
     executions: Vec<Execution>,
     /// The changes of each entity that have been revealed, in order.
@@ -288,7 +290,7 @@ impl Ledger {
                     attempt.is_stranger || request.has_large_reply && self.may_drop_replies;
                 return self.check(may_be_lost, "E6", id, "does not get its recorded reply");
             }
-            Outcome::Full => {
+            Outcome::Full if !self.has_full_disk => {
                 return self.check(
                     false,
                     "E12",
@@ -298,7 +300,7 @@ impl Ledger {
             }
             Outcome::Panicked => request.action == Action::Panic,
             Outcome::Cycle => matches!(request.route, Route::Nested(_)),
-            Outcome::Unavailable(_) => true,
+            Outcome::Full | Outcome::Unavailable(_) => true,
             Outcome::Unexpected(_) => false,
         };
         self.check(is_deserved, "E6", id, &format!("fails with {outcome:?}"))?;

@@ -450,6 +450,7 @@ impl Hand<'_> {
             return false;
         };
         disk.limit(Some(disk.used() + room as usize));
+        self.shared.lock().entities.ledger.has_full_disk = true;
         self.set_up(at, &disk, DiskFault::Full, down);
         true
     }

@@ -40,10 +40,16 @@ const MAX_BACKLOG_ROUNDS: usize = 5;
 /// Holds all states and receipts of a run, but not its large replies.
 const SMALL_LOG_LIMIT_BYTES: usize = 256 << 10;
 
+/// Whether a fault of this run explains that a request was rejected.
+fn is_excused(shared: &Shared, error: &funk_state::Error) -> bool {
+    let is_full = error.kind() == funk_state::ErrorKind::Full;
+    error.is_retryable() || (is_full && shared.lock().entities.ledger.has_full_disk)
+}
+
 /// The workload's part of the record.
 #[derive(Debug, Default)]
 pub(super) struct EntityRecord {
-    ledger: Ledger,
+    pub(in crate::stack) ledger: Ledger,
     /// The requests with an idempotency key.
     repeatable: Vec<RequestId>,
     large_replies: usize,

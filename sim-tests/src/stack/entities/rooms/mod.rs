@@ -101,7 +101,7 @@ impl Checks {
             Err(error) => {
                 return self.expect(
                     "E14",
-                    error.is_retryable() || error.may_be_executed(),
+                    super::is_excused(&self.0, &error) || error.may_be_executed(),
                     || format!("a room fails: {error}"),
                 );
             }

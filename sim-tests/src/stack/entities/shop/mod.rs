@@ -159,7 +159,8 @@ impl Shop {
     ) -> Option<M::Reply> {
         let reply = client.ask(vec![key], message).deadline(DEADLINE).await;
         if let Err(error) = &reply {
-            let is_excused = error.is_retryable() || error.kind() == ErrorKind::Ambiguous;
+            let is_excused =
+                super::is_excused(&self.shared, error) || error.kind() == ErrorKind::Ambiguous;
             self.expect("I8", is_excused, || format!("{} fails: {error}", M::name()));
         }
         reply.ok()
