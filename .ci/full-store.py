@@ -4,7 +4,7 @@
 Usage: .ci/full-store.py FUNK [--megabytes N] [--value-bytes N] [--keyed-minutes N]
 
 Meanwhile another key is written every 10 ms. Prints the rate of each phase, the longest stall of that key, and each node's peak memory.
-Fails if a request fails, a value is wrong, or a node needs more memory than the manual states.
+Fails if a request fails, a value is wrong, a lease expires before the kill, or a node needs more memory than the manual states.
 """
 
 import argparse
@@ -181,6 +181,8 @@ def measure(funk: str, load: Load, keys: int, keyed_minutes: float) -> None:
     load.run(f"filling {keys * load.size / 1e6:.0f} MB", "POST", iter(range(keys)))
     large = load.run("random writes to all", "POST", random_keys(keys, within(PHASE_SECONDS)))
     print(f"that is {large / small:.2f} of the rate with 10 MB")
+    # Before the kill, which may expire leases.
+    load.problems += [line for node in load.nodes for line in node.log.read_text().splitlines() if "lease expired" in line]
 
     last.kill()
     started = time.monotonic()
