@@ -17,6 +17,7 @@
 //! | [`snapshot`] | the contents and storage of a snapshot |
 //! | [`combined_state`], [`extension_state`] | the application's state and that of `funk-state`, side by side |
 //! | [`checkpoints`], [`transfer`] | the extension's state: when it is written to its file, and how it reaches a member |
+//! | [`propose`] | appends entries on the leader |
 //! | [`network`] | outgoing RPCs |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
@@ -34,26 +35,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, ForwardReason};
-use openraft::impls::ProgressResponder;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use crate::engine::log::entry::LogMessage;
 use crate::engine::{Input, MemberChange, RaftMembers};
 use crate::runtime::{Environment, Task};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::{BoxFuture, Peer};
 use crate::types::collect::CollectMap;
-use crate::types::ids::{
-    ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId, Term,
-};
-use crate::types::limits::{
-    MAX_APP_ENTRY_BYTES, MAX_LOG_BYTES, MAX_LOG_MESSAGE_BYTES, MAX_STATE_BYTES, MAX_UNAPPLIED_BYTES,
-};
+use crate::types::ids::{ClusterId, Instance, LogIndex, RaftId, StoreId, Term};
+use crate::types::limits::{MAX_LOG_BYTES, MAX_STATE_BYTES, MAX_UNAPPLIED_BYTES};
 use crate::types::settings::Settings;
-use crate::types::shard_map::StaleEpoch;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
@@ -76,6 +68,7 @@ mod log_record;
 mod log_store;
 mod network;
 mod openraft_faults;
+mod propose;
 pub(crate) mod recover;
 mod reversions;
 mod rollback;
@@ -97,6 +90,7 @@ mod tests;
 pub(crate) use application::SharedState;
 pub(crate) use log_store::Stores;
 pub(crate) use network::{RaftPeers, RpcFailure};
+pub(crate) use propose::AppendError;
 
 use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};
@@ -109,7 +103,7 @@ use serve::IncomingSnapshot;
 use state_machine::StateMachine;
 use timers::NonVoters;
 use transfer::Transfers;
-use types::{Entry, Fatal, MemberAddr, Response, TypeConfig};
+use types::{Fatal, MemberAddr, TypeConfig};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -168,29 +162,6 @@ pub(crate) enum RaftStartError {
     /// The store cannot be read.
     #[error("the raft store cannot be read: {0}")]
     Store(String),
-}
-
-/// Why an application's entry was not applied here.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum AppendError {
-    /// The entry is in the log, but had no effect: its epoch was stale when it was applied.
-    #[error(transparent)]
-    Rejected(#[from] StaleEpoch),
-    /// This node is not the leader, or has lost its quorum. Not appended.
-    #[error("not the leader")]
-    NotLeader(Option<NodeId>),
-    /// Leadership changed while the entry was in flight. It may or may not be in the log.
-    #[error("whether the entry was committed is unknown")]
-    Unknown,
-    /// The log is at its size limit and cannot be compacted yet. Not appended.
-    #[error("the log is full")]
-    Full,
-    /// Larger than [`MAX_APP_ENTRY_BYTES`]. Not appended.
-    #[error("an entry of {0} bytes exceeds the limit of {max}", max = MAX_APP_ENTRY_BYTES)]
-    TooLarge(usize),
-    /// Raft has stopped on this node. Not appended.
-    #[error("raft has stopped")]
-    Stopped,
 }
 
 /// Raft has stopped on this node.
@@ -371,76 +342,6 @@ impl RaftHandle {
         Some(Input::Initialised { cluster, only_own })
     }
 
-    /// Appends a protocol entry, if this node leads in exactly `term` (rule P1). There is no response: the engine sees the entry
-    /// when it is applied, or never.
-    pub(crate) fn propose(&self, term: Term, message: LogMessage) {
-        let Ok(permit) = self.0.proposals.clone().try_acquire_owned() else {
-            return;
-        };
-        let entry = Entry::new(&message);
-        if entry.len() > MAX_LOG_MESSAGE_BYTES {
-            tracing::error!(bytes = entry.len(), "a proposal is too large for the log");
-            return;
-        }
-        let local = self.0.clone();
-        self.0.environment.spawn(async move {
-            if let Err(error) = local.write(Some(term), entry).await {
-                tracing::debug!(%error, %term, "a proposal was not applied");
-            }
-            drop(permit);
-        });
-    }
-
-    /// Like [`append_in`](Self::append_in), in any term.
-    #[cfg(test)]
-    pub(crate) async fn append(
-        &self,
-        shard: Option<ShardId>,
-        epoch: Epoch,
-        bytes: Bytes,
-    ) -> Result<(LogIndex, Bytes), AppendError> {
-        self.append_in(None, shard, epoch, bytes).await
-    }
-
-    /// Appends an application entry, if this node leads (in `term`, if given). Returns the application's response once the entry
-    /// is applied on this node.
-    pub(crate) async fn append_in(
-        &self,
-        term: Option<Term>,
-        shard: Option<ShardId>,
-        epoch: Epoch,
-        bytes: Bytes,
-    ) -> Result<(LogIndex, Bytes), AppendError> {
-        if bytes.len() > MAX_APP_ENTRY_BYTES {
-            return Err(AppendError::TooLarge(bytes.len()));
-        }
-        if self.0.stores.log_bytes().0 > self.0.bounds.log {
-            return Err(AppendError::Full);
-        }
-        let message = LogMessage::App {
-            shard,
-            epoch,
-            bytes,
-        };
-        match self.0.write(term, Entry::new(&message)).await? {
-            (index, Response::Applied(answer)) => Ok((index, answer)),
-            (index, Response::None) => Ok((index, Bytes::new())),
-            (_, Response::Rejected(stale)) => Err(AppendError::Rejected(stale)),
-        }
-    }
-
-    /// Appends a no-op, like [`append_in`](Self::append_in). Once it is applied, the outcome of all earlier entries is final.
-    pub(crate) async fn append_noop(&self, term: Option<Term>) -> Result<LogIndex, AppendError> {
-        // No shard ever has epoch 0, so every protocol version treats this entry as stale.
-        let message = LogMessage::App {
-            shard: Some(ShardId(0)),
-            epoch: Epoch(0),
-            bytes: Bytes::new(),
-        };
-        let (index, _) = self.0.write(term, Entry::new(&message)).await?;
-        Ok(index)
-    }
-
     /// See [`Stores::committed_messages`].
     pub(crate) fn committed_messages(
         &self,
@@ -590,60 +491,6 @@ impl LocalMember {
         self.application.close();
     }
 
-    /// Writes an entry if this node leads (in `term`, if given). Returns once it is applied on this node.
-    ///
-    /// Openraft accepts writes only after a quorum has acknowledged the leader, so a new leader waits briefly for that.
-    fn write(
-        &self,
-        term: Option<Term>,
-        entry: Entry,
-    ) -> BoxFuture<'_, Result<(LogIndex, Response), AppendError>> {
-        // Boxed: otherwise openraft would be compiled into each crate that proposes.
-        Box::pin(self.try_write(term, entry))
-    }
-
-    async fn try_write(
-        &self,
-        term: Option<Term>,
-        entry: Entry,
-    ) -> Result<(LogIndex, Response), AppendError> {
-        let deadline = self.environment.now() + self.election_max();
-        let mut metrics = self.raft.metrics();
-        loop {
-            let rejected_at = metrics.borrow_and_update().last_quorum_acked;
-            let (responder, outcome) = ProgressResponder::complete_only();
-            let mut write = self.raft.write(entry.clone()).responder(responder);
-            if let Some(term) = term {
-                write = write.with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(
-                    term.0,
-                ));
-            }
-            write.await.map_err(|_| AppendError::Stopped)?;
-            // Raft stopped while the entry was in flight.
-            let outcome = outcome.await.map_err(|_| AppendError::Unknown)?;
-            let forward = match outcome {
-                Ok(response) => return Ok((LogIndex(response.log_id.index), response.data)),
-                Err(ClientWriteError::ForwardToLeader(forward)) => forward,
-                // Not safe to forward, although openraft's helpers suggest it: the next leader's log may hold the entry.
-                Err(_) => return Err(AppendError::Unknown),
-            };
-            let left = deadline.since(self.environment.now());
-            if forward.reason != ForwardReason::LeaseExpired || left.is_zero() {
-                let leader = forward.leader_id.filter(|leader| *leader != self.me);
-                return Err(AppendError::NotLeader(leader.map(|leader| leader.node)));
-            }
-            let acked = async {
-                while metrics.changed().await.is_ok() {
-                    let seen = metrics.borrow_and_update();
-                    if seen.last_quorum_acked != rejected_at || seen.state != ServerState::Leader {
-                        return;
-                    }
-                }
-            };
-            let _ = self.environment.timeout(left, acked).await;
-        }
-    }
-
     async fn transfer_leadership(&self, to: RaftId) {
         let fit = {
             let metrics = self.raft.metrics();
@@ -661,9 +508,7 @@ impl LocalMember {
             tracing::debug!("raft has stopped: leadership not transferred");
         }
     }
-}
 
-impl LocalMember {
     /// The heartbeat interval at the current timeout scale.
     fn heartbeat(&self) -> Duration {
         self.environment.heartbeat_interval(self.timing.heartbeat)

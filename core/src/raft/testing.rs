@@ -19,7 +19,7 @@ use super::*;
 use crate::engine::log::state::{Change, Replicated};
 use crate::engine::{Leadership, RaftMembers};
 use crate::transport::BoxFuture;
-use crate::types::ids::{BootId, PeerAddr};
+use crate::types::ids::{BootId, Epoch, NodeId, PeerAddr};
 use crate::types::settings::Settings;
 use crate::types::state::{Applied, ReplicatedState, RestoreError};
 

@@ -8,12 +8,14 @@ use tokio::sync::mpsc;
 
 use super::rpc::{Call, Rejection, Reply, Request};
 use super::testing::{CLUSTER, Cluster, addr, name, simulate};
-use super::types::TypeConfig;
+use super::types::{Entry, TypeConfig};
 use super::*;
+use crate::engine::log::entry::LogMessage;
 use crate::engine::log::state::{Change, VoidReason};
 use crate::engine::map::encoding::encode_assignment;
 use crate::engine::map::placement::{Candidate, place};
-use crate::types::ids::BootId;
+use crate::types::ids::{BootId, Epoch, ShardId};
+use crate::types::limits::MAX_APP_ENTRY_BYTES;
 use crate::types::shard_map::ShardMap;
 use crate::types::state::ReplicatedState;
 
