@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use quinn::{AsyncUdpSocket, UdpPoller};
 use tracing::debug;
 
 use crate::udp::mtu::SmallMtus;
+use crate::udp::readiness::{Reader, WritePoller};
 
 /// `EMSGSIZE`, for which the standard library has no [`ErrorKind`].
 const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "android")) {
@@ -24,7 +25,7 @@ const MESSAGE_TOO_LONG: i32 = if cfg!(any(target_os = "linux", target_os = "andr
 #[derive(Debug)]
 pub(crate) struct SystemSocket {
     socket: Arc<UdpSocket>,
-    quinn: Arc<dyn AsyncUdpSocket>,
+    reader: Reader,
     state: UdpSocketState,
     small_mtus: Arc<SmallMtus>,
 }
@@ -38,7 +39,7 @@ impl SystemSocket {
         // Also makes the socket non-blocking.
         let state = UdpSocketState::new((&*socket).into())?;
         Ok(Arc::new(Self {
-            quinn: TokioRuntime.wrap_udp_socket(socket.try_clone()?)?,
+            reader: Reader::new(socket.try_clone()?)?,
             socket,
             state,
             small_mtus,
@@ -48,7 +49,7 @@ impl SystemSocket {
 
 impl AsyncUdpSocket for SystemSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.quinn.clone().create_io_poller()
+        Box::pin(WritePoller::new(self.socket.clone()))
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -56,10 +57,7 @@ impl AsyncUdpSocket for SystemSocket {
         let bytes = transmit.segment_size.unwrap_or(transmit.contents.len());
         match self.state.try_send((&*self.socket).into(), transmit) {
             Ok(()) => self.small_mtus.sent(to, bytes),
-            // Quinn's socket must meet the full buffer itself, or its pollers would not wait.
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                return self.quinn.try_send(transmit);
-            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(error),
             Err(error) if error.raw_os_error() == Some(MESSAGE_TOO_LONG) => {
                 self.small_mtus.rejected(to, bytes);
             }
@@ -75,7 +73,7 @@ impl AsyncUdpSocket for SystemSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.quinn.poll_recv(cx, buffers, meta)
+        self.reader.poll_recv(cx, &self.state, buffers, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
