@@ -94,6 +94,8 @@ enum Part {
     ManyEntities,
     /// A counter with the TypeScript SDK, beside PostgreSQL
     Node,
+    /// The packets, system calls and sleeps of one request, counted with perf
+    Counts,
     Failover,
     Rollout,
     Idle,
@@ -129,6 +131,7 @@ impl Arguments {
             Part::Indexes => entities::run_indexes(bench).await,
             Part::WaitingJobs => entities::run_waiting_jobs(bench).await,
             Part::Node => entities::run_node(bench).await,
+            Part::Counts => entities::run_counts(bench).await,
             Part::Failover => failover::run(bench).await,
             Part::Rollout => rollout::run(bench).await,
             Part::Idle => idle::run(bench).await,

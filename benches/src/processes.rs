@@ -179,10 +179,7 @@ impl Processes {
         let begun = Instant::now();
         let share = u64::from(self.shards) / self.len() as u64;
         while begun.elapsed() < SETTLE_TIMEOUT {
-            let mut ask = Command::new(&self.funk);
-            ask.args(["status", "--json", "--connect", &self.addrs[0].to_string()]);
-            let answer = ask.kill_on_drop(true).output().await?;
-            if let Ok(status) = serde_json::from_slice::<Value>(&answer.stdout) {
+            if let Ok(status) = status(&self.funk, self.addrs[0]).await {
                 let members = status["members"].as_array();
                 let has_share = |member: &&Value| member["shards"].as_u64() >= Some(share);
                 let ready = members.map_or(0, |members| members.iter().filter(has_share).count());
@@ -213,6 +210,14 @@ impl Processes {
     pub(crate) fn usage(&self) -> Result<Vec<Usage>, Failure> {
         self.running.iter().flatten().map(usage).collect()
     }
+}
+
+/// The output of `funk status --json`.
+pub(crate) async fn status(funk: &Path, node: SocketAddr) -> Result<Value, Failure> {
+    let mut status = Command::new(funk);
+    status.args(["status", "--json", "--connect", &node.to_string()]);
+    let output = status.kill_on_drop(true).output().await?;
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 pub(crate) fn name(node: usize) -> String {

@@ -1,5 +1,6 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
+mod counts;
 mod indexes;
 mod nodes;
 mod proxies;
@@ -17,6 +18,7 @@ use funk::{Cluster, Request};
 
 use crate::Failure;
 use crate::compare::{Bench, Table};
+pub(crate) use counts::run_counts;
 use funk_harness::postgres_server::Postgres;
 pub(crate) use indexes::run_indexes;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};

@@ -30,9 +30,9 @@ const TURN: Duration = Duration::from_secs(1);
 const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Processes that serve the same over HTTP.
-struct Servers {
-    addrs: Vec<SocketAddr>,
-    processes: Vec<Child>,
+pub(super) struct Servers {
+    pub(super) addrs: Vec<SocketAddr>,
+    pub(super) processes: Vec<Child>,
     client: Client<HttpConnector, Empty<Bytes>>,
     increments: AtomicU64,
 }
@@ -71,7 +71,8 @@ impl Servers {
         Self::start(count, start).await
     }
 
-    async fn proxies(
+    /// One proxy for each upstream.
+    pub(super) async fn proxies(
         bench: &Bench,
         folder: &Folder,
         upstreams: &[SocketAddr],
@@ -86,17 +87,17 @@ impl Servers {
                 .arg("proxy")
                 .arg(format!("--route=/counters state={delivery}"));
             command.args(addrs.iter().map(|seed| format!("--join={seed}")));
-            // Six processes and the load saturate a small machine, on which the default lease may then expire.
             let flags = format!(
                 "--key path:1 --state log --upstream http://{upstream} --name n{node} --data-dir n{node} --listen {addr} --http {addr} \
-                 --bootstrap-expect 3 --failover 1"
+                 --bootstrap-expect {}",
+                addrs.len()
             );
             spawn(command, &flags)
         };
-        Self::start(3, start).await
+        Self::start(upstreams.len(), start).await
     }
 
-    async fn send(
+    pub(super) async fn send(
         &self,
         lane: u64,
         method: Method,
