@@ -16,6 +16,7 @@ use crate::node::rpc::cordon::{self, CordonError};
 use crate::node::rpc::weights::{self, WeightsError};
 use crate::node::rpc::{orders, proposals};
 use crate::node::{Command, Ending, routing};
+use crate::raft::Urgency;
 use crate::raft::combined_state::application_entry;
 use crate::storage::StorageError;
 use crate::types::call::{Answer, CallError, ProposeError, Proposed, Request};
@@ -304,7 +305,12 @@ impl Cluster {
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        let propose = proposals::propose(&self.node, None, application_entry(bytes.into()));
+        let propose = proposals::propose(
+            &self.node,
+            None,
+            application_entry(bytes.into()),
+            Urgency::Immediate,
+        );
         self.node.environment.scope(propose).await
     }
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crate::node::Node;
 use crate::node::routing::{Entry, Handle, Resumption, TableRef};
 use crate::node::rpc::proposals;
+use crate::raft::Urgency;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::ids::{Epoch, ShardId};
@@ -346,7 +347,7 @@ impl ShardGuard {
         }
         let guard = Some((self.shard(), self.epoch()));
         let node = self.node();
-        let propose = proposals::propose(node, guard, bytes.into());
+        let propose = proposals::propose(node, guard, bytes.into(), Urgency::Immediate);
         node.environment.scope(propose).await
     }
 }

@@ -70,6 +70,8 @@ pub(crate) struct Node {
     pub(crate) rpc: Rpc,
     /// Pooled streams for calls to other nodes.
     pub(crate) calls: StreamPool,
+    /// The same for proposals to the leader.
+    pub(crate) proposal_streams: StreamPool,
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     pub(crate) extensions: Extensions,
     /// The shards that are about to move here, and their state.

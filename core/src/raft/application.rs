@@ -1,9 +1,11 @@
 //! Runs the application's replicated state on its own thread, so that the protocol never waits for the application. The state
-//! machine queues the application's entries in order and continues with the shard maps.
+//! machine queues the application's entries in order and continues with the shard maps. While that thread is idle, small entries of
+//! the extension are applied without waking it (rule D11).
 //!
 //! The maps that the engine sees may therefore be ahead of the application. That matters when this node acquires shards, so the
 //! engine first gets [`Input::Behind`], and [`Input::CaughtUp`] once the application has reached the map (rule S8).
 
+use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -26,6 +28,8 @@ use crate::types::state::{Applied, ReplicatedState};
 
 /// How often waiters are woken while a batch is applied. Waking them for each entry would cost more than applying it.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
+/// Entries of more bytes than this, together, would keep an async thread too long.
+const MAX_INLINE_BYTES: usize = 32 << 10;
 /// Published in place of an index once nothing more will be applied.
 const CLOSED: u64 = u64::MAX;
 
@@ -150,6 +154,17 @@ pub(super) struct AppEntry {
     pub(super) responder: Option<ApplyResponder<TypeConfig>>,
 }
 
+impl AppEntry {
+    fn as_applied(&self) -> Applied<'_> {
+        Applied {
+            index: self.index,
+            shard: self.shard,
+            epoch: self.epoch,
+            bytes: &self.bytes,
+        }
+    }
+}
+
 /// The state machine's handle to the application's thread.
 pub(super) struct Application {
     shared: Arc<Shared>,
@@ -214,17 +229,8 @@ impl Application {
         self.shared.submitted.fetch_add(1, Ordering::Relaxed);
         let (sender, done) = oneshot::channel();
         let shared = self.shared.clone();
-        let job = move || {
-            let mut state = shared.state.lock();
-            if !shared.progress.is_closed() {
-                match job(&shared, &mut state) {
-                    Ok(result) => drop(sender.send(result)),
-                    Err(error) => shared.fail(&error),
-                }
-            }
-            drop(state);
-            shared.finish_job();
-        };
+        let job =
+            move || shared.run(|state| job(&shared, state).map(|result| drop(sender.send(result))));
         drop(self.thread.run(job));
         done
     }
@@ -237,7 +243,21 @@ impl Application {
         let bytes: usize = entries.iter().map(|pending| pending.bytes.len()).sum();
         let unapplied = &self.shared.progress.unapplied;
         unapplied.fetch_add(bytes, Ordering::Relaxed);
-        drop(self.submit(move |shared, state| shared.apply(state, entries, end)));
+        let mut entries = VecDeque::from(entries);
+        if bytes > MAX_INLINE_BYTES || !self.shared.is_idle() {
+            return drop(self.submit(move |shared, state| shared.apply(state, entries, end)));
+        }
+        self.shared.submitted.fetch_add(1, Ordering::Relaxed);
+        let shared = self.shared.clone();
+        self.thread.begin_inline(move || {
+            shared.try_apply(&mut entries);
+            if entries.is_empty() {
+                shared.progress.reach(end);
+                shared.finish_job();
+                return None;
+            }
+            Some(move || shared.run(|state| shared.apply(state, entries, end)))
+        });
     }
 
     /// Call before sending the engine the maps as of `index`. If the application is behind, sends [`Input::Behind`] now and
@@ -306,33 +326,65 @@ impl Shared {
         self.failure.record(error.to_string());
     }
 
-    fn apply(&self, state: &mut CombinedState, entries: Vec<AppEntry>, end: u64) -> io::Result<()> {
+    /// Runs a submitted job, unless applying has stopped.
+    fn run(&self, job: impl FnOnce(&mut CombinedState) -> io::Result<()>) {
+        let mut state = self.state.lock();
+        if !self.progress.is_closed()
+            && let Err(error) = job(&mut state)
+        {
+            self.fail(&error);
+        }
+        drop(state);
+        self.finish_job();
+    }
+
+    fn apply(
+        &self,
+        state: &mut CombinedState,
+        entries: VecDeque<AppEntry>,
+        end: u64,
+    ) -> io::Result<()> {
         let mut published_at = self.environment.now();
-        for pending in entries {
+        for entry in entries {
             if self.progress.is_closed() {
                 return Ok(());
             }
-            let entry = Applied {
-                index: pending.index,
-                shard: pending.shard,
-                epoch: pending.epoch,
-                bytes: &pending.bytes,
-            };
-            let answer = guarded("apply", || state.apply(entry))??;
-            let (applied, now) = (pending.index.0 + 1, self.environment.now());
+            let response = guarded("apply", || state.apply(entry.as_applied()))??;
+            let now = self.environment.now();
             if now >= published_at + NOTIFY_INTERVAL {
                 published_at = now;
-                self.progress.reach(applied);
-            } else {
-                self.progress.applied.store(applied, Ordering::Release);
+                self.progress.reach(entry.index.0 + 1);
             }
-            let unapplied = &self.progress.unapplied;
-            unapplied.fetch_sub(pending.bytes.len(), Ordering::Relaxed);
-            if let Some(responder) = pending.responder {
-                responder.send(Response::Applied(answer));
-            }
+            self.complete(entry, response);
         }
         self.progress.reach(end);
         Ok(())
+    }
+
+    /// Applies and removes the first entries, as long as that does not block.
+    fn try_apply(&self, entries: &mut VecDeque<AppEntry>) {
+        let Ok(mut state) = self.state.0.state.try_lock() else {
+            return;
+        };
+        while !self.progress.is_closed()
+            && let Some(entry) = entries.pop_front()
+        {
+            let applied = guarded("apply", || state.try_apply(entry.as_applied()));
+            match applied.inspect_err(|error| self.fail(error)) {
+                Ok(Some(response)) => self.complete(entry, response),
+                _ => return entries.push_front(entry),
+            }
+        }
+    }
+
+    fn complete(&self, entry: AppEntry, response: Bytes) {
+        let Progress {
+            applied, unapplied, ..
+        } = &*self.progress;
+        applied.store(entry.index.0 + 1, Ordering::Release);
+        unapplied.fetch_sub(entry.bytes.len(), Ordering::Relaxed);
+        if let Some(responder) = entry.responder {
+            responder.send(Response::Applied(response));
+        }
     }
 }

@@ -94,6 +94,15 @@ impl CombinedState {
         }
     }
 
+    /// Applies an extension's entry if that does not block. The application's own may take any time.
+    pub(crate) fn try_apply(&mut self, entry: Applied<'_>) -> Option<Bytes> {
+        let (extension, _) = self.extension.as_ref().filter(|_| entry.shard.is_none())?;
+        let bytes = entry.bytes.strip_prefix(MARK)?.strip_prefix(&[EXTENSION])?;
+        let response = extension.try_apply(Applied { bytes, ..entry })?;
+        self.is_extension_used = true;
+        Some(response)
+    }
+
     /// Begins a snapshot that includes the entries before `end`.
     pub(crate) fn begin_snapshot(&self, end: LogIndex) -> CombinedSnapshot {
         let is_saved = self.is_extension_used || mutated(Mutant::UnusedExtensionSaved);

@@ -9,7 +9,8 @@
 //!   `core/heartbeat/worker.rs::do_run` returns that timestamp with the response, however late that is. For entries,
 //!   `replication/inflight_append_queue.rs::push` reads the clock before the request is sent. Each stream has its own queue, and
 //!   [`network`](super::network) sends one request at a time, so `drain_acked` and `drain_conflicted` can only return the time of
-//!   the request that was answered, or of an earlier one. For snapshots, `replication/snapshot_transmitter.rs::send_snapshot`
+//!   the request that was answered, or of an earlier one. A [merged](super::deferral) request is sent after all its parts
+//!   have their times. For snapshots, `replication/snapshot_transmitter.rs::send_snapshot`
 //!   reads the clock before the first chunk.
 //! - *Responses in this term.* Success and conflict count, because the follower accepted the leader's vote before it compared
 //!   logs. `HigherVote` does not (`worker.rs::handle_stream_result`, `replication/mod.rs::handle_response_stream`). Progress is

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use super::types::Urgency;
 use crate::types::ids::LogIndex;
 use crate::types::state::Applied;
 use crate::wal::volume::Volume;
@@ -27,6 +28,11 @@ pub trait ExtensionState: Send + Sync + 'static {
 
     /// Applies an entry, unless it precedes the end (rule D2). Blocks.
     fn apply(&self, entry: Applied<'_>) -> io::Result<Bytes>;
+
+    /// Like [`apply`](Self::apply), but never blocks: it returns `None`, without effect, if it would have to (rule D11).
+    fn try_apply(&self, _entry: Applied<'_>) -> Option<Bytes> {
+        None
+    }
 
     /// The whole state or, if it has a file, a reference to that. The snapshot includes the entries before `end`.
     fn begin_snapshot(&self, end: LogIndex) -> ExtensionSnapshot;

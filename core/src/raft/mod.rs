@@ -18,7 +18,7 @@
 //! | [`combined_state`], [`extension_state`] | the application's state and that of `funk-state`, side by side |
 //! | [`checkpoints`], [`transfer`] | the extension's state: when it is written to its file, and how it reaches a member |
 //! | [`propose`] | appends entries on the leader |
-//! | [`network`] | outgoing RPCs |
+//! | [`network`], [`deferral`] | outgoing RPCs, and which of them wait for the next one |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
 //! | [`rollback`] | protection against a store that was restored from an older copy |
@@ -57,6 +57,7 @@ mod checkpoints;
 mod cleaner;
 pub(crate) mod combined_state;
 mod compaction;
+mod deferral;
 pub(crate) mod durable;
 mod events;
 mod export;
@@ -91,6 +92,7 @@ pub(crate) use application::SharedState;
 pub(crate) use log_store::Stores;
 pub(crate) use network::{RaftPeers, RpcFailure};
 pub(crate) use propose::AppendError;
+pub(crate) use types::Urgency;
 
 use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};

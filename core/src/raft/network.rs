@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{RPCOption, RPCTypes};
+use openraft::network::{RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::Receivers;
+use super::deferral::defer;
 use super::log_store::SavedSnapshot;
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
@@ -273,6 +275,22 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Reply::Append(AppendReply::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote))),
             _ => Err(unexpected_reply()),
         }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let mut requests = requests.boxed();
+        if !self.is_for_heartbeats {
+            let (member, non_voters) = (self.target.clone(), self.network.non_voters.clone());
+            requests = defer(requests, member, non_voters, self.network.timing.heartbeat);
+        }
+        stream_append_sequential(self, requests, option)
     }
 
     async fn vote(

@@ -6,7 +6,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
 
-use super::types::{Entry, Response};
+use super::types::{Entry, Response, Urgency};
 use super::{LocalMember, RaftHandle};
 use crate::engine::log::entry::LogMessage;
 use crate::transport::BoxFuture;
@@ -66,7 +66,8 @@ impl RaftHandle {
         epoch: Epoch,
         bytes: Bytes,
     ) -> Result<(LogIndex, Bytes), AppendError> {
-        self.append_in(None, shard, epoch, bytes).await
+        self.append_in(None, shard, epoch, bytes, Urgency::Immediate)
+            .await
     }
 
     /// Appends an application entry, if this node leads (in `term`, if given). Returns the application's response once the entry
@@ -77,6 +78,7 @@ impl RaftHandle {
         shard: Option<ShardId>,
         epoch: Epoch,
         bytes: Bytes,
+        urgency: Urgency,
     ) -> Result<(LogIndex, Bytes), AppendError> {
         if bytes.len() > MAX_APP_ENTRY_BYTES {
             return Err(AppendError::TooLarge(bytes.len()));
@@ -89,7 +91,9 @@ impl RaftHandle {
             epoch,
             bytes,
         };
-        match self.0.write(term, Entry::new(&message)).await? {
+        let mut entry = Entry::new(&message);
+        entry.urgency = urgency;
+        match self.0.write(term, entry).await? {
             (index, Response::Applied(answer)) => Ok((index, answer)),
             (index, Response::None) => Ok((index, Bytes::new())),
             (_, Response::Rejected(stale)) => Err(AppendError::Rejected(stale)),

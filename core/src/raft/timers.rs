@@ -89,11 +89,15 @@ impl NonVoters {
         self.0.send_replace(others.cloned().collect());
     }
 
+    pub(super) fn contains(&self, member: &RaftId) -> bool {
+        self.0.borrow().contains(member)
+    }
+
     /// Waits until a non-voter's next heartbeat is due or it is promoted. Returns immediately for a voter.
     pub(super) async fn pause_after_heartbeat(&self, member: &RaftId, timing: &Timing) {
         let environment = Environment::current();
         let pause = pause(&environment, timing);
-        if pause.is_zero() || !self.0.borrow().contains(member) {
+        if pause.is_zero() || !self.contains(member) {
             return;
         }
         let mut list = self.0.subscribe();

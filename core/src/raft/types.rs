@@ -34,34 +34,52 @@ pub(super) type Metrics = openraft::RaftMetrics<TypeConfig>;
 pub(super) type Fatal = openraft::errors::Fatal<TypeConfig>;
 pub(super) type RpcError = openraft::errors::RPCError<TypeConfig>;
 
+/// How soon the members must apply an entry (rule R6).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Urgency {
+    /// All learn of its commit at once, and the proposer waits until it has applied the entry.
+    #[default]
+    Immediate,
+    /// They learn of it with the leader's next message. The proposer waits only for the leader's response.
+    Deferred,
+}
+
 /// An encoded [`LogMessage`]. It is decoded only when it is applied, so a node that is too old to read it stops at this entry,
 /// with all earlier ones applied, instead of rejecting its leader's requests.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Entry(Bytes);
+pub(crate) struct Entry {
+    bytes: Bytes,
+    /// Known only to the leader that has appended it.
+    #[serde(skip)]
+    pub(super) urgency: Urgency,
+}
 
 impl Entry {
     pub(super) fn new(message: &LogMessage) -> Self {
-        Self(message.encode())
+        Self {
+            bytes: message.encode(),
+            urgency: Urgency::Immediate,
+        }
     }
 
     /// Decodes the message. Fails if its protocol version is outside `versions`.
     pub(super) fn message(&self, versions: VersionRange) -> Result<LogMessage, LogMessageError> {
-        LogMessage::decode(&self.0, versions)
+        LogMessage::decode(&self.bytes, versions)
     }
 
     pub(super) fn bytes(&self) -> Bytes {
-        self.0.clone()
+        self.bytes.clone()
     }
 
     /// The encoded size, without frame and log id.
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.bytes.len()
     }
 }
 
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
+        write!(f, "{} bytes", self.bytes.len())
     }
 }
 
@@ -102,7 +120,10 @@ mod for_tests {
     impl Entry {
         /// Bytes that need not be a message.
         pub(crate) fn raw(bytes: &[u8]) -> Self {
-            Self(Bytes::copy_from_slice(bytes))
+            Self {
+                bytes: Bytes::copy_from_slice(bytes),
+                urgency: Urgency::Immediate,
+            }
         }
     }
 

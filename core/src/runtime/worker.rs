@@ -91,6 +91,18 @@ impl Worker {
         }
         async { done.await.ok() }
     }
+
+    /// Runs `begin`, which must not block, on the calling thread, and queues the job that it returns. No job may be queued. A simulated
+    /// thread runs both, so that it can be slow with any work.
+    pub(crate) fn begin_inline<F>(&self, begin: impl FnOnce() -> Option<F> + Send + 'static)
+    where
+        F: FnOnce() + Send + 'static,
+    {
+        match &self.0 {
+            Kind::Thread(_) => drop(begin().map(|rest| self.run(rest))),
+            _ => drop(self.run(|| begin().map(|rest| rest()))),
+        }
+    }
 }
 
 impl Delayed {

@@ -517,6 +517,20 @@ mutants! {
     CheckpointSyncedAtOnce = "checkpoint-synced-at-once",
     /// Owners accept growth although another member's disk is nearly full (rule D9).
     FullMemberIgnored = "full-member-ignored",
+    /// A load does not wait for a commit of its row that this node has yet to apply (rule D10).
+    LoadMissesOwnCommit = "load-misses-own-commit",
+    /// The same for a scan (rule D10).
+    ScanMissesOwnCommit = "scan-misses-own-commit",
+    /// An async thread applies an entry for which it must read the file (rule D11).
+    InlineApplyReadsDisk = "inline-apply-reads-disk",
+    /// The notice of a commit is held back although a proposer waits for it (rule R6).
+    UrgentCommitHeld = "urgent-commit-held",
+    /// Deferred entries are held back from voters, too (rule R6).
+    VotersEntriesHeld = "voters-entries-held",
+    /// Zeros are written beyond the size at which a segment is sealed (rule 11 of the store).
+    SealedSegmentPadded = "sealed-segment-padded",
+    /// An owner that applies a message from the log leaves it to the next scan (rule E17).
+    AppliedMessageUnnoticed = "applied-message-unnoticed",
 }
 
 /// Whether this fault is switched on: never, in this build.

@@ -94,8 +94,8 @@ impl fmt::Display for Standstill {
             ),
             Self::NotTakenIn { nodes } => write!(
                 f,
-                "the cluster has not admitted this node: perhaps it has no leader, or an operator has to admit the node with `funk ctl \
-                 admit NAME`; look at the status of {}",
+                "the cluster has not admitted this node, or is still sending it the state; if no transfer is logged, perhaps it has \
+                 no leader, or an operator has to admit the node with `funk ctl admit NAME`; look at the status of {}",
                 list(nodes)
             ),
             Self::NoMajority {

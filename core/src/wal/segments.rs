@@ -12,7 +12,8 @@
 //! | 8 | sequence number of its first record |
 //!
 //! The first record of a segment is a checkpoint of the metadata that results from all earlier segments, so those can be removed
-//! once their entries are not needed. A segment is created only when the previous one is completely durable.
+//! once their entries are not needed. A segment is created only when the previous one is completely durable. The last segment may end
+//! with preallocated zeros.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,10 +24,15 @@ use super::record::{
     RECORD_HEADER, SegmentId, checksum, proves_durable, read_record, u32_at, u64_at, write_record,
 };
 use super::{FORMAT_VERSION, Fault, StoreId, sync_dir};
+use crate::testing::mutants::{Mutant, mutated};
 
 /// The size at which a segment is sealed. Small enough that removing old segments keeps the log near its needed size, and large
 /// enough that rolling over is rare.
 pub(crate) const SEGMENT_BYTES: u64 = 16 << 20;
+/// How many zeros are written ahead of the records (rule 11). A shorter segment gets none, so a log that is rarely written stays small.
+const PREALLOCATED_BYTES: u64 = 64 << 10;
+/// A larger write preallocates nothing: too few like it would fit to pay for writing each block twice.
+const MAX_PREALLOCATING_BYTES: usize = 8 << 10;
 /// Bytes in the header of a segment.
 pub(crate) const SEGMENT_HEADER: usize = 40;
 const MAGIC: &[u8; 8] = b"funk-log";
@@ -105,7 +111,7 @@ pub(crate) struct Scan {
     highest: Option<u64>,
     /// Length of the last segment, without a torn tail.
     len: u64,
-    /// Bytes of the torn tail.
+    /// Bytes of the torn tail, without trailing zeros.
     pub(crate) torn_bytes: u64,
     /// The name of a segment whose creation was interrupted. It holds no records.
     incomplete: Option<String>,
@@ -236,7 +242,8 @@ impl Reader {
                     && offset > SEGMENT_HEADER
                     && !proves_durable(bytes, id, offset + 1, sequence);
                 if torn {
-                    self.found.torn_bytes = (bytes.len() - offset) as u64;
+                    let last = bytes[offset..].iter().rposition(|byte| *byte != 0);
+                    self.found.torn_bytes = last.map_or(0, |last| last as u64 + 1);
                     break;
                 }
                 let what = format!("record {sequence} is corrupt");
@@ -281,6 +288,8 @@ pub(crate) struct Log {
     file: Box<dyn File>,
     /// Length of the last segment, including `buffer`.
     len: u64,
+    /// Where its preallocated zeros end, or 0.
+    allocated: u64,
     highest: Option<u64>,
     sealed: VecDeque<Sealed>,
     next: u64,
@@ -308,6 +317,7 @@ impl Log {
             sealed: VecDeque::new(),
             next: 1,
             synced: 1,
+            allocated: 0,
             buffer: Vec::new(),
             segment_bytes: SEGMENT_BYTES,
         })
@@ -340,6 +350,7 @@ impl Log {
             sealed: found.sealed,
             next: found.next,
             synced: found.next,
+            allocated: 0,
             buffer: Vec::new(),
             segment_bytes: SEGMENT_BYTES,
         })
@@ -377,7 +388,18 @@ impl Log {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        self.file.append(&self.buffer)?;
+        let offset = self.len - self.buffer.len() as u64;
+        if self.len > self.allocated.max(PREALLOCATED_BYTES)
+            && self.buffer.len() <= MAX_PREALLOCATING_BYTES
+        {
+            self.allocated = self.len + PREALLOCATED_BYTES;
+            // Records must replace all zeros before the segment is sealed.
+            if !mutated(Mutant::SealedSegmentPadded) {
+                self.allocated = self.allocated.min(self.segment_bytes).max(self.len);
+            }
+            self.buffer.resize((self.allocated - offset) as usize, 0);
+        }
+        self.file.write_at(offset, &self.buffer)?;
         self.buffer.clear();
         // A batch may have been large.
         self.buffer.shrink_to(1 << 20);
@@ -407,6 +429,7 @@ impl Log {
         self.id = id;
         self.file = file;
         self.len = len;
+        self.allocated = 0;
         self.highest = None;
         self.next += 1;
         self.synced = self.next;

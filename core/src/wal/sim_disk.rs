@@ -67,7 +67,7 @@ struct Contents {
     bytes: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<Change>,
-    /// Its length at the latest sync, and at the one before it.
+    /// Its length without trailing zeros at the latest sync, and at the one before it.
     synced: usize,
     synced_before: usize,
 }
@@ -370,15 +370,20 @@ impl Contents {
 
     /// Writes only the pending changes. Those that an earlier failed sync dropped stay lost.
     fn sync(&mut self) {
+        let mut end = 0;
         for change in self.unsynced.drain(..) {
             match change {
-                Change::Write { offset, bytes } => write_at(&mut self.durable, offset, &bytes),
+                Change::Write { offset, bytes } => {
+                    write_at(&mut self.durable, offset, &bytes);
+                    let last = bytes.iter().rposition(|byte| *byte != 0);
+                    end = end.max(last.map_or(0, |last| offset + last + 1));
+                }
                 Change::Truncate { len } => self.durable.truncate(len),
             }
         }
-        if self.bytes.len() > self.synced {
-            self.synced_before = self.synced;
-            self.synced = self.bytes.len();
+        if end > self.synced {
+            self.synced_before = std::mem::replace(&mut self.synced, end);
+            self.bound_synced();
         }
     }
 }

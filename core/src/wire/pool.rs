@@ -24,6 +24,8 @@ use crate::types::time::Time;
 pub const STREAM_LIFETIME: Duration = Duration::from_secs(5);
 /// How long the server waits for another request. Longer than [`STREAM_LIFETIME`], so that the caller closes the stream.
 pub const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The protocol version from which a leader serves many proposals on one stream.
+pub(crate) const POOLED_PROPOSALS_VERSION: u8 = 6;
 /// Maximum number of idle streams per peer.
 const MAX_IDLE: usize = 64;
 /// Both sides close a call's stream after a message of this size. Transports limit how many large call messages are in flight,
@@ -157,6 +159,8 @@ impl StreamPool {
 
     /// Wraps a stream that was just opened, directly or through a relay.
     pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
+        let serves_one =
+            self.kind == StreamKind::Propose && peer.version < POOLED_PROPOSALS_VERSION;
         PooledStream {
             peer,
             kind: self.kind,
@@ -166,7 +170,7 @@ impl StreamPool {
             is_new: true,
             // Raft's requests are safe to repeat. A call is not, so it gets a new stream if opening one proves that the peer is
             // reachable: a failure to open then shows that the call was not executed.
-            is_last: self.kind != StreamKind::Raft && !self.rpc.opens_unheard(),
+            is_last: serves_one || (self.kind != StreamKind::Raft && !self.rpc.opens_unheard()),
         }
     }
 

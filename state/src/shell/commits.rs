@@ -95,7 +95,7 @@ impl Shell {
         let (now, mut outcomes) = (self.node().environment.now(), outcomes.into_iter());
         commit.retain(|batch, shard, resend| {
             let outcome = outcomes.next().expect("each batch has an outcome");
-            // Reads of the log are local, so they succeed without a quorum.
+            // Reads of the log are local, so most succeed without a quorum.
             let is_down =
                 outcome != Committed::Applied && (self.log.is_some() || self.outage().is_some());
             let outcome = match resend.next(outcome, is_down, now) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
 use funk::{OwnedShard, ShardGuard, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::{try_join, try_join_all};
@@ -22,11 +23,14 @@ use crate::format::head::StoredMessage;
 use crate::format::keys::{ARRIVAL, INBOX, Owner, last_number, successor};
 use crate::format::record::{Record, RecordKey};
 use crate::lock;
+use crate::store::log::OnDelivery;
 use crate::store::{Batch, Scan};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
 use crate::wire::{Call, SERVICE, Wake};
 
+/// The protocol version from which a node with the log store needs no call to notice its messages.
+const WAKES_ITSELF_VERSION: u8 = 6;
 const MESSAGES_PER_STEP: usize = 256;
 /// After this time an inbox gives up its place in the schedule.
 const TURN: Duration = Duration::from_secs(1);
@@ -39,23 +43,18 @@ const MAX_FULL_INBOXES: usize = 4_096;
 impl Shell {
     /// Tells the owners about the messages of a commit. If that is lost, their next scan finds them.
     pub(super) fn wake_receivers(&self, batches: &[Batch]) {
-        let mut deliveries = batches
-            .iter()
-            .flat_map(|batch| &batch.deliveries)
-            .filter(|(_, change)| change.key.first() == Some(&ARRIVAL))
-            .peekable();
+        let mut deliveries = batches.iter().flat_map(Batch::arrivals).peekable();
         let Some(cluster) = deliveries.peek().and_then(|_| self.cluster().ok()) else {
             return;
         };
+        if self.log.is_some() && cluster.cluster_version() >= WAKES_ITSELF_VERSION {
+            return;
+        }
         let (map, mut owners) = (cluster.shard_map(), BTreeMap::new());
         for (shard, change) in deliveries {
             let owner = map.owner(*shard).map(|owner| &owner.node);
             let (_, wake) = owners.entry(owner).or_insert((*shard, Wake::default()));
-            let key = RecordKey(change.key.clone());
-            match key.delayed_until_ms() {
-                Some(ms) => wake.due_ms = Some(ms.min(wake.due_ms.unwrap_or(ms))),
-                None => _ = wake.arrivals.insert((*shard, key.unit())),
-            }
+            wake.add(*shard, RecordKey(change.key.clone()));
         }
         for (owner, (shard, wake)) in owners {
             if owner == Some(cluster.node_id()) {
@@ -73,6 +72,26 @@ impl Shell {
                     .spawn(async move { drop(cluster.call(request).await) }),
             );
         }
+    }
+
+    /// Wakes this node's receivers when its copy of the log has their messages. The sender's call could arrive before that.
+    pub(super) fn wake_on_delivery(self: &Arc<Self>) -> OnDelivery {
+        let shell = Arc::downgrade(self);
+        Box::new(move |batches| {
+            let mut arrivals = batches.iter().flat_map(Batch::arrivals).peekable();
+            if let Some(shell) = arrivals.peek().and_then(|_| shell.upgrade())
+                && let Ok(cluster) = shell.cluster()
+                && !mutated(Mutant::AppliedMessageUnnoticed)
+            {
+                let (map, mut wake) = (cluster.shard_map(), Wake::default());
+                for (shard, change) in
+                    arrivals.filter(|(shard, _)| map.owner(*shard) == Some(cluster.instance()))
+                {
+                    wake.add(*shard, RecordKey(change.key.clone()));
+                }
+                shell.wake(wake);
+            }
+        })
     }
 
     pub(super) fn wake(&self, wake: Wake) {

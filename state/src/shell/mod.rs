@@ -207,7 +207,8 @@ impl Shell {
                 "an `Entities` belongs to one node: build another for each start"
             );
         }
-        self.replica.attach(cluster, self.log.is_some());
+        self.replica
+            .attach(cluster, self.log.is_some(), self.wake_on_delivery());
         let tasks: [BoxFuture<'static, ()>; _] = [
             Box::pin(self.clone().keep_custody()),
             Box::pin(self.clone().claim_shards(claims.1)),

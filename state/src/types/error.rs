@@ -36,7 +36,7 @@ pub enum ErrorKind {
     Overloaded,
     /// The outcome was still unknown at the deadline. A retry is safe only with an idempotency key.
     Ambiguous,
-    /// The log store has reached its limit, and the request would enlarge it.
+    /// The log store has reached its limit or a node's disk is nearly full, and the request would enlarge the store.
     Full,
     /// A key, a state, a timer, a row or a transaction exceeds a [limit](crate::limits).
     TooLarge,

@@ -261,6 +261,15 @@ pub(crate) struct Wake {
     pub(crate) due_ms: Option<u64>,
 }
 
+impl Wake {
+    pub(crate) fn add(&mut self, shard: ShardId, arrival: RecordKey) {
+        match arrival.delayed_until_ms() {
+            Some(ms) => self.due_ms = Some(ms.min(self.due_ms.unwrap_or(ms))),
+            None => _ = self.arrivals.insert((shard, arrival.unit())),
+        }
+    }
+}
+
 /// The calls of subscriptions. Encoded by position: append only.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Follow {

@@ -12,6 +12,7 @@ use crate::node::extension::{Extension, Watched, Worked};
 use crate::node::routing::open_extension_stream;
 use crate::node::rpc::proposals;
 use crate::node::{Command, Node};
+use crate::raft::Urgency;
 use crate::raft::combined_state::extension_entry;
 use crate::runtime::Environment;
 use crate::telemetry::status::EntityCounts;
@@ -20,7 +21,7 @@ use crate::transport::Stream;
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
-use crate::types::ids::{Epoch, MemberKind, NodeId, PeerAddr, ShardId};
+use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
 use crate::wire::encode;
@@ -67,9 +68,20 @@ impl Cluster {
     }
 
     /// Proposes an entry for the [extension's state](crate::Builder::extension_state).
-    pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
-        let propose = proposals::propose(self.node(), None, extension_entry(bytes));
+    pub async fn propose_extension(
+        &self,
+        bytes: &[u8],
+        urgency: Urgency,
+    ) -> Result<Proposed, ProposeError> {
+        let propose = proposals::propose(self.node(), None, extension_entry(bytes), urgency);
         self.environment().scope(propose).await
+    }
+
+    /// Returns once this node has applied the entry at `index`. It needs a node with a log.
+    pub async fn applied(&self, index: LogIndex) -> Result<(), ProposeError> {
+        let raft = self.node().raft.load_full().ok_or(ProposeError::Stopped)?;
+        let applied = raft.wait_applied(index).await;
+        applied.map_err(|_| ProposeError::Stopped)
     }
 
     /// The cluster's protocol version, as far as this node has applied the log.
@@ -85,8 +97,12 @@ impl Cluster {
 
     /// Sets the register if it has this revision. Either way, this node's copy is current afterwards. It needs a node with a log.
     pub async fn swap_register(&self, revision: u64, value: Bytes) -> Result<(), ProposeError> {
-        let propose =
-            proposals::propose(self.node(), Some((register::SHARD, Epoch(revision))), value);
+        let propose = proposals::propose(
+            self.node(),
+            Some((register::SHARD, Epoch(revision))),
+            value,
+            Urgency::Immediate,
+        );
         let current = match self.environment().scope(propose).await {
             Ok(_) => revision + 1,
             Err(ProposeError::Stale(stale)) => stale.current.0,

@@ -146,6 +146,7 @@ async fn start_node(
         transport,
         gate,
         calls: StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Call),
+        proposal_streams: StreamPool::new(rpc.clone(), environment.clone(), StreamKind::Propose),
         rpc,
         services: parts.services,
         extensions: Extensions::default(),

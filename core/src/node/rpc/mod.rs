@@ -195,7 +195,11 @@ async fn respond(
     let response = response.ok_or_else(malformed)?;
     let response = response.content();
     let is_last = wire::is_last(kind, request.len()) || wire::is_last(kind, response.len());
-    let is_reused = is_call && from.version >= EXACT_CALLS_VERSION && !is_last;
+    let is_pooled = match kind {
+        StreamKind::Propose => from.version >= wire::POOLED_PROPOSALS_VERSION,
+        _ => is_call && from.version >= EXACT_CALLS_VERSION,
+    };
+    let is_reused = is_pooled && !is_last;
     let send = async {
         wire::write_frame_after(&mut *stream.send, &[], response).await?;
         if !is_reused {

@@ -458,7 +458,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn size(entry: &LogEntry) -> usize {
+pub(super) fn size(entry: &LogEntry) -> usize {
     let payload = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(entry) => entry.len(),

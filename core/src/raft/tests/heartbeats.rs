@@ -4,7 +4,7 @@ use super::*;
 use crate::types::timeout_scale::TimeoutScale;
 
 /// Node 1 leads, node 2 votes, and node 3 does not.
-async fn with_a_non_voter(seed: u64) -> Cluster {
+pub(super) async fn with_a_non_voter(seed: u64) -> Cluster {
     let mut cluster = Cluster::formed(seed, 1).await;
     for n in [2, 3] {
         cluster.start(n).await;
@@ -16,7 +16,7 @@ async fn with_a_non_voter(seed: u64) -> Cluster {
     cluster
 }
 
-fn requests_to(cluster: &Cluster, node: &str) -> usize {
+pub(super) fn requests_to(cluster: &Cluster, node: &str) -> usize {
     let trace = cluster.hub.trace.lock().unwrap();
     trace.iter().filter(|(_, _, to, _)| to == node).count()
 }

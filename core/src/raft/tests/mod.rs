@@ -14,11 +14,12 @@ use crate::engine::log::entry::LogMessage;
 use crate::engine::log::state::{Change, VoidReason};
 use crate::engine::map::encoding::encode_assignment;
 use crate::engine::map::placement::{Candidate, place};
-use crate::types::ids::{BootId, Epoch, ShardId};
+use crate::types::ids::{BootId, Epoch, NodeId, ShardId};
 use crate::types::limits::MAX_APP_ENTRY_BYTES;
 use crate::types::shard_map::ShardMap;
 use crate::types::state::ReplicatedState;
 
+mod deferred;
 mod durable;
 mod forgotten;
 mod giving_way;

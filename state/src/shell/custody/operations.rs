@@ -22,7 +22,7 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
 use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, encode};
 
-/// Each holds a connection, or keeps replaced rows of the log in memory. A further one ends the one that was used longest ago.
+/// Each holds a connection, or keeps the log store from reusing the space of replaced rows. A further one ends the one that was used longest ago.
 const MAX_BACKUPS: usize = 2;
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,12 +1,13 @@
 //! The default store: a table on every node, replicated by the cluster's own log.
 //!
-//! A proposal returns once it is applied on the proposing node. So after a claim the local table holds every earlier write of the
-//! shard, and loads need no message.
+//! A claim returns once it is applied on the claiming node. So the local table then holds every earlier write of the shard, and loads
+//! need no message.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | [`entry`] | the encoding of entries and snapshots |
 //! | [`replica`] | applies entries, and writes checkpoints to the file |
+//! | [`unapplied`] | commits that return before they are applied here, and the reads that must wait for them |
 //! | [`transfer`] | sends and receives the table in pages |
 //! | [`space`] | limits, and disks that fill up |
 //! | [`inspect`](mod@inspect) | checks a data directory offline |
@@ -18,14 +19,17 @@ mod space;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod unapplied;
 
 use std::future::ready;
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
+use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
+use funk::internal::extension_state::Urgency;
 use funk::wal::volume::{Lane, Volume};
-use funk::{Cluster, ProposeError, ShardId};
+use funk::{Cluster, ProposeError, Proposed, ShardId};
 
 use super::control::{Control, Inspection, Position, Row, Snapshot, Swap};
 use super::table::{Read, Table, View};
@@ -34,6 +38,7 @@ use crate::lock;
 use entry::{Entry, decode_response};
 use space::{Hold, Space};
 use transfer::Progress;
+use unapplied::{Scope, Unapplied};
 
 /// The tag of nodes whose program can apply the entries of this store.
 pub(crate) const TAG: &str = "funk.entities";
@@ -44,7 +49,7 @@ pub(crate) struct LogStore(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     /// The end of the volume's file, or 0. Whoever changes the table's content or replaces the file holds it throughout, and locks it
-    /// first. Async threads never do.
+    /// first. Async threads never wait for it.
     file_end: Mutex<u64>,
     /// Never held while the disk is read or written.
     table: Mutex<Table>,
@@ -52,9 +57,14 @@ struct Shared {
     /// `None` until raft has started, and on a non-member.
     volume: RwLock<Option<Volume>>,
     transfer: Mutex<Option<Progress>>,
+    unapplied: Mutex<Unapplied>,
     space: Space,
     node: OnceLock<Watched>,
+    on_delivery: OnceLock<OnDelivery>,
 }
+
+/// Gets the batches of an entry with deliveries, once it is applied. It must not block.
+pub(crate) type OnDelivery = Box<dyn Fn(&[Batch]) + Send + Sync>;
 
 impl LogStore {
     /// Without a limit, the default depends on whether the node has a data directory.
@@ -65,7 +75,8 @@ impl LogStore {
         }))
     }
 
-    pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool) {
+    pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool, on_delivery: OnDelivery) {
+        _ = self.0.on_delivery.set(on_delivery);
         if self.0.node.set(cluster.watch()).is_ok() && is_used && !cluster.is_durable() {
             tracing::warn!(
                 node = %cluster.node_id(),
@@ -88,14 +99,37 @@ impl LogStore {
         self.opened_volume().expect("raft has opened it")
     }
 
-    /// Begins a read under the table's lock.
-    fn read<T: Send + 'static>(
-        &self,
+    fn unapplied(&self) -> MutexGuard<'_, Unapplied> {
+        let end = LogIndex(lock(&self.0.table).totals.end);
+        let mut unapplied = lock(&self.0.unapplied);
+        unapplied.advance(end);
+        unapplied
+    }
+
+    /// Begins a read under the table's lock, once the table has this node's commits within the scope (rule D10).
+    fn read<'a, T: Send + 'static>(
+        &'a self,
         lane: Lane,
-        begin: impl FnOnce(&Table) -> Read<T>,
-    ) -> Pending<'static, T> {
-        let read = begin(&lock(&self.0.table));
-        self.finish(lane, read)
+        scope: Scope<'_>,
+        begin: impl FnOnce(&Table) -> Read<T> + Send + 'a,
+    ) -> Pending<'a, T> {
+        let missing = self.unapplied().begin_read(scope);
+        Box::pin(async move {
+            if let Some(index) = missing {
+                self.catch_up(index).await?;
+            }
+            let read = begin(&lock(&self.0.table));
+            self.finish(lane, read).await
+        })
+    }
+
+    /// Waits for a deferred commit. The barrier only makes the leader announce it sooner, so it may fail.
+    async fn catch_up(&self, index: LogIndex) -> Result<(), StoreError> {
+        let (cluster, store) = (self.cluster()?, self.clone());
+        let barrier = async move { drop(store.claim(&[]).await) };
+        drop(cluster.environment().spawn(barrier));
+        let applied = cluster.applied(index).await;
+        applied.map_err(|error| StoreError::NotApplied(error.to_string()))
     }
 
     /// An error stops the node (rule D5).
@@ -120,8 +154,16 @@ impl LogStore {
     }
 
     async fn propose(&self, entry: Entry<'_>) -> Result<Vec<bool>, StoreError> {
-        match self.cluster()?.propose_extension(&entry.encode()).await {
-            Ok(proposed) => decode_response(&proposed.response),
+        decode_response(&self.propose_as(entry, Urgency::Immediate).await?.response)
+    }
+
+    async fn propose_as(&self, entry: Entry<'_>, urgency: Urgency) -> Result<Proposed, StoreError> {
+        match self
+            .cluster()?
+            .propose_extension(&entry.encode(), urgency)
+            .await
+        {
+            Ok(proposed) => Ok(proposed),
             Err(error @ (ProposeError::Ambiguous(_) | ProposeError::Stopped)) => {
                 Err(StoreError::Unknown(error.to_string()))
             }
@@ -164,11 +206,23 @@ impl Store for LogStore {
     }
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
-        Box::pin(self.propose(Entry::commit(batches)))
+        Box::pin(async {
+            // Near the limit, each change must be judged by the size that the previous one has left.
+            if self.lacks_room_for(unapplied::MAX_BYTES)
+                || self.unapplied().urgency(batches) == Urgency::Immediate
+            {
+                return self.propose(Entry::commit(batches)).await;
+            }
+            let proposed = self
+                .propose_as(Entry::commit(batches), Urgency::Deferred)
+                .await?;
+            lock(&self.0.unapplied).record(proposed.index, batches);
+            decode_response(&proposed.response)
+        })
     }
 
     fn load<'a>(&'a self, keys: &'a [(ShardId, Bytes)]) -> Pending<'a, Vec<Option<Bytes>>> {
-        self.read(Lane::Loads, |table| table.load(keys))
+        self.read(Lane::Loads, Scope::Rows(keys), |table| table.load(keys))
     }
 
     fn has_rows(&self) -> bool {
@@ -180,7 +234,7 @@ impl Store for LogStore {
     }
 
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
-        self.read(Lane::Scans, |table| table.scan(scans))
+        self.read(Lane::Scans, Scope::All, |table| table.scan(scans))
     }
 
     fn due<'a>(
@@ -189,7 +243,9 @@ impl Store for LogStore {
         until_ms: u64,
         limit: usize,
     ) -> Pending<'a, Vec<(u64, ShardId, Bytes)>> {
-        self.read(Lane::Background, |table| table.due(shards, until_ms, limit))
+        self.read(Lane::Background, Scope::All, move |table| {
+            table.due(shards, until_ms, limit)
+        })
     }
 
     fn list<'a>(
@@ -198,22 +254,30 @@ impl Store for LogStore {
         after: &'a [u8],
         limit: usize,
     ) -> Pending<'a, Vec<Bytes>> {
-        self.read(Lane::Background, |table| table.list(shard, after, limit))
+        self.read(Lane::Background, Scope::All, move |table| {
+            table.list(shard, after, limit)
+        })
     }
 
     fn is_full(&self) -> bool {
-        self.has_no_room()
+        self.lacks_room_for(0)
     }
 }
 
-/// Reads are local, and current after any proposal of this node.
+/// Reads are local, and current after any claim or swap of this node.
 impl Control for LogStore {
     fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, _: bool) -> Pending<'a, ()> {
         self.open(cluster, shards)
     }
 
     fn inspect<'a>(&'a self, shards: &'a [ShardId]) -> Pending<'a, Inspection> {
-        self.read(Lane::Loads, |table| table.inspect(shards, 0))
+        // Commits change fences, and never the control record.
+        let scope = if shards.is_empty() {
+            Scope::Rows(&[])
+        } else {
+            Scope::All
+        };
+        self.read(Lane::Loads, scope, |table| table.inspect(shards, 0))
     }
 
     fn swap(&self, swap: Swap) -> Pending<'_, bool> {
@@ -221,7 +285,9 @@ impl Control for LogStore {
     }
 
     fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>> {
-        self.read(Lane::Background, |table| table.positions(&after, limit))
+        self.read(Lane::Background, Scope::All, move |table| {
+            table.positions(&after, limit)
+        })
     }
 
     fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {

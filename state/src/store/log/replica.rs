@@ -18,7 +18,7 @@ use super::entry::{Entry, FORMAT, SKIPPED, decode_reference, encode_reference};
 use super::transfer::{Incoming, Outgoing};
 use crate::lock;
 use crate::store::disk::Database;
-use crate::store::table::{Base, Table, Totals};
+use crate::store::table::{Base, Known, Table, Totals};
 
 /// Changes of this size begin a checkpoint.
 const CHECKPOINT_BYTES: usize = 8 << 20;
@@ -53,12 +53,20 @@ pub(super) fn check_not_behind(volume: &Volume, file_end: u64, needed: u64) -> i
     }
 }
 
+/// By how much the changes exceed those of one checkpoint, while the previous one is still in flight.
+fn backlog(table: &Table) -> usize {
+    match table.is_frozen() {
+        true => table.changed_bytes().saturating_sub(CHECKPOINT_BYTES),
+        false => 0,
+    }
+}
+
 impl LogStore {
     /// Slows the log down to the disk's pace, a little at a time, so that no entry waits for a whole checkpoint (rule D8).
     fn throttle(&self, cost_bytes: usize) {
         let table = lock(&self.0.table);
-        let excess = table.changed_bytes().saturating_sub(CHECKPOINT_BYTES);
-        if excess == 0 || !table.is_frozen() {
+        let excess = backlog(&table);
+        if excess == 0 {
             return;
         }
         let mib = |bytes: usize| bytes as f64 / f64::from(1 << 20);
@@ -77,18 +85,22 @@ impl LogStore {
         }
     }
 
-    fn apply_entry(&self, entry: Entry<'_>, end: u64) -> io::Result<Vec<bool>> {
-        let known = lock(&self.0.table).known(entry.rows());
-        let known = known.finish()?;
-        let mut table = lock(&self.0.table);
+    /// The caller has held `file_end` since it began to read `known`.
+    fn apply_entry(&self, entry: Entry<'_>, known: Known, index: LogIndex) -> Bytes {
+        let (mut table, mut delivering) = (lock(&self.0.table), None);
         let results = match entry {
             Entry::Claim(claims) => table.claim(&claims),
-            Entry::Commit(batches) | Entry::Deliver(batches, _) => table.commit(&batches, known),
+            Entry::Commit(batches) => table.commit(&batches, known),
+            Entry::Deliver(batches, _) => table.commit(delivering.insert(batches), known),
             Entry::Swap(swap) => vec![table.swap(swap, known)],
         };
-        (table.totals.end, table.totals.is_received) = (end, false);
+        (table.totals.end, table.totals.is_received) = (index.0 + 1, false);
         self.publish(&table);
-        Ok(results)
+        drop(table);
+        if let Some((batches, notify)) = delivering.zip(self.0.on_delivery.get()) {
+            notify(&batches);
+        }
+        results.into_iter().map(u8::from).collect()
     }
 
     /// Reports the table's size, and requests a checkpoint if one is due.
@@ -166,9 +178,24 @@ impl ExtensionState for LogStore {
         if applied.index < self.end() && !mutated(Mutant::CheckpointedEntriesReapplied) {
             return Ok(SKIPPED);
         }
-        let results = self.apply_entry(entry, applied.index.0 + 1);
-        let results = results.inspect_err(|error| self.volume().fail(error))?;
-        Ok(results.into_iter().map(u8::from).collect())
+        let known = lock(&self.0.table).known(entry.rows());
+        let known = known
+            .finish()
+            .inspect_err(|error| self.volume().fail(error))?;
+        Ok(self.apply_entry(entry, known, applied.index))
+    }
+
+    fn try_apply(&self, applied: Applied<'_>) -> Option<Bytes> {
+        let entry = Entry::decode(applied.bytes)?;
+        let _only_writer = self.0.file_end.try_lock().ok()?;
+        let table = lock(&self.0.table);
+        if applied.index.0 < table.totals.end || backlog(&table) > 0 {
+            return None;
+        }
+        let known = table.known(entry.rows());
+        drop(table);
+        let is_in_memory = !known.blocks || mutated(Mutant::InlineApplyReadsDisk);
+        is_in_memory.then(|| self.apply_entry(entry, known.in_memory(), applied.index))
     }
 
     fn begin_snapshot(&self, end: LogIndex) -> ExtensionSnapshot {

@@ -171,8 +171,8 @@ impl LogStore {
         }
     }
 
-    pub(super) fn has_no_room(&self) -> bool {
-        self.bytes() >= self.limit_bytes() || self.0.space.is_member_full.load(Relaxed)
+    pub(super) fn lacks_room_for(&self, bytes: u64) -> bool {
+        self.bytes() + bytes >= self.limit_bytes() || self.0.space.is_member_full.load(Relaxed)
     }
 
     /// Describes a member that has no room, or this node's disk if it has little.

@@ -5,6 +5,7 @@ mod collections;
 mod following;
 mod imports;
 mod jobs;
+mod lagging;
 mod messages;
 mod operators;
 mod processes;

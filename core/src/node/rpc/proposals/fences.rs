@@ -88,11 +88,11 @@ async fn set_fence(node: &Arc<Node>, below: u64) -> bool {
         term: routes.leader_term,
         is_fence: true,
     };
-    let nothing = ProposeRequest {
-        guard: None,
-        bytes: bytes::Bytes::new(),
+    let fence = ProposeRequest {
+        id: Some(id),
+        ..ProposeRequest::default()
     };
-    match send(node, &routes, leader, nothing, Some(id)).await {
+    match send(node, &routes, leader, fence).await {
         ProposeResponse::Settled(index) => raft.wait_applied(index).await.is_ok(),
         _ => false,
     }

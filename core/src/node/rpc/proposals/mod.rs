@@ -1,7 +1,7 @@
 //! Proposing application entries to the log, from any node.
 //!
 //! A proposal goes to the leader and is never forwarded further (rule P1). It completes only once the proposer has applied the
-//! entry, so a node reads its own writes.
+//! entry, so a node reads its own writes. A [deferred](Urgency::Deferred) one leaves that to its caller.
 //!
 //! A guarded proposal that is abandoned, or whose response is lost, is an *open write*: it may still be applied. It is
 //! [settled](fences) before the next request on its shard is served (rule C5).
@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 use crate::engine::Routes;
 use crate::node::Node;
 use crate::node::routing::{EXACT_CALLS_VERSION, FINAL_RESPONSE_TIMEOUT};
-use crate::raft::AppendError;
+use crate::raft::{AppendError, Urgency};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
 use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
 use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
-use crate::wire::{self, RpcError, StreamKind, decode, encode};
+use crate::wire::{Content, NotSent, POOLED_PROPOSALS_VERSION, RpcError, decode, encode};
 pub(crate) use fences::settle;
 pub(crate) use open_writes::OpenWrites;
 use open_writes::{Write, WriteId};
@@ -33,14 +33,46 @@ use open_writes::{Write, WriteId};
 /// Backoff between attempts. Any change of routes cuts it short.
 const BACKOFF: Duration = Duration::from_millis(5);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Debug)]
 struct ProposeRequest {
     guard: Option<(ShardId, Epoch)>,
     bytes: Bytes,
+    /// The id of a guarded write or a fence. Since protocol version 2.
+    id: Option<WriteId>,
+    /// Since protocol version 6.
+    urgency: Urgency,
 }
 
-/// The request from protocol version 2, with the id of a guarded write.
-type IdentifiedRequest = (ProposeRequest, Option<WriteId>);
+impl ProposeRequest {
+    fn encode(&self, version: u8) -> Bytes {
+        let Self {
+            guard,
+            bytes,
+            id,
+            urgency,
+        } = self;
+        match version {
+            POOLED_PROPOSALS_VERSION.. => encode(&(guard, bytes, id, urgency)),
+            EXACT_CALLS_VERSION.. => encode(&(guard, bytes, id)),
+            _ => encode(&(guard, bytes)),
+        }
+    }
+
+    fn decode(request: &[u8], version: u8) -> Option<Self> {
+        let ((guard, bytes), rest) = postcard::take_from_bytes(request).ok()?;
+        let (id, urgency) = match version {
+            POOLED_PROPOSALS_VERSION.. => decode(rest)?,
+            EXACT_CALLS_VERSION.. => (decode(rest)?, Urgency::Immediate),
+            _ => rest.is_empty().then_some((None, Urgency::Immediate))?,
+        };
+        Some(Self {
+            guard,
+            bytes,
+            id,
+            urgency,
+        })
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 enum ProposeResponse {
@@ -63,11 +95,12 @@ enum Attempt {
     Retry,
 }
 
-/// Appends an entry and waits until it is applied here.
+/// Appends an entry, and waits until it is applied here or, if it is deferred, on the leader.
 pub(crate) async fn propose(
     node: &Arc<Node>,
     guard: Option<(ShardId, Epoch)>,
     bytes: Bytes,
+    urgency: Urgency,
 ) -> Result<Proposed, ProposeError> {
     if bytes.len() > MAX_APP_ENTRY_BYTES {
         return Err(ProposeError::TooLarge {
@@ -80,7 +113,13 @@ pub(crate) async fn propose(
         return Err(ProposeError::Overloaded);
     };
     let mut write = node.open_writes.begin(served_shard(guard));
-    let attempts = retry(node, guard, &bytes, &mut write);
+    let request = ProposeRequest {
+        guard,
+        bytes,
+        id: None,
+        urgency,
+    };
+    let attempts = retry(node, request, &mut write);
     let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
     result.unwrap_or_else(|| {
         Err(if write.is_open {
@@ -102,8 +141,7 @@ fn served_shard(guard: Option<(ShardId, Epoch)>) -> Option<ShardId> {
 
 async fn retry(
     node: &Arc<Node>,
-    guard: Option<(ShardId, Epoch)>,
-    bytes: &Bytes,
+    mut request: ProposeRequest,
     write: &mut Write<'_>,
 ) -> Result<Proposed, ProposeError> {
     let mut changes = node.changes.subscribe();
@@ -116,13 +154,9 @@ async fn retry(
         write.is_open = true;
         let attempt = match &routes.leader {
             Some(leader) => {
-                let id = served_shard(guard).map(|_| write.next_id(routes.leader_term));
-                let request = ProposeRequest {
-                    guard,
-                    bytes: bytes.clone(),
-                };
-                let response = send(node, &routes, leader, request, id).await;
-                interpret(node, response, leader.as_str()).await
+                request.id = served_shard(request.guard).map(|_| write.next_id(routes.leader_term));
+                let response = send(node, &routes, leader, request.clone()).await;
+                interpret(node, response, leader.as_str(), request.urgency).await
             }
             None => Attempt::Retry,
         };
@@ -147,10 +181,9 @@ async fn send(
     routes: &Routes,
     leader: &NodeId,
     request: ProposeRequest,
-    id: Option<WriteId>,
 ) -> ProposeResponse {
     if *leader == node.instance.node {
-        return append(node, request, id).await;
+        return append(node, request).await;
     }
     let Some(to) = routes
         .addrs
@@ -162,22 +195,24 @@ async fn send(
     let mut is_sent = false;
     let exchange = async {
         let _permit = node.rpc.acquire(to, None).await;
-        let (peer, stream) = node.rpc.connect_as_call(to).await?;
-        let (kind, version) = (StreamKind::Propose, peer.version);
-        let request = match version < EXACT_CALLS_VERSION {
-            true if request.guard.is_none() && id.is_some() => return Ok(None),
-            true => encode(&request),
-            false => encode::<IdentifiedRequest>(&(request, id)),
-        };
-        let response = wire::ask(
-            stream,
-            kind,
-            version,
-            &request,
-            MAX_FRAME_BYTES,
-            &mut is_sent,
-        );
-        response.await.map(Some)
+        loop {
+            let mut stream = node.proposal_streams.checkout(to).await?;
+            let (version, is_used) = (stream.peer.version, stream.is_used());
+            if version < EXACT_CALLS_VERSION && request.id.is_some_and(|id| id.is_fence) {
+                return Ok(None);
+            }
+            let request = request.encode(version);
+            let response = stream.ask(Content::Plain(&request), MAX_FRAME_BYTES, &mut is_sent);
+            match response.await {
+                // The stream broke while it was idle. A request that was sent is never repeated, or it could be appended twice.
+                Err(RpcError::NotSent(NotSent::Broken(_))) if is_used => {}
+                Err(error) => return Err(error),
+                Ok(response) => {
+                    node.proposal_streams.checkin(to, stream);
+                    return Ok(Some(response));
+                }
+            }
+        }
     };
     let result: Result<Option<Bytes>, RpcError> = tokio::select! {
         biased;
@@ -222,9 +257,17 @@ async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str 
     }
 }
 
-/// Maps the leader's response to the attempt's outcome, after waiting for the entry to be applied here.
-async fn interpret(node: &Node, response: ProposeResponse, leader: &str) -> Attempt {
+/// Maps the leader's response to the attempt's outcome, after waiting for an immediate entry to be applied here.
+async fn interpret(
+    node: &Node,
+    response: ProposeResponse,
+    leader: &str,
+    urgency: Urgency,
+) -> Attempt {
     Attempt::Done(match response {
+        ProposeResponse::Applied(index, response) if urgency == Urgency::Deferred => {
+            Ok(Proposed { index, response })
+        }
         ProposeResponse::Applied(index, response) => {
             let raft = node.raft.load_full();
             let applied = match raft {
@@ -250,8 +293,8 @@ async fn interpret(node: &Node, response: ProposeResponse, leader: &str) -> Atte
 }
 
 /// Appends on this node, if it leads.
-async fn append(node: &Arc<Node>, request: ProposeRequest, id: Option<WriteId>) -> ProposeResponse {
-    match id {
+async fn append(node: &Arc<Node>, request: ProposeRequest) -> ProposeResponse {
+    match request.id {
         Some(id) => fences::append(node, request, id).await,
         None => append_in(node, None, request).await,
     }
@@ -265,7 +308,10 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
     let (shard, epoch) = request
         .guard
         .map_or((None, Epoch(0)), |(shard, epoch)| (Some(shard), epoch));
-    match raft.append_in(term, shard, epoch, request.bytes).await {
+    match raft
+        .append_in(term, shard, epoch, request.bytes, request.urgency)
+        .await
+    {
         Ok((index, response)) => ProposeResponse::Applied(index, response),
         Err(AppendError::Rejected(stale)) => ProposeResponse::Stale(stale),
         Err(AppendError::NotLeader(_) | AppendError::Stopped) => ProposeResponse::NotLeader,
@@ -278,18 +324,45 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
 
 /// The leader's side: serves a peer's proposal. Returns `None` if the request is invalid.
 pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Option<Bytes> {
-    let (request, id): IdentifiedRequest = match version < EXACT_CALLS_VERSION {
-        true => (decode(request)?, None),
-        false => decode(request)?,
-    };
+    let request = ProposeRequest::decode(request, version)?;
     if request.bytes.len() > MAX_APP_ENTRY_BYTES {
         return None;
     }
     let Ok(_permit) = node.proposals.try_acquire() else {
         return Some(encode(&ProposeResponse::Overloaded));
     };
-    let append = append(node, request, id);
+    let append = append(node, request);
     let appended = node.environment.timeout(PROPOSE_DEADLINE, append).await;
     let no_quorum = || ProposeResponse::Unknown("it timed out waiting for a quorum".to_owned());
     Some(encode(&appended.unwrap_or_else(no_quorum)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_has_its_encoding_of_a_request() {
+        let request = |urgency| ProposeRequest {
+            guard: Some((ShardId(3), Epoch(4))),
+            bytes: "x".into(),
+            id: None,
+            urgency,
+        };
+        for (version, golden, urgency) in [
+            (1, &[1, 3, 4, 1, b'x'][..], Urgency::Immediate),
+            (5, &[1, 3, 4, 1, b'x', 0], Urgency::Immediate),
+            (6, &[1, 3, 4, 1, b'x', 0, 1], Urgency::Deferred),
+        ] {
+            assert_eq!(request(Urgency::Deferred).encode(version), golden);
+            assert_eq!(
+                ProposeRequest::decode(golden, version),
+                Some(request(urgency))
+            );
+            assert_eq!(
+                ProposeRequest::decode(&[golden, &[0]].concat(), version),
+                None
+            );
+        }
+    }
 }

@@ -112,6 +112,59 @@ fn i9_a_crash_at_every_write_loses_nothing_that_was_acknowledged() {
     );
 }
 
+/// Long enough for zeros to be preallocated. The changes after the first five fill them, and seal the segment.
+const PREALLOCATING: &[Op] = &[
+    Op::RollAt(76_000),
+    Op::Origin,
+    Op::Append(280, 1),
+    Op::Vote(1),
+    Op::Append(5, 1),
+    Op::Vote(2),
+    Op::Truncate(282),
+    Op::Append(10, 2),
+    Op::Vote(3),
+    Op::Append(30, 3),
+    Op::Vote(4),
+];
+
+#[test]
+fn a_crash_at_every_write_into_preallocated_zeros_loses_nothing() {
+    let is_cut = |operation: &u64| {
+        let cuts = CUTS.map(|cut| on_a_node(cut_at(PREALLOCATING, *operation, cut, None)));
+        cuts.contains(&true)
+    };
+    assert!((0..).take_while(is_cut).count() > 25);
+}
+
+#[test]
+fn preallocated_zeros_are_no_torn_write_and_hide_no_corruption() {
+    on_a_node(async {
+        let disk = SimDisk::new();
+        let (store, stores) = open(&disk, 1).unwrap();
+        let mut history = History::new(stores);
+        history.play(&PREALLOCATING[..5]).await.unwrap();
+        disk.end_process();
+        let name = crate::wal::segments::segment_name(store, 0);
+        let bytes = disk.look(&name).unwrap();
+        assert_eq!(bytes.len(), 76_000);
+
+        let corrupt = disk.copy();
+        // In the last entry, which only the small record after it proves durable.
+        corrupt.flip(
+            &name,
+            bytes.iter().rposition(|byte| *byte != 0).unwrap() - 50,
+        );
+        assert!(matches!(
+            open(&corrupt, 2),
+            Err(StorageError::Damaged { .. })
+        ));
+
+        let (_, stores) = open(&disk, 2).unwrap();
+        assert_eq!(stores.durability().torn_bytes, 0);
+        history.check(stores).await;
+    });
+}
+
 /// What the disk holds when nothing was cut is the whole history.
 #[test]
 fn the_whole_history_is_there_after_an_orderly_end() {

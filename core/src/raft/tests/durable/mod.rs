@@ -113,6 +113,8 @@ enum Op {
     /// Of the log up to this index.
     Snapshot(u64),
     Committed(u64),
+    /// Sets the size of segments.
+    RollAt(u64),
 }
 
 /// What the log holds.
@@ -242,6 +244,7 @@ impl History {
                 self.snapshot = Some(last);
                 self.durable = here;
             }
+            Op::RollAt(bytes) => self.stores.roll_at(bytes),
             Op::Committed(index) => {
                 let committed = self.model.id_at(index);
                 self.stores.save_committed(committed).await?;

@@ -161,3 +161,29 @@ fn d5_a_corrupt_block_is_never_sent() {
     assert!(error.contains("does not match its checksum"), "{error}");
     assert_eq!(replica.end(), 0);
 }
+
+#[test]
+fn d11_an_entry_is_applied_inline_only_if_nothing_can_block() {
+    let replica = Replica::on(&SimDisk::new(), 30);
+    let try_apply = |index| {
+        let (bytes, index) = (&entry(index), LogIndex(index));
+        replica.0.try_apply(Applied {
+            index,
+            shard: None,
+            epoch: Epoch(0),
+            bytes,
+        })
+    };
+    assert_eq!(try_apply(30), None, "its rows are in the file");
+    let mut inline = 0;
+    for index in 30..200 {
+        let checkpoint = lock(&replica.0.0.file_end);
+        assert_eq!(try_apply(index), None);
+        drop(checkpoint);
+        inline += usize::from(try_apply(index).is_some());
+        replica.advance(index + 1).unwrap();
+        assert_eq!(try_apply(index), None, "rule D2");
+    }
+    assert!(inline > 10, "{inline}");
+    replica.assert_exact();
+}
