@@ -3,11 +3,12 @@
 use std::io;
 use std::iter::Peekable;
 use std::ops::{Bound, Range};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
 use super::chunks::Chunks;
+use super::due::Front;
 use crate::store::batch::row_bytes;
 use crate::store::disk::{Reader, Value};
 
@@ -58,6 +59,16 @@ impl Layer {
         cells.map(|(key, cell)| (key, cell.value.as_ref()))
     }
 
+    /// The keys that have a value.
+    pub(super) fn keys<'a>(&'a self, range: &'a Range<Bytes>) -> impl Iterator<Item = &'a Bytes> {
+        let (start, end) = (
+            Bound::Included(&range.start[..]),
+            Bound::Excluded(&range.end[..]),
+        );
+        let cells = self.cells.range(start, end);
+        cells.filter_map(|(key, cell)| cell.value.is_some().then_some(key))
+    }
+
     fn source<'a>(&'a self, range: &'a Range<Bytes>) -> impl DoubleEndedIterator<Item = Item> {
         let (start, end) = (&range.start[..], &range.end[..]);
         let cells = self
@@ -72,13 +83,22 @@ impl Layer {
 pub(in crate::store) struct Base {
     pub(in crate::store) frozen: Layer,
     pub(in crate::store) disk: Option<Reader>,
+    /// Locked only by threads that may read the file.
+    pub(super) due: Mutex<Front>,
+}
+
+impl Base {
+    pub(super) fn new(frozen: Layer, disk: Option<Reader>) -> Arc<Self> {
+        let due = Mutex::default();
+        Arc::new(Self { frozen, disk, due })
+    }
 }
 
 /// A range of a table at one point in time, which is read without the table's lock. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::store) struct View {
-    top: Layer,
-    base: Arc<Base>,
+    pub(super) top: Layer,
+    pub(super) base: Arc<Base>,
 }
 
 type Item = io::Result<(Bytes, Option<Value>)>;

@@ -4,10 +4,11 @@
 //! | --- | --- |
 //! | [`keys`] | the key space that all layers share |
 //! | [`layers`], [`chunks`] | the layers, and their merged view |
-//! | [`reads`] | loads and scans |
+//! | [`reads`], [`due`] | loads and scans |
 //! | [`inline`] | the encoding of a whole table in a snapshot |
 
 mod chunks;
+mod due;
 mod inline;
 pub(super) mod keys;
 mod layers;
@@ -202,7 +203,7 @@ impl Table {
         let (frozen, disk) = (Layer::default(), Some(disk));
         Ok(Self {
             top: Layer::default(),
-            base: Arc::new(Base { frozen, disk }),
+            base: Base::new(frozen, disk),
             fences,
             totals,
             base_end: totals.end,
@@ -233,7 +234,7 @@ impl Table {
         assert!(!self.is_frozen(), "the frozen changes would be lost");
         self.top.set(keys::TOTALS, Some(encode(&self.totals)), true);
         let (frozen, disk) = (std::mem::take(&mut self.top), self.base.disk.clone());
-        self.base = Arc::new(Base { frozen, disk });
+        self.base = Base::new(frozen, disk);
         self.base_end = self.totals.end;
         self.base.clone()
     }
@@ -241,7 +242,7 @@ impl Table {
     /// Ends the checkpoint, with the file that now has its changes.
     pub(super) fn thaw(&mut self, disk: Reader) {
         let (frozen, disk) = (Layer::default(), Some(disk));
-        self.base = Arc::new(Base { frozen, disk });
+        self.base = Base::new(frozen, disk);
     }
 
     /// The whole table as it is now.

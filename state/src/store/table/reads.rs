@@ -147,11 +147,14 @@ impl Table {
         until_ms: u64,
         limit: usize,
     ) -> Read<Vec<(u64, ShardId, Bytes)>> {
-        let shards = shards.to_vec();
-        self.range(keys::due_until(until_ms), move |found| {
-            let due = found.filter_map(|(key, _)| keys::parse_due(&key));
-            let ours = due.filter(|(_, shard, _)| shards.binary_search(shard).is_ok());
-            ours.take(limit).collect()
+        let (shards, range) = (shards.to_vec(), keys::due_until(until_ms));
+        let (view, end) = (View::new(&self.top, &self.base, &range), self.totals.end);
+        Read::new(view.has_disk(), move || {
+            view.read_due(range, end, |found| {
+                let due = found.filter_map(|key| keys::parse_due(&key));
+                let ours = due.filter(|(_, shard, _)| shards.binary_search(shard).is_ok());
+                ours.take(limit).collect()
+            })
         })
     }
 

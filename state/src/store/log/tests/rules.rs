@@ -187,3 +187,31 @@ fn d11_an_entry_is_applied_inline_only_if_nothing_can_block() {
     assert!(inline > 10, "{inline}");
     replica.assert_exact();
 }
+
+#[test]
+fn repeated_scans_find_the_same_due_records_as_a_table_in_memory() {
+    let replicas = [Replica::on(&SimDisk::new(), 60), Replica::in_memory(60)];
+    let begin = |number: u64| {
+        let (shards, limit) = (&SHARDS[number as usize % 3..], (number >> 8) as usize % 30);
+        replicas
+            .each_ref()
+            .map(|replica| lock(&replica.0.0.table).due(shards, (number >> 16) % 6, limit))
+    };
+    let mut checkpoint = None;
+    for end in 61..400 {
+        // It is finished after a scan of a newer table.
+        let overtaken = begin(mix(end, 1));
+        replicas
+            .iter()
+            .for_each(|replica| replica.advance(end).unwrap());
+        for [on_disk, in_memory] in [begin(mix(end, 2)), overtaken] {
+            assert_eq!(on_disk.finish().unwrap(), in_memory.in_memory(), "at {end}");
+        }
+        if end % 25 == 0 {
+            match checkpoint.take() {
+                None => checkpoint = replicas[0].0.begin_checkpoint(true),
+                Some(write) => write().unwrap(),
+            }
+        }
+    }
+}
