@@ -128,7 +128,7 @@ fn doubt_outcome(fields: &mut HeaderMap) {
 /// Prepares the head of a final response for the client, once the proxy has acted on it.
 pub(crate) fn hide_in_head(headers: &mut HeaderMap) {
     remove_if(headers, |name| {
-        is_reserved(name.as_ref()) && name != EXECUTED && !SIGNATURE.contains(name)
+        !SIGNATURE.contains(name) && is_reserved(name.as_ref()) && name != EXECUTED
     });
 }
 

@@ -1,7 +1,7 @@
 //! A client's connection as hyper sees it.
 
 use std::any::Any;
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,10 +14,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::interim::Interims;
 use crate::files::FilePermit;
-use crate::transport::Stream;
-
-/// A head and a body up to this size are joined: the copy costs less than `writev`, which passes through the kernel's file layer.
-const MAX_JOINED_BYTES: usize = 1 << 10;
+use crate::transport::{Stream, poll_write_joined};
 
 /// Adds interim responses and a write timeout to a stream. It counts against the budget of files, also after an upgrade.
 pub(super) struct Socket {
@@ -118,13 +115,8 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= MAX_JOINED_BYTES {
-            let mut joined = [0; MAX_JOINED_BYTES];
-            let length = joined.as_mut_slice().write_vectored(slices)?;
-            return self.poll_write(cx, &joined[..length]);
-        }
         ready!(self.poll_interim(cx))?;
-        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        let polled = poll_write_joined(&mut *self.stream, cx, slices);
         self.limit(cx, polled)
     }
 

@@ -1,5 +1,6 @@
 //! Forwards a request to the program with a state URL, and commits before the response leaves.
 
+use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -151,7 +152,8 @@ impl Program {
         let begun = Begun::default();
         request.extensions_mut().insert(begun.clone());
         let (mut session, timeout) = (self.session(admission, shard.clone()), self.lock_timeout);
-        let work = async move {
+        // Boxed, or each future around it would hold a copy.
+        let work = Box::pin(async move {
             let _slot = slot;
             if let Some(locking) = request.extensions_mut().remove::<Locking>() {
                 Box::pin(locking.lock(&mut session)).await?;
@@ -160,7 +162,7 @@ impl Program {
                 .await
                 .finish(Some(&key))
                 .await
-        };
+        });
         let response = detached(shard, timeout, begun, work).await;
         response.ok_or_else(Fault::interrupted)?
     }
@@ -227,8 +229,9 @@ impl Program {
             request.extensions_mut().remove::<Interim>();
         }
         let shard = request.extensions().get::<Shard>().cloned();
-        let response = self.upstream.forward(request);
-        let mut response = session.serve_until(response).await;
+        let mut response = session
+            .serve_until(pin!(self.upstream.forward(request)))
+            .await;
         session.upload = None;
         begun.stamp(response.headers_mut());
         kinds::bind_follower(&mut response, session.kind());
@@ -384,7 +387,7 @@ async fn await_short_body(
         if !session.has_idempotency_key() {
             return Some(call);
         }
-        session.serve(call).await;
+        Box::pin(session.serve(call)).await;
         // The wait for a busy key must not turn a short response into a stream.
         if !std::mem::replace(&mut has_locked, true) {
             until = environment.now() + BODY_END_TIMEOUT;

@@ -169,7 +169,8 @@ impl Session {
             tokio::select! {
                 biased;
                 output = &mut future => return output,
-                call = self.next() => self.serve(call).await,
+                // Boxed, or a request that never uses its URL would move this large future too.
+                call = self.next() => Box::pin(self.serve(call)).await,
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ const RANDOM_BITS: u32 = 96;
 
 /// The URLs that are in use.
 pub(super) struct Urls {
-    address: SocketAddr,
+    /// What precedes the token in each URL.
+    prefix: String,
     handlers: Handlers,
     /// The token of `--state-url-file`. Without that flag nobody learns it.
     pub(super) secret: u128,
@@ -93,7 +94,7 @@ impl Urls {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed)?;
         let urls = Self {
-            address: listener.local_addr().map_err(failed)?,
+            prefix: format!("http://{}/", listener.local_addr().map_err(failed)?),
             handlers,
             secret: new_token(),
             files,
@@ -154,7 +155,7 @@ impl Urls {
     }
 
     pub(super) fn url(&self, token: u128) -> HeaderValue {
-        HeaderValue::try_from(format!("http://{}/{token:032x}", self.address))
+        HeaderValue::try_from(format!("{}{token:032x}", self.prefix))
             .expect("an address and digits are valid")
     }
 

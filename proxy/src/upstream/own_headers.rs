@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use funk::{Epoch, ShardId};
 use funk_http::{EPOCH, SHARD, Shard};
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 const KEY: HeaderName = HeaderName::from_static("funk-key");
@@ -34,7 +34,13 @@ impl ShardHeaders {
 
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
         let key: Cow<'_, str> = percent_encode(&self.key, ESCAPED).into();
-        headers.insert(KEY, key.parse().expect("it is percent-encoded"));
+        let key = match key {
+            Cow::Borrowed(text) if text.len() == self.key.len() => {
+                HeaderValue::from_maybe_shared(self.key.clone())
+            }
+            encoded => encoded.parse(),
+        };
+        headers.insert(KEY, key.expect("it is percent-encoded"));
         headers.insert(SHARD, self.shard.0.into());
         headers.insert(EPOCH, self.epoch.0.into());
     }

@@ -73,8 +73,18 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
   }
   // An older proxy passes on a client's.
   const failure = isV2(url) ? get('funk-failure') : undefined;
-  const work = { timerName: get('funk-timer'), jobName: get('funk-job'), jobFailure: failure && decodeURIComponent(failure), attempt: get('funk-attempt') };
-  const origin = { ...identity, ...work, kind: kindOf(request.headers), caller, traceparent: get('traceparent') };
+  // Spelt out, because spreading two objects into one is slow in V8.
+  const origin = {
+    kind: kindOf(request.headers),
+    key: identity.key,
+    epoch: identity.epoch,
+    caller,
+    timerName: get('funk-timer'),
+    jobName: get('funk-job'),
+    jobFailure: failure && decodeURIComponent(failure),
+    attempt: get('funk-attempt'),
+    traceparent: get('traceparent'),
+  };
   return { session, origin, entity: new Entity<T>(session, origin, expected?.definition), isFirst: !existing };
 }
 

@@ -19,7 +19,7 @@ export class Head {
   constructor(readonly response: ServerResponse) {
     for (const name of OUTPUT) {
       if (Object.hasOwn(response, name)) this.#inner[name] = response[name];
-      Reflect.set(response, name, (...parameters: unknown[]) => this.#output(name, parameters));
+      (response as Record<Output, unknown>)[name] = (...parameters: unknown[]) => this.#output(name, parameters);
     }
     // Only if the SDK has not seen the request arrive, and so is above the middleware.
     if (Object.hasOwn(response, 'on')) {

@@ -119,9 +119,18 @@ impl Connection {
         extras.check_shard()?;
         // Only the driver completes it, so it needs no waker, provided that tokio's budget never makes it yield.
         let mut sent = pin!(unconstrained(self.sender.try_send_request(request)));
+        let mut is_woken = false;
         let sent = poll_fn(|cx| {
+            let no_waker = &mut Context::from_waker(Waker::noop());
+            // The response has usually arrived then. A driver that had this task's waker would wake it once more when the body is read.
+            if std::mem::replace(&mut is_woken, true) {
+                self.drive(no_waker);
+                if let Poll::Ready(response) = sent.poll_unpin(no_waker) {
+                    return Poll::Ready(response);
+                }
+            }
             self.drive(cx);
-            sent.poll_unpin(&mut Context::from_waker(Waker::noop()))
+            sent.poll_unpin(no_waker)
         });
         let mut response = sent.await.map_err(|mut error| {
             let (unsent, error) = (error.take_message(), error.into_error());

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::files::FilePermit;
-use crate::transport::Stream;
+use crate::transport::{Stream, poll_write_joined};
 
 /// Discards output after a write error, at which hyper would stop reading. A program that rejects an upload often responds and
 /// closes at once. If it has not responded, the next read fails.
@@ -63,7 +63,7 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         self.is_flushed.store(false, Ordering::Relaxed);
         if !self.has_failed
-            && let Ok(written) = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices))
+            && let Ok(written) = ready!(poll_write_joined(&mut *self.stream, cx, slices))
         {
             return Poll::Ready(Ok(written));
         }
