@@ -96,6 +96,8 @@ enum Part {
     Node,
     /// The packets, system calls and sleeps of one request, counted with perf
     Counts,
+    /// Fifteen minutes of writes with idempotency keys, of which none may fail
+    Keyed,
     Failover,
     Rollout,
     Idle,
@@ -132,6 +134,7 @@ impl Arguments {
             Part::WaitingJobs => entities::run_waiting_jobs(bench).await,
             Part::Node => entities::run_node(bench).await,
             Part::Counts => entities::run_counts(bench).await,
+            Part::Keyed => entities::run_keyed(bench).await,
             Part::Failover => failover::run(bench).await,
             Part::Rollout => rollout::run(bench).await,
             Part::Idle => idle::run(bench).await,

@@ -6,16 +6,13 @@ use futures_util::FutureExt;
 use http::Method;
 use tokio::process::Command;
 
-use super::proxies::Servers;
+use super::proxies::{Servers, WRITER};
 use crate::Failure;
 use crate::compare::{Bench, Table};
 use crate::folder::Folder;
 use crate::processes::{free_addresses, name, program, status, until};
 use crate::sidecar::nginx;
 
-/// A POST stores a new value.
-const PROGRAM: &str = r#"if ($request_method = POST) {
-    add_header funk-changes '[{"method":"PUT","path":"","text":"$request_id"}]'; return 204; } return 204;"#;
 /// The arguments of `perf stat` for the table's columns. A thread that is preempted has neither of the two sleeping states.
 const EVENTS: &str = "-e syscalls:sys_enter_sendmsg -e raw_syscalls:sys_enter \
     -e sched:sched_switch --filter prev_state&3 -e syscalls:sys_enter_fdatasync";
@@ -94,7 +91,7 @@ pub(crate) async fn run_counts(bench: &mut Bench) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for nodes in [3, 7] {
         let (folder, app) = (Folder::new("counts")?, free_addresses(1)[0]);
-        let _program = nginx(&folder, app, app, PROGRAM).await?;
+        let _program = nginx(&folder, app, app, WRITER).await?;
         let proxies = Servers::proxies(bench, &folder, &vec![app; nodes], "inline").await?;
         for node in 0..nodes {
             until(async || path_of(&proxies, node).await).await?;

@@ -2,6 +2,7 @@
 
 mod counts;
 mod indexes;
+mod keyed;
 mod nodes;
 mod proxies;
 mod rooms;
@@ -21,6 +22,7 @@ use crate::compare::{Bench, Table};
 pub(crate) use counts::run_counts;
 use funk_harness::postgres_server::Postgres;
 pub(crate) use indexes::run_indexes;
+pub(crate) use keyed::run_keyed;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
 pub(crate) use proxies::run_node;
 pub(crate) use waiting::run_waiting_jobs;

@@ -25,6 +25,9 @@ use crate::sidecar::nginx;
 
 const NODE_PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/node");
 const TABLE: &str = "CREATE TABLE counters (key text PRIMARY KEY, n bigint); INSERT INTO counters SELECT generate_series(0, 999), 0";
+/// A program for nginx, in which a POST stores a new value.
+pub(super) const WRITER: &str = r#"if ($request_method = POST) {
+    add_header funk-changes '[{"method":"PUT","path":"","text":"$request_id"}]'; return 204; } return 204;"#;
 const TURN: Duration = Duration::from_secs(1);
 /// Until Node has compiled the program.
 const WARM_UP: Duration = Duration::from_secs(5);
@@ -103,18 +106,28 @@ impl Servers {
         method: Method,
         path: &str,
     ) -> Result<Response<Incoming>, Failure> {
+        self.request(lane, Request::builder().method(method), path)
+            .await
+    }
+
+    pub(super) async fn request(
+        &self,
+        lane: u64,
+        request: http::request::Builder,
+        path: &str,
+    ) -> Result<Response<Incoming>, Failure> {
         let url = format!(
             "http://{}{path}",
             self.addrs[lane as usize % self.addrs.len()]
         );
-        let request = Request::builder()
-            .method(method)
-            .uri(&url)
-            .body(Empty::new())?;
+        let request = request.uri(&url).body(Empty::new())?;
         let response = self.client.request(request).await?;
         match response.status() {
             status if status.is_success() => Ok(response),
-            status => Err(format!("{url}: {status}").into()),
+            status => {
+                let body = response.collect().await?.to_bytes();
+                Err(format!("{url}: {status}: {}", String::from_utf8_lossy(&body)).into())
+            }
         }
     }
 
@@ -151,7 +164,7 @@ impl Servers {
         }
     }
 
-    fn megabytes(&self) -> Result<f64, Failure> {
+    pub(super) fn megabytes(&self) -> Result<f64, Failure> {
         self.processes
             .iter()
             .map(|process| Ok(usage(process)?.megabytes))
