@@ -4,8 +4,6 @@ use bytes::Bytes;
 use funk::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
-use crate::format::keys::ARRIVAL;
-
 /// What a row takes in the log store beside its key and value.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 128;
 
@@ -95,12 +93,6 @@ impl Batch {
             changes,
             deliveries: Vec::new(),
         }
-    }
-
-    /// The deliveries that are messages.
-    pub(crate) fn arrivals(&self) -> impl Iterator<Item = &(ShardId, Change)> {
-        let deliveries = self.deliveries.iter();
-        deliveries.filter(|(_, change)| change.key.first() == Some(&ARRIVAL))
     }
 
     /// The changes and the deliveries, each with its shard.

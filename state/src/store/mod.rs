@@ -18,6 +18,7 @@ use bytes::Bytes;
 use funk::ShardId;
 pub use funk::transport::BoxFuture;
 
+use crate::format::keys::ARRIVAL;
 pub use batch::{Batch, Change, Fence};
 pub use log::inspect::{StoredEntities, inspect};
 #[cfg(feature = "postgres")]
@@ -38,6 +39,14 @@ pub enum StoreError {
     /// The request may have been applied, or may be later.
     #[error("{0}")]
     Unknown(String),
+}
+
+impl Batch {
+    /// The deliveries that are messages.
+    pub(crate) fn arrivals(&self) -> impl Iterator<Item = &(ShardId, Change)> {
+        let deliveries = self.deliveries.iter();
+        deliveries.filter(|(_, change)| change.key.first() == Some(&ARRIVAL))
+    }
 }
 
 /// The error for a store that another cluster has opened.
