@@ -178,6 +178,12 @@ pub const PINNED: &[Pin] = &[
         "the only node that stays is not a seed, and must resolve the new addresses of those that left",
     ),
     pin(
+        TCP,
+        920_176,
+        "all told to leave",
+        "the simulator made a node leave after the recovery, and compared its stale state with the others' (I9)",
+    ),
+    pin(
         QUIC,
         10,
         "machines that slept",

@@ -500,13 +500,11 @@ impl Hand<'_> {
             self.note_leaving(at);
             let told = tells * at as u32 / count;
             let node = name.clone();
-            // A run with entities is judged so soon that a node which leaves after the end of the faults is still down then.
-            let only = self.entities.map(|_| (run.clone(), self.shared.clone()));
+            let (only, shared) = (self.entities.map(|_| run.clone()), self.shared.clone());
             self.sim.at(self.sim.elapsed() + told, move |sim| {
                 sim.spawn(&node, |cluster| async move {
-                    if only
-                        .is_none_or(|(run, shared)| run == *cluster.instance() && !shared.is_calm())
-                    {
+                    // After the end of the faults the cluster may already count as recovered, and nothing would restart the node.
+                    if !shared.is_calm() && only.is_none_or(|run| run == *cluster.instance()) {
                         cluster.leave().await;
                     }
                 });
