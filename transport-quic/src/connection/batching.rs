@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use funk::runtime::Environment;
 
-/// While waiting is of no use, it is tried again so often.
-const TRY_EVERY: u32 = 256;
+/// While waiting is of no use, it is tried again so often. A prime, so that under a periodic load the tries do not all fall on the
+/// last poll of a burst, after which nothing is written.
+const TRY_EVERY: u32 = 251;
 /// If something was written meanwhile, the driver waits so many times more: it is also woken by what arrives.
 const GOES_ON: u32 = 16;
 /// A driver that has not run for this long has been quiet.
@@ -123,6 +124,7 @@ impl Future for Gathered {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
+    use std::iter::repeat_n;
     use std::sync::Mutex;
     use std::task::Waker;
 
@@ -130,8 +132,8 @@ mod tests {
 
     const ROUNDS: usize = 2_000;
 
-    /// How many turns a driver has when so many tasks write at once, again and again.
-    async fn turns(tasks: usize, is_gathered: bool) -> usize {
+    /// How many turns a driver has when so many tasks write at once, again and again, after `singles` single writes.
+    async fn turns(singles: usize, tasks: usize, is_gathered: bool) -> usize {
         let (writes, turns) = (Writes::default(), Writes::default());
         let waker: Arc<Mutex<Option<Waker>>> = Arc::default();
         let (woken, counted) = (waker.clone(), turns.clone());
@@ -140,8 +142,10 @@ mod tests {
             counted.add();
             Poll::Pending
         }));
+        // This clock all but stands still, so that a busy machine does not make the connection look quiet.
+        let frozen = Environment::simulated(0, 1e-9, Duration::ZERO);
         let driver = match is_gathered {
-            true => Environment::current().spawn(writes.gathered(driver, Environment::current())),
+            true => Environment::current().spawn(writes.gathered(driver, frozen)),
             false => Environment::current().spawn(driver),
         };
         let have_turns = async || {
@@ -150,7 +154,7 @@ mod tests {
             }
         };
         have_turns().await;
-        for _ in 0..ROUNDS {
+        for tasks in repeat_n(1, singles).chain(repeat_n(tasks, ROUNDS)) {
             let write = |_| {
                 let (writes, waker) = (writes.clone(), waker.clone());
                 Environment::current().spawn(async move {
@@ -172,14 +176,17 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_driver_takes_together_what_all_have_written() {
         let compared = Environment::current().spawn(async {
-            let alone = turns(1, true).await;
+            let alone = turns(0, 1, true).await;
             assert_eq!(alone, 1 + ROUNDS, "one for each message");
-            (turns(10, true).await, turns(10, false).await)
+            let hasty = turns(0, 10, false).await;
+            for singles in 0..3 {
+                let gathered = turns(singles, 10, true).await;
+                assert!(
+                    gathered * 3 < hasty * 2,
+                    "{gathered} turns instead of {hasty}, after {singles} single writes"
+                );
+            }
         });
-        let (gathered, hasty) = compared.await.unwrap();
-        assert!(
-            gathered * 3 < hasty * 2,
-            "{gathered} turns instead of {hasty}"
-        );
+        compared.await.unwrap();
     }
 }
