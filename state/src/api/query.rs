@@ -294,7 +294,7 @@ impl<T> Query<T> {
         let mut last = match &self.cursor {
             Some(cursor) => {
                 let invalid =
-                    |_| Error::invalid("the cursor is invalid; pass on the `next` of a page");
+                    |_| Error::bad_request("the cursor is invalid; pass on the `next` of a page");
                 let rest = BASE64_URL_SAFE_NO_PAD.decode(cursor).map_err(invalid)?;
                 Some(Bytes::from([&prefix[..], &rest].concat()))
             }

@@ -303,6 +303,9 @@ pub fn statuses(error: &Error) -> (StatusCode, u16) {
         ErrorKind::Cancelled => (StatusCode::CONFLICT, 10),
         ErrorKind::Cycle => (StatusCode::INTERNAL_SERVER_ERROR, 10),
         ErrorKind::Unreadable => (StatusCode::INTERNAL_SERVER_ERROR, 15),
+        ErrorKind::Invalid if error.context == crate::types::error::Context::BadRequest => {
+            (StatusCode::BAD_REQUEST, 3)
+        }
         ErrorKind::Panicked | ErrorKind::Invalid => (StatusCode::INTERNAL_SERVER_ERROR, 13),
     }
 }

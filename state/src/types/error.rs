@@ -23,6 +23,8 @@ pub(crate) enum Context {
     AfterCall,
     /// The change was discarded through no fault of its request, which may succeed if it runs again.
     Discarded,
+    /// What is invalid comes from the program's client, and is no bug of the program.
+    BadRequest,
 }
 
 /// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.
@@ -91,6 +93,13 @@ impl Error {
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn bad_request(message: &str) -> Self {
+        Self {
+            context: Context::BadRequest,
+            ..Self::invalid(message)
+        }
     }
 
     pub(crate) fn suspended() -> Self {

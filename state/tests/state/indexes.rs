@@ -4,6 +4,7 @@ use std::io::Cursor;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use axum::response::IntoResponse;
 use funk::typed::Message;
 use funk_state::backup::IfNotEmpty;
 use funk_state::store::{SimulatedStore, StoreFaults};
@@ -221,7 +222,10 @@ fn queries_select_ranges_in_both_directions_and_in_pages() {
             (client.keys("odrer"), "no kind"),
             (client.find(Index::new("order", "other")), "Kind::index"),
         ] {
-            fails(query.await, ErrorKind::Invalid, part);
+            let result = query.await;
+            let response = result.as_ref().unwrap_err().clone().into_response();
+            assert_eq!(response.status(), if part == "cursor" { 400 } else { 500 });
+            fails(result, ErrorKind::Invalid, part);
         }
     });
 }
