@@ -133,6 +133,8 @@ class Load:
 
     def run(self, phase: str, method: str, keys: Iterator[int], size: int = 0, is_keyed: bool = False) -> float:
         """Sends a request for each key, and returns their rate."""
+        # A proxy may have closed them while they were idle.
+        vars(connections).clear()
         turn, before = threading.Lock(), len(self.problems)
 
         def work() -> int:
