@@ -68,7 +68,12 @@ impl Cluster {
     }
 
     /// Proposes an entry for the [extension's state](crate::Builder::extension_state).
-    pub async fn propose_extension(
+    pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
+        self.propose_extension_with(bytes, Urgency::Immediate).await
+    }
+
+    /// Like [`propose_extension`](Self::propose_extension), and chooses how soon the nodes apply the entry (rule R6).
+    pub async fn propose_extension_with(
         &self,
         bytes: &[u8],
         urgency: Urgency,

@@ -160,7 +160,7 @@ impl LogStore {
     async fn propose_as(&self, entry: Entry<'_>, urgency: Urgency) -> Result<Proposed, StoreError> {
         match self
             .cluster()?
-            .propose_extension(&entry.encode(), urgency)
+            .propose_extension_with(&entry.encode(), urgency)
             .await
         {
             Ok(proposed) => Ok(proposed),
