@@ -72,7 +72,7 @@ def grpc_latency() -> None:
                 times[way].append((time.perf_counter() - start) * 1_000)
         medians = {way: statistics.median(each) for way, each in times.items()}
         print("grpcio, median of a call:", "; ".join(f"{median:.2f} ms {way}" for way, median in medians.items()))
-        # The path through two proxies is only printed: it has a hop more than nginx's, and the build may be unoptimised.
+        # The path through two proxies is only printed: it has a hop more than nginx's.
         added = medians["through the owner's proxy"] - medians["through nginx"]
         expect(added <= MAX_ADDED_MILLISECONDS, f"a call takes {added:.2f} ms longer than through nginx")
 

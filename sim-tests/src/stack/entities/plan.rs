@@ -106,7 +106,7 @@ pub struct EntityPlan {
     /// Whether nodes may start with a program that lacks the shop's indexes, until the faults end.
     #[serde(default)]
     pub has_older_programs: bool,
-    /// Whether the only faults are short pauses, one at a time. The store then works throughout, so invariant I14 applies.
+    /// Whether the only faults are short pauses, one at a time. The store is then never down, so invariant I14 applies.
     #[serde(default)]
     pub has_only_pauses: bool,
     /// Whether each node first runs a release that keeps entities in memory. They move to their file once all have restarted (rule D7).

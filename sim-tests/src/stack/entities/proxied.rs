@@ -21,7 +21,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use tower::{Layer, Service};
 
-use super::{EntityPlan, now};
+use super::{EntityPlan, Store, now};
 use crate::invariants::Violation;
 use crate::stack::record::{Record, Shared};
 use crate::stack::workload::{History, pause};
@@ -32,6 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(150);
 const DEADLINE: Duration = Duration::from_secs(10);
 /// How much earlier an owner may end a request: its clock is read late after a pause (rule C4).
 const DEADLINE_MARGIN: Duration = Duration::from_millis(2_500);
+/// How long a request waits for a store that fails, by the fastest clock.
+const OUTAGE_TIMEOUT: Duration = Duration::from_millis(1_950);
 /// The longest time that the program takes, before and after it has locked its key.
 const LONGEST_STEP: Duration = Duration::from_millis(150);
 
@@ -138,7 +140,14 @@ impl Proxy {
                 record.require("E6", is_true, || format!("{}, but it ran", failure()));
             } else {
                 let has_moved = record.tenure(shard, epoch) != (closings, epoch);
+                // A store's random errors can, rarely, add up to an outage.
+                let is_outage = matches!(self.plan.store, Store::External { errors, .. } if errors > 0.0)
+                    && now() >= sent + OUTAGE_TIMEOUT
+                    && body
+                        .as_ref()
+                        .is_ok_and(|body| body.starts_with(b"the store is unavailable"));
                 let is_excused = !self.plan.has_only_pauses
+                    || is_outage
                     || (has_moved && !has_key)
                     || status == StatusCode::TOO_MANY_REQUESTS
                     || now() + DEADLINE_MARGIN >= sent + DEADLINE;

@@ -148,17 +148,24 @@ async fn await_deposits(client: &EntityClient, key: &'static str, count: u64) ->
     }
 }
 
+/// When there is room again, such as after a full disk, it takes a moment until all nodes know.
+async fn until_accepted<F: Future<Output = bool>>(attempt: impl Fn() -> F) {
+    while !attempt().await {
+        pause().await;
+    }
+}
+
 /// An export of accounts with rows and waiting messages, edited so that the messages are handled at once.
 async fn prepare_file(client: EntityClient, shards: u32) -> String {
     let (last, others) = IMPORTED.split_last().expect("there are some");
     for key in others {
-        send(&client, key, 0, 0, Duration::ZERO).await;
+        until_accepted(|| send(&client, key, 0, 0, Duration::ZERO)).await;
         await_deposits(&client, key, DEPOSITS_PER_ORDER).await;
-        order(&client, key, Order::SetClosed(1)).await;
-        send(&client, key, DEPOSITS_PER_ORDER, 0, Duration::ZERO).await;
+        until_accepted(|| order(&client, key, Order::SetClosed(1))).await;
+        until_accepted(|| send(&client, key, DEPOSITS_PER_ORDER, 0, Duration::ZERO)).await;
     }
-    send(&client, last, 0, 0, DELAY).await;
-    send(&client, last, DEPOSITS_PER_ORDER, 0, DELAY).await;
+    until_accepted(|| send(&client, last, 0, 0, DELAY)).await;
+    until_accepted(|| send(&client, last, DEPOSITS_PER_ORDER, 0, DELAY)).await;
     // An export can miss a message that is being moved into its inbox.
     loop {
         let (mut file, mut messages, mut is_complete) = (String::new(), 0, true);
@@ -289,7 +296,7 @@ impl World {
         self.note("messages fill the store");
         let (sent, is_open) =
             self.as_operator(("E26", "the store fills"), |client| async move {
-                order(&client, "archive", Order::SetClosed(1)).await;
+                until_accepted(|| order(&client, "archive", Order::SetClosed(1))).await;
                 let sent = fill(client.clone(), "archive", Duration::ZERO).await;
                 (sent, order(&client, "archive", Order::SetClosed(0)).await)
             })?;
@@ -306,9 +313,7 @@ impl World {
             while client.discard_messages(KIND, "later").await.is_err() {
                 pause().await;
             }
-            while !send(&client, "later", 0, 0, Duration::ZERO).await {
-                pause().await;
-            }
+            until_accepted(|| send(&client, "later", 0, 0, Duration::ZERO)).await;
         })?;
         self.reach("stores filled and emptied");
         self.check_deposits("E26", "later", DEPOSITS_PER_ORDER)
