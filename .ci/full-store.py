@@ -1,10 +1,13 @@
 #!/usr/bin/env python3
 """Fills the default store of three proxies, writes to random keys, kills a node, and replaces one. All settings are the defaults.
 
-Usage: .ci/full-store.py FUNK [--megabytes N] [--value-bytes N] [--keyed-minutes N]
+Usage: .ci/full-store.py FUNK [--megabytes N] [--value-bytes N] [--keyed-minutes N] [--small-disks]
 
 Meanwhile another key is written every 10 ms. Prints the rate of each phase, the longest stall of that key, and each node's peak memory.
 Fails if a request fails, a value is wrong, a lease expires before the kill, or a node needs more memory than the manual states.
+
+With --small-disks it instead fills a tmpfs of 1 GiB for each node, empties the values, and writes new ones. Run that under
+`unshare --map-root-user --mount`.
 """
 
 import argparse
@@ -114,6 +117,8 @@ class Node:
             time.sleep(0.1)
 
     def peak_mib(self) -> int:
+        if self.process.poll() is not None:
+            sys.exit(f"{self.log.stem} has stopped")
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10
 
@@ -207,12 +212,23 @@ def measure(funk: str, load: Load, keys: int, keyed_minutes: float) -> None:
     load.run("keyed writes of 100 B", "POST", random_keys(1_000, within(keyed_minutes * 60)), 100, is_keyed=True)
 
 
+def exhaust_disks(load: Load) -> None:
+    keys = itertools.count()
+    load.run("filling the disks", "POST", itertools.takewhile(lambda _: not load.problems, keys))
+    stored = next(keys)
+    load.run("emptying the values", "POST", iter(range(stored)), 1)
+    # Until here growth may be rejected as `Full`.
+    load.problems = [problem for problem in load.problems if ": 507 " not in problem]
+    load.run("writing half as much again", "POST", iter(range(stored, stored * 3 // 2)))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("funk", help="an optimised build of the program")
     parser.add_argument("--megabytes", type=int, default=1_000)
     parser.add_argument("--value-bytes", type=int, default=20_000)
     parser.add_argument("--keyed-minutes", type=float, default=1)
+    parser.add_argument("--small-disks", action="store_true")
     options = parser.parse_args()
     program = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Program)
     program.socket.listen(128)
@@ -220,13 +236,19 @@ def main() -> None:
     addresses = [free_address() for _ in range(3)]
     command = [options.funk, "proxy", "--join", ",".join(addresses), "--bootstrap-expect", "3", "--state", "log"]
     command += ["--key", "path:0", "--upstream", f"http://127.0.0.1:{program.server_port}"]
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as mounts:
+        for at in range(len(addresses) if options.small_disks else 0):
+            subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=1g", "funk", f"{folder}/n{at}"], check=True)
+            mounts.callback(subprocess.run, ["umount", f"{folder}/n{at}"], check=True)
         nodes = [Node(command, f"n{at}", address, Path(folder)) for at, address in enumerate(addresses)]
         load = Load(nodes, options.value_bytes)
         try:
             for node in nodes:
                 node.wait_until_serving()
-            measure(options.funk, load, options.megabytes * 10**6 // options.value_bytes, options.keyed_minutes)
+            if options.small_disks:
+                exhaust_disks(load)
+            else:
+                measure(options.funk, load, options.megabytes * 10**6 // options.value_bytes, options.keyed_minutes)
         finally:
             for node in nodes:
                 node.kill()

@@ -288,10 +288,10 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
             .unwrap();
         let disk = &world.disks[&3];
         disk.put("of another program", &vec![0; 30 << 20]);
-        // An eighth of the disk is the reserve.
+        // A quarter of the disk is the reserve.
         let leave =
             |share: usize, less: usize| disk.limit(Some(disk.used() * share / (share - 1) - less));
-        leave(5, 0);
+        leave(3, 0);
         assert!(
             await_reason(&world, 3, "store-space")
                 .await
@@ -299,7 +299,7 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
         );
         world.run(&key, &[Add]).await;
 
-        leave(8, 100_000);
+        leave(4, 100_000);
         sleep(5_000).await;
         let error = world.try_run(&key, &[Pad(1_000)]).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Full);
@@ -312,7 +312,7 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
         for key in 0..10 {
             world.run(&key.to_string(), &[Delete]).await;
         }
-        leave(8, 100_000);
+        leave(4, 100_000);
         until(async || world.try_run(&key, &[Pad(1_000)]).await.is_ok()).await;
     });
 }

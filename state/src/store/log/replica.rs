@@ -113,7 +113,11 @@ impl LogStore {
             .record(&table.totals, has_file || volume.wants_file());
         let threshold = (self.limit_bytes() / 4).min(CHECKPOINT_BYTES as u64);
         let is_due = match table.base().disk {
-            Some(_) => table.changed_bytes() as u64 >= threshold,
+            // Rule D9 counts what was deleted as free, but the file reuses it only after a checkpoint.
+            Some(_) => {
+                table.changed_bytes() as u64 >= threshold
+                    || table.freed_bytes() >= CHECKPOINT_BYTES as u64
+            }
             None => volume.wants_file() && !table.is_frozen(),
         };
         if is_due {

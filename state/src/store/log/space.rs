@@ -20,8 +20,10 @@ use crate::types::limits::{DEFAULT_LOG_LIMIT_BYTES, MAX_LOG_LIMIT_BYTES};
 const DEFAULT_MEMORY_LIMIT_BYTES: u64 = 256 << 20;
 /// Replies get a quarter of the limit in addition to it, up to this size. Of a large store they get a sixteenth.
 const REPLY_BUDGET_BYTES: u64 = 64 << 20;
-/// What stays free on a disk for the log and for deletions, or an eighth of a smaller disk.
+/// What stays free on a disk for the log and for deletions, or a quarter of a smaller disk.
 const RESERVE_BYTES: u64 = 1 << 30;
+/// What stays free even if the file has room, or half of a smaller reserve.
+const FLOOR_BYTES: u64 = 256 << 20;
 /// The tag of a member that has no room. Its value is [`DISK`] or [`MEMORY`].
 const FULL_TAG: &str = "funk.entities.full";
 const DISK: &str = "disk";
@@ -49,7 +51,11 @@ pub(super) fn on_disk(bytes: u64) -> u64 {
 }
 
 fn reserve(disk: DiskSpace) -> u64 {
-    (disk.total / 8).min(RESERVE_BYTES)
+    (disk.total / 4).min(RESERVE_BYTES)
+}
+
+fn is_below_floor(disk: DiskSpace) -> bool {
+    disk.available < (reserve(disk) / 2).min(FLOOR_BYTES)
 }
 
 /// A backup's or a transfer's read transaction. While it lasts, each checkpoint enlarges the file, even if it only replaces rows.
@@ -70,7 +76,7 @@ impl Hold {
             .available
             .saturating_sub(now.available);
         let reserve = reserve(now);
-        now.available < reserve / 4 || (now.available < reserve / 2 * 3 && taken > reserve / 8)
+        is_below_floor(now) || (now.available < reserve / 2 * 3 && taken > reserve / 8)
     }
 }
 
@@ -86,7 +92,7 @@ impl Disk {
     fn judge(space: DiskSpace, reusable_bytes: u64) -> Self {
         let reserve = reserve(space);
         match space.available + reusable_bytes / 2 {
-            room if room < reserve || space.available < reserve / 4 => Self::Full,
+            room if room < reserve || is_below_floor(space) => Self::Full,
             room if room < 2 * reserve => Self::Low,
             _ => Self::Ample,
         }
@@ -289,7 +295,10 @@ mod tests {
             Disk::Full,
             "the log needs room"
         );
-        assert_eq!(judge(256, 1_024, 0), Disk::Ample, "a small disk");
+        assert_eq!(judge(512, 1_024, 0), Disk::Ample, "a small disk");
+        assert_eq!(judge(255, 1_024, 0), Disk::Full);
+        assert_eq!(judge(128, 1_024, 700), Disk::Low);
+        assert_eq!(judge(127, 1_024, 700), Disk::Full);
     }
 
     #[test]

@@ -74,8 +74,8 @@ pub(super) struct Table {
     /// Of each shard that was ever claimed or written. The layers have them, too.
     fences: BTreeMap<ShardId, Fence>,
     pub(super) totals: Totals,
-    /// The end of `base`.
-    base_end: u64,
+    /// As of `base`.
+    base_totals: Totals,
 }
 
 /// The rows that these batches may change.
@@ -206,7 +206,7 @@ impl Table {
             base: Base::new(frozen, disk),
             fences,
             totals,
-            base_end: totals.end,
+            base_totals: totals,
         })
     }
 
@@ -219,9 +219,14 @@ impl Table {
         self.top.bytes()
     }
 
+    /// By how much it has shrunk since the latest checkpoint began.
+    pub(super) fn freed_bytes(&self) -> u64 {
+        self.base_totals.bytes.saturating_sub(self.totals.bytes)
+    }
+
     /// Whether it includes an entry for which no checkpoint has begun.
     pub(super) fn has_changed(&self) -> bool {
-        self.totals.end > self.base_end
+        self.totals.end > self.base_totals.end
     }
 
     /// Whether a checkpoint has begun, and not ended.
@@ -235,7 +240,7 @@ impl Table {
         self.top.set(keys::TOTALS, Some(encode(&self.totals)), true);
         let (frozen, disk) = (std::mem::take(&mut self.top), self.base.disk.clone());
         self.base = Base::new(frozen, disk);
-        self.base_end = self.totals.end;
+        self.base_totals = self.totals;
         self.base.clone()
     }
 
