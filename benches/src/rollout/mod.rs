@@ -127,6 +127,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         (Program::Python, true, 250),
         (Program::Python, false, 1_000),
     ];
+    // Proxies that are not optimised cannot keep up with these rates.
+    let divisor = if cfg!(debug_assertions) { 5 } else { 1 };
     let cases = programs
         .into_iter()
         .flat_map(|(program, has_features, rate)| {
@@ -134,7 +136,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
                 program,
                 has_surge,
                 has_features,
-                rate,
+                rate: rate / divisor,
             })
         });
     let is_wanted = |case: &Case| {
