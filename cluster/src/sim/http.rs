@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::{Request, Response};
+use axum::http::header::RETRY_AFTER;
+use axum::http::{HeaderMap, Request, Response};
 use funk::runtime::Environment;
 use funk_http::EXECUTED;
 use funk_sim::CallFailure;
@@ -23,8 +24,8 @@ const MAX_TEXT_BYTES: usize = 64 << 20;
 
 /// Sends each request to a random node.
 ///
-/// It retries with backoff after a broken connection and after 502, 503 and 504. A request that may change something gets an
-/// `Idempotency-Key`, unless it has one.
+/// It retries after a broken connection and after 502, 503 and 504, as the clients of the SDKs do: with a random backoff, and not
+/// before the seconds of `Retry-After` have passed. A request that may change something gets an `Idempotency-Key`, unless it has one.
 #[derive(Clone)]
 pub struct HttpClient {
     balancer: Rc<RefCell<Balancer>>,
@@ -143,13 +144,15 @@ impl HttpClient {
         while environment.now() < deadline {
             let remaining = deadline.since(environment.now());
             let attempt = environment.timeout(remaining, self.attempt(&request, &read));
-            match attempt.await {
-                Some(Attempt::Final(response)) => return Ok(response),
-                Some(Attempt::NotExecuted) => {}
-                Some(Attempt::InDoubt) | None => may_be_executed = true,
-            }
+            let failed = match attempt.await.unwrap_or(Err(Failed::IN_DOUBT)) {
+                Ok(response) => return Ok(response),
+                Err(failed) => failed,
+            };
+            may_be_executed |= failed.may_be_executed;
+            let least = failed.retry_after.max(backoff / 2);
+            let delay = self.balancer.borrow_mut().random.span(least, least * 2);
             environment
-                .sleep(backoff.min(deadline.since(environment.now())))
+                .sleep(delay.min(deadline.since(environment.now())))
                 .await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
@@ -163,11 +166,11 @@ impl HttpClient {
         &self,
         request: &Request<Bytes>,
         read: &impl AsyncFn(BodyStream) -> Option<T>,
-    ) -> Attempt<T> {
+    ) -> Result<Response<T>, Failed> {
         let (method, uri) = (request.method(), request.uri());
         let Some(mut connection) = Connection::open(&self.balancer, request.clone()) else {
             note(format_args!("{method} {uri}: no node is up"));
-            return Attempt::NotExecuted;
+            return Err(Failed::NOT_SENT);
         };
         let node = connection.node.clone();
         note(format_args!("{method} {uri} to {node}"));
@@ -175,27 +178,42 @@ impl HttpClient {
             note(format_args!(
                 "{method} {uri}: the connection to {node} broke"
             ));
-            return Attempt::InDoubt;
+            return Err(Failed::IN_DOUBT);
         };
         note(format_args!("{method} {uri}: {} from {node}", head.status));
         if matches!(head.status.as_u16(), 502..=504) {
-            return match head.headers.get(EXECUTED) {
-                Some(executed) if executed == "no" => Attempt::NotExecuted,
-                _ => Attempt::InDoubt,
-            };
+            return Err(Failed::from_headers(&head.headers));
         }
         head.status.hash(&mut self.balancer.borrow_mut().responses);
-        match read(BodyStream(Some(connection))).await {
-            Some(body) => Attempt::Final(Response::from_parts(*head, body)),
-            None => Attempt::InDoubt,
-        }
+        let body = read(BodyStream(Some(connection))).await;
+        Ok(Response::from_parts(*head, body.ok_or(Failed::IN_DOUBT)?))
     }
 }
 
-enum Attempt<T> {
-    Final(Response<T>),
-    NotExecuted,
-    InDoubt,
+/// An attempt that is retried.
+struct Failed {
+    may_be_executed: bool,
+    retry_after: Duration,
+}
+
+impl Failed {
+    const NOT_SENT: Self = Self {
+        may_be_executed: false,
+        retry_after: Duration::ZERO,
+    };
+    const IN_DOUBT: Self = Self {
+        may_be_executed: true,
+        ..Self::NOT_SENT
+    };
+
+    fn from_headers(headers: &HeaderMap) -> Self {
+        let retry_after = headers.get(RETRY_AFTER);
+        let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+        Self {
+            may_be_executed: headers.get(EXECUTED).is_none_or(|value| value != "no"),
+            retry_after: Duration::from_secs(seconds.unwrap_or(0).into()),
+        }
+    }
 }
 
 /// The body of a response, as it arrives. Dropping it closes the connection.

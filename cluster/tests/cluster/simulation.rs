@@ -1,23 +1,27 @@
 //! `sim::check` and its clients, under faults that each test names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::{HeaderMap, Request, StatusCode};
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Router, http::HeaderValue};
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::models::{Counter, CounterOperation::Increment};
-use funk_cluster::sim::{Check, History, Report, TestCluster};
+use funk_cluster::sim::{Check, Faults, History, Report, TestCluster};
 use funk_cluster::{App, BoxError, Entity, Kind, Log, Message, Snapshot, key};
 use futures_util::stream::{self, StreamExt};
 
 const POSTS: Log<u64> = Log::new("posts");
 const LATENCY: Duration = Duration::from_millis(100);
 const KILL_ALL: &str = "kill n1,n2,n3 at 350ms for 300ms";
+
+/// The simulated times at which a route was called.
+type Attempts = Arc<Mutex<Vec<Duration>>>;
 
 /// Adds a post, and returns its number.
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -102,6 +106,41 @@ fn a_request_is_retried_until_the_nodes_are_back_and_takes_effect_once() {
         history.check(&Counter).unwrap();
     })
     .unwrap();
+}
+
+/// The waits between the attempts of one request, to a route that always responds with 503.
+async fn waits(cluster: &TestCluster, attempts: &Attempts, retry_after: &str) -> Vec<Duration> {
+    let http = cluster.http().clone().timeout(Duration::from_secs(12));
+    let request = Request::get("/").header("wait", retry_after).body("");
+    http.send(request.unwrap()).await.unwrap_err();
+    let times = std::mem::take(&mut *attempts.lock().unwrap());
+    times.windows(2).map(|pair| pair[1] - pair[0]).collect()
+}
+
+#[test]
+fn retries_have_jitter_and_wait_for_retry_after() {
+    let app = |attempts: &Attempts| {
+        let attempts = attempts.clone();
+        let busy = move |headers: HeaderMap| async move {
+            let now = Duration::from_nanos(Environment::current().wall_nanos());
+            attempts.lock().unwrap().push(now);
+            let retry_after = [("retry-after", headers["wait"].clone())];
+            (StatusCode::SERVICE_UNAVAILABLE, retry_after)
+        };
+        App::new(key::path_segment(1), Router::new().route("/", get(busy)))
+    };
+    let test = async |cluster: &TestCluster, attempts: &Attempts| {
+        let asked = waits(cluster, attempts, "2").await;
+        assert!(asked.len() >= 2, "{asked:?}");
+        assert!(asked.iter().all(|wait| wait.as_secs() >= 2), "{asked:?}");
+        // From the seventh retry on, the backoff is at its limit.
+        let own = &waits(cluster, attempts, "malformed").await[6..];
+        let spread = *own.iter().max().unwrap() - *own.iter().min().unwrap();
+        assert!(spread > LATENCY, "{own:?}");
+        assert!(waits(cluster, attempts, "4294967295").await.is_empty());
+    };
+    let check = Check::new(0..1).faults(Faults::default());
+    check.run(Attempts::default, app, test).unwrap();
 }
 
 #[test]
