@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from typing import Annotated, Literal
 from uuid import uuid4
 
-from fastapi import FastAPI, WebSocket, WebSocketDisconnect
+from fastapi import FastAPI, WebSocket
 from funk_cluster import Kind
 from funk_cluster.fastapi import AsyncEntity, install
 from pydantic import BaseModel, Field
@@ -74,12 +74,14 @@ async def connect(socket: WebSocket, room: Room, user: str, after: str | None = 
             await stay(room, connection, user)
             await room.commit()  # The room is unlocked while this waits.
             with suppress(TimeoutError):
-                post = Post.model_validate_json(await asyncio.wait_for(socket.receive_text(), PRESENCE_SECONDS / 3))
+                # Not `receive_text`, which raises a RuntimeError if `forward` has noticed the disconnect first.
+                message = await asyncio.wait_for(socket.receive(), PRESENCE_SECONDS / 3)
+                if message["type"] == "websocket.disconnect":
+                    break
+                post = Post.model_validate_json(message["text"])
                 if post.number > (await numbers.get(user) or 0):
                     numbers.put(user, post.number)
                     publish(room, Event("post", user, post.text))
-    except WebSocketDisconnect:
-        pass
     finally:
         forwarding.cancel()
     await leave(room, connection)  # Committed when the handler returns.
