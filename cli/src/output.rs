@@ -12,6 +12,27 @@ macro_rules! errln {
 }
 pub(crate) use errln;
 
+/// Completes when standard output has lost its reader. Stays pending where that cannot be seen, as with a file.
+pub(crate) async fn stdout_closed() {
+    #[cfg(unix)]
+    {
+        use tokio::io::{Interest, unix::AsyncFd};
+
+        // Only its readiness is used, so the descriptor stays blocking.
+        #[allow(deprecated, reason = "sound, because the descriptor is never replaced")]
+        let stdout = AsyncFd::with_interest(std::io::stdout(), Interest::WRITABLE);
+        if let Ok(stdout) = stdout {
+            while let Ok(mut readiness) = stdout.writable().await {
+                if readiness.ready().is_write_closed() {
+                    return;
+                }
+                readiness.clear_ready();
+            }
+        }
+    }
+    std::future::pending().await
+}
+
 /// From now on, a panic does not wait for standard error either.
 pub(crate) fn queue_panics() {
     std::panic::set_hook(Box::new(|panic| {

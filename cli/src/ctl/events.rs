@@ -13,8 +13,8 @@ Examples:
   funk ctl events
   funk ctl events --follow --json | jq -r .text
 
-Each node has events of its own, and remembers the last 1,000 since its start. --follow runs until Ctrl-C, and retries a node
-that does not respond.
+Each node has events of its own, and remembers the last 1,000 since its start. --follow runs until Ctrl-C or until its output
+has no reader, and retries a node that does not respond.
 
 Exit status: 0 the node responded; 1 it did not; 2 invalid arguments.";
 
@@ -36,23 +36,36 @@ pub(super) struct EventsArgs {
 
 pub(super) async fn run(arguments: &EventsArgs) -> Result<u8, Failure> {
     let mut events = ask(arguments, 0).await?;
-    events.drain(..events.len().saturating_sub(arguments.last));
-    let mut last = None;
-    while show(&events, arguments)? && arguments.follow {
-        last = events.pop().or(last);
-        events = match new_events(arguments, last.as_ref()).await {
-            Ok(new_events) => new_events,
+    let skipped = events.len().saturating_sub(arguments.last);
+    if !show(&events[skipped..], arguments)? || !arguments.follow {
+        return Ok(0);
+    }
+    tokio::select! {
+        followed = follow(arguments, events.pop()) => followed,
+        // A quiet node gives nothing to write, so no write would fail.
+        () = crate::output::stdout_closed() => Ok(0),
+    }
+}
+
+/// Prints the events after `last`, until a write finds no reader.
+async fn follow(arguments: &EventsArgs, mut last: Option<PastEvent>) -> Result<u8, Failure> {
+    loop {
+        match new_events(arguments, last.as_ref()).await {
+            Ok(mut events) => {
+                if !show(&events, arguments)? {
+                    return Ok(0);
+                }
+                last = events.pop().or(last);
+            }
             Err(failure) => {
                 crate::output::errln!("funk ctl: {}", failure.message);
                 tokio::time::sleep(RETRY_BACKOFF).await;
-                Vec::new()
             }
-        };
+        }
     }
-    Ok(0)
 }
 
-/// The events after the last one that was printed. A restarted node numbers its events from the beginning.
+/// The events after the last one that was seen. A restarted node numbers its events from the beginning.
 async fn new_events(
     arguments: &EventsArgs,
     last: Option<&PastEvent>,

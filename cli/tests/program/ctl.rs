@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Stdio;
 
+use funk_harness::process::Running;
 use serde_json::Value;
 
 use crate::common::{HANG, Scratch, free, json_lines, until};
@@ -91,7 +92,7 @@ fn a_node_is_cordoned_drained_and_uncordoned_through_ctl() {
 }
 
 #[test]
-fn events_are_followed_through_a_restart_and_as_long_as_somebody_reads() {
+fn events_are_followed_through_a_restart() {
     let scratch = Scratch::new("events");
     let [addr] = free();
     let start = || {
@@ -102,12 +103,9 @@ fn events_are_followed_through_a_restart_and_as_long_as_somebody_reads() {
     let node = start();
     let follow = ["ctl", "events", "--follow", "--json", "--connect", &addr];
     let mut command = scratch.command(&follow);
-    let mut child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let events = json_lines(child.stdout.take().unwrap());
+    command.stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut follower = Running(command.spawn().unwrap());
+    let events = json_lines(follower.0.stdout.take().unwrap());
     let mut seen = BTreeSet::new();
     let mut until_operational = || loop {
         let event = events.recv_timeout(HANG).unwrap();
@@ -120,11 +118,48 @@ fn events_are_followed_through_a_restart_and_as_long_as_somebody_reads() {
     };
     until_operational();
     drop(node);
-    let node = start();
-    until_operational();
-
-    drop(events);
-    drop(node);
     let _node = start();
-    until(|| child.try_wait().unwrap(), Option::is_some);
+    until_operational();
+}
+
+#[test]
+#[cfg(unix)]
+fn following_ends_when_the_reader_leaves_even_if_no_event_comes() {
+    use std::io::{BufRead, BufReader};
+
+    let scratch = Scratch::new("events-unread");
+    let mut node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0"]);
+    node.event("shards_gained");
+    let addr = node.addr.to_string();
+    let mut command = scratch.command(&["ctl", "events", "--follow", "--connect", &addr]);
+    let mut follower = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    // As `head -1` does.
+    let mut output = BufReader::new(follower.0.stdout.take().unwrap());
+    assert!(output.read_line(&mut String::new()).unwrap() > 0);
+    drop(output);
+    let status = until(|| follower.0.try_wait().unwrap(), Option::is_some);
+    assert!(status.unwrap().success());
+}
+
+#[test]
+fn following_with_last_0_prints_only_new_events() {
+    let scratch = Scratch::new("events-new");
+    let mut node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0"]);
+    node.operational();
+    let addr = node.addr.to_string();
+    let mut command = scratch.command(&["ctl", "events", "--follow", "--last", "0", "--json"]);
+    command.args(["--connect", &addr]).stdout(Stdio::piped());
+    let mut follower = Running(command.spawn().unwrap());
+    let events = json_lines(follower.0.stdout.take().unwrap());
+    // Nothing shows when the follower has begun, so nodes join until it prints an event.
+    let mut joined = Vec::new();
+    let cause_events = || {
+        let name = format!("n{}", joined.len() + 2);
+        let mut node = scratch.node(&["--name", &name, "--listen", "127.0.0.1:0", "--join", &addr]);
+        node.operational();
+        joined.push(node);
+        events.try_recv().ok()
+    };
+    let first = until(cause_events, Option::is_some).unwrap();
+    assert!(first["number"].as_u64() > Some(1), "{first}");
 }
