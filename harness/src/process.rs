@@ -13,10 +13,12 @@ use super::transcript::Transcript;
 /// How long a process may take for anything that is not its work: only against tests that hang.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The program under test.
+/// The program under test: the one that was built with the test, unless `FUNK_TEST_PROGRAM` has the absolute path of another.
 pub fn funk() -> &'static str {
-    static PATH: LazyLock<PathBuf> = LazyLock::new(|| built("funk"));
-    PATH.to_str().expect("the target directory is UTF-8")
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        std::env::var_os("FUNK_TEST_PROGRAM").map_or_else(|| built("funk"), PathBuf::from)
+    });
+    PATH.to_str().expect("the program's path is UTF-8")
 }
 
 /// A program that cargo has built together with the running test, such as `examples/carts`.

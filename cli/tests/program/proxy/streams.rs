@@ -139,7 +139,7 @@ mod many {
     }
 
     #[test]
-    #[ignore = "opens 10,000 WebSockets"]
+    #[ignore = "opens 10,000 WebSockets; .ci/full proxy runs it on the optimised program"]
     fn long_ten_thousand_websockets_from_one_peer_leave_room_and_close_cleanly() {
         let mut files = getrlimit(Resource::Nofile);
         files.current = files.maximum;
