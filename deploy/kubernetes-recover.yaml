@@ -13,6 +13,9 @@
 #   kubectl delete pod recover
 #   kubectl delete pvc data-shop-1 data-shop-2                    # all but the recovered one
 #   kubectl scale statefulset shop --replicas=3
+#
+# The volume needs no room for a second copy of the entities. The old log is copied to /data/node.backup-STORE, and `kubectl logs recover`
+# says whether the entities were copied too. For a complete copy in any case, mount another volume at /spare and add `--backup-dir=/spare`.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -35,6 +38,8 @@ spec:
         - --force-new-cluster
         - --yes
       resources:
+        requests:
+          memory: 1Gi
         limits:
           memory: 2Gi
       securityContext:

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use funk::inspect::Inspection;
-use funk::recover::{RecoverError, force_new_cluster_of_any};
+use funk::recover::{
+    RecoverError, Recovered, force_new_cluster_of_any, force_new_cluster_with_backup_in,
+};
 
 use crate::failure::Failure;
 use crate::write_out;
@@ -14,13 +16,17 @@ const EXAMPLES: &str = "\
 Examples:
   funk recover --data-dir /var/lib/funk/n1 --force-new-cluster
   funk recover --data-dir /var/lib/funk/n1 --force-new-cluster --yes     without confirmation, for scripts
+  funk recover --data-dir /var/lib/funk/n1 --force-new-cluster --backup-dir /mnt/spare
 
 Use this only when more than half of the voters are permanently lost. Entries that only they had are lost. Run it on one
 directory only, the one with the longest log (see `funk inspect`): its node becomes the only member of a new cluster,
-which has everything in that log. The directory is copied first. Then start all nodes with --bootstrap-expect 0, in any
+which has everything in that log. Then start all nodes with --bootstrap-expect 0, in any
 order, the others with empty directories. Without that flag the empty nodes may form a second, empty cluster. Nodes with
 old directories are rejected, and stop when they meet the new cluster. Its fencing tokens are larger than all earlier ones,
 so a store that checks tokens still rejects writes of old owners.
+
+The directory is first copied to DIR.backup-STORE. If the disk is short of space, that copy omits the file `entities`,
+which a recovery does not change. With --backup-dir the copy is always complete.
 
 A node without a data directory has its log in memory. Do not stop it: `kill -USR1 PID` makes it write everything to a
 new directory, whose name it prints. Then stop it, run this command on that directory, and start the node with it.
@@ -41,6 +47,9 @@ pub(crate) struct RecoverArgs {
     /// Abandon the old cluster and form a new one with this node alone; required
     #[arg(long, required = true)]
     force_new_cluster: bool,
+    /// Existing folder that gets a complete copy of the data directory [default: beside it, as far as there is room]
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
@@ -52,20 +61,40 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
     if !arguments.yes {
         confirm(&found)?;
     }
-    let done = force_new_cluster_of_any(&arguments.data_dir).map_err(|error| match error {
+    let done = match &arguments.backup_dir {
+        Some(folder) => force_new_cluster_with_backup_in(&arguments.data_dir, None, folder),
+        None => force_new_cluster_of_any(&arguments.data_dir),
+    };
+    let done = done.map_err(|error| match error {
+        RecoverError::Backup { .. } => Failure::error(format!(
+            "{error}. Nothing was changed. Pass --backup-dir with an existing folder that has room"
+        )),
         RecoverError::Storage(error) => error.into(),
         error => Failure::error(error),
     })?;
     write_out(&format!(
         "Node {node} is the only member of the new cluster {cluster}, with all entries up to {last}.\n\
-         A copy of the old directory is in {backup}.\n\
+         {copy}\n\
          Start all nodes with --bootstrap-expect 0, in any order: this one with this directory, the others with empty ones.\n\
          Without that flag (`bootstrap_expect(0)` in a program) the empty nodes may form a second, empty cluster.\n",
         node = done.node,
         cluster = done.cluster_id,
         last = done.last,
-        backup = done.backup.display(),
+        copy = describe_copy(&done),
     ))
+}
+
+fn describe_copy(done: &Recovered) -> String {
+    let backup = done.backup.display();
+    if done.not_copied.is_empty() {
+        return format!("A copy of the old directory is in {backup}. It has all files.");
+    }
+    format!(
+        "A copy of the old log is in {backup}.\n\
+         Not copied, for lack of room: `{}`. The recovery has not changed the entities, but the node will.\n\
+         To be able to undo the recovery later, copy them to another disk before you start the node.",
+        done.not_copied.join("`, `")
+    )
 }
 
 fn confirm(found: &Inspection) -> Result<(), Failure> {

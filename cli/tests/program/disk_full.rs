@@ -5,6 +5,8 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use funk_harness::process::Running;
@@ -215,4 +217,80 @@ fn a_node_that_may_not_write_to_its_directory_does_not_start_until_it_may() {
     let mut third = three.start(2);
     third.operational();
     three.third_has(2);
+}
+
+#[test]
+fn a_recovery_copies_the_entities_only_where_there_is_room() {
+    let scratch = Scratch::new("disk-recover");
+    let Some(small) = small_disk(&scratch) else {
+        return;
+    };
+    let (dir, elsewhere) = (small.outside("node"), scratch.join("elsewhere"));
+    let resize = |mib: u32| small.remount(&format!("remount,size={mib}m"));
+    resize(200);
+    crate::released_data::unpack("steps-41845201.tar.xz", scratch.path());
+    let moved = Command::new("mv")
+        .args([&scratch.join("log/n1"), &dir])
+        .status();
+    assert!(moved.unwrap().success());
+    // Stands for a large store: 20 MiB between holes.
+    let large = File::create(format!("{dir}/entities-large")).unwrap();
+    large
+        .write_all_at(&vec![1; 20 << 20], (50 << 20) + 1)
+        .unwrap();
+    large.set_len(100 << 20).unwrap();
+    let recover = |more: &[&str]| {
+        let arguments = [
+            "recover",
+            "--force-new-cluster",
+            "--yes",
+            "--data-dir",
+            &dir,
+        ];
+        scratch.funk(&[&arguments, more].concat())
+    };
+    let read = |dir: &Path, name| fs::read(dir.join(name)).ok();
+    let entities = |dir: &Path| ["entities", "entities-large"].map(|name| read(dir, name));
+    let (original, identity) = (entities(dir.as_ref()), read(dir.as_ref(), "identity"));
+    // Removes the only copy in `folder`, and returns its entities.
+    let take_copy = |folder: &str| {
+        let paths = fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        let copies = Vec::from_iter(paths.filter(|path| !path.ends_with("node")));
+        let [copy] = &copies[..] else {
+            panic!("{copies:?}");
+        };
+        let files = fs::read_dir(copy).unwrap();
+        let blocks: u64 = files
+            .map(|file| file.unwrap().metadata().unwrap().blocks())
+            .sum();
+        assert!(blocks * 512 < 30 << 20, "the holes were filled");
+        assert!(read(copy, "identity").is_some());
+        let found = entities(copy);
+        fs::remove_dir_all(copy).unwrap();
+        found
+    };
+    let beside = small.outside("");
+
+    resize(30);
+    recover(&[]).fails(1, &["MiB more", "--backup-dir"]);
+    // A whole copy would fit, but only into the reserve.
+    resize(60);
+    recover(&["--backup-dir", &beside]).fails(1, &["MiB more"]);
+    recover(&["--backup-dir", &elsewhere]).fails(1, &["an existing folder"]);
+    assert_eq!(read(dir.as_ref(), "identity"), identity);
+    assert!(
+        recover(&[])
+            .succeeds()
+            .contains("Not copied, for lack of room: `entities`")
+    );
+    assert!(take_copy(&beside) == [None, None]);
+
+    fs::create_dir(&elsewhere).unwrap();
+    recover(&["--backup-dir", &elsewhere]).succeeds();
+    assert!(take_copy(&elsewhere) == original);
+    resize(100);
+    assert!(recover(&[]).succeeds().contains("It has all files"));
+    assert!(take_copy(&beside) == original);
 }

@@ -42,6 +42,8 @@ pub struct Recovered {
     pub begins_after: LogIndex,
     /// Path of the backup of the original directory.
     pub backup: PathBuf,
+    /// Names of the files that the backup omits for lack of room. The recovery has not changed them.
+    pub not_copied: Vec<String>,
 }
 
 /// Why a recovery failed. The directory is left unchanged.
@@ -225,6 +227,7 @@ pub(crate) fn rewrite(
         last: LogIndex(last.index),
         begins_after: LogIndex(begins_after.index),
         backup,
+        not_copied: Vec::new(),
     })
 }
 

@@ -1,5 +1,6 @@
 //! Where a node keeps its log.
 
+mod copy;
 pub mod inspect;
 pub mod recover;
 

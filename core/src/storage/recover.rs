@@ -1,16 +1,15 @@
 //! Recovery after a majority of the voters is lost for good: forms a new cluster from one node's data directory. The
 //! node must not be running.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::StorageError;
+use super::copy::{Entities, copy};
 use crate::types::ids::StoreId;
 use crate::types::state::ReplicatedState;
 use crate::wal;
-use crate::wal::disk::{Disk, LOCK_FILE};
+use crate::wal::disk::Disk;
 use crate::wal::files::Files;
 use crate::wal::sim_disk::SimDisk;
 
@@ -26,11 +25,14 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 /// `state` is an empty instance of the application's state, to which the log is applied. If you have none, call
 /// [`force_new_cluster_of_any`]. The directory is first copied to `DIR.backup-STORE` (or `DIR.backup-STORE-2` and so on, if an
 /// earlier attempt has left that). It is unchanged unless this returns success. Blocks the thread meanwhile.
+///
+/// A recovery does not change the file `entities`. The copy [omits it](Recovered::not_copied) if it would leave the node short of
+/// space. [`force_new_cluster_with_backup_in`] makes a complete copy on another disk.
 pub fn force_new_cluster(
     dir: &Path,
     state: Box<dyn ReplicatedState>,
 ) -> Result<Recovered, RecoverError> {
-    recover(dir, Some(state))
+    recover(dir, Some(state), None)
 }
 
 /// Like [`force_new_cluster`], for a program that does not know the application's state, such as `funk recover`.
@@ -38,7 +40,18 @@ pub fn force_new_cluster(
 /// The application's snapshot is kept as it is, together with the entries after it. The node applies these when it starts,
 /// before anything else. A node that speaks only protocol version 1 cannot do that, and fails to start.
 pub fn force_new_cluster_of_any(dir: &Path) -> Result<Recovered, RecoverError> {
-    recover(dir, None)
+    recover(dir, None, None)
+}
+
+/// Like [`force_new_cluster`], or without a `state` like [`force_new_cluster_of_any`], but makes the copy in the existing `folder`.
+///
+/// That copy has all files. If they do not fit, this fails with [`RecoverError::Backup`].
+pub fn force_new_cluster_with_backup_in(
+    dir: &Path,
+    state: Option<Box<dyn ReplicatedState>>,
+    folder: &Path,
+) -> Result<Recovered, RecoverError> {
+    recover(dir, state, Some(folder))
 }
 
 /// The same on a simulated disk, without a backup.
@@ -49,65 +62,39 @@ pub fn force_new_cluster_on(disk: SimDisk) -> Result<Recovered, RecoverError> {
     crate::raft::recover::rewrite(&files, dir, found, None, PathBuf::new())
 }
 
-fn recover(dir: &Path, state: Option<Box<dyn ReplicatedState>>) -> Result<Recovered, RecoverError> {
+fn recover(
+    dir: &Path,
+    state: Option<Box<dyn ReplicatedState>>,
+    folder: Option<&Path>,
+) -> Result<Recovered, RecoverError> {
     let disk = Disk::open(dir).map_err(StorageError::io("open the data directory", dir))?;
     let files: Arc<dyn Files> = Arc::new(disk);
     let _lock = wal::lock(&*files)?;
     let found = crate::raft::recover::read(&files, dir)?;
-    let backup = backup_of(dir, found.store());
-    copy(&*files, dir, &backup).map_err(|source| RecoverError::Backup {
-        path: backup.clone(),
-        source,
-    })?;
-    crate::raft::recover::rewrite(&files, dir, found, state, backup)
-}
-
-/// An unused path for the backup.
-fn backup_of(dir: &Path, store: StoreId) -> PathBuf {
-    let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let mut backup = dir.with_file_name(format!("{name}.backup-{store}"));
-    let mut attempt = 1;
-    while backup.exists() {
-        attempt += 1;
-        backup = dir.with_file_name(format!("{name}.backup-{store}-{attempt}"));
-    }
-    backup
-}
-
-fn copy(files: &dyn Files, dir: &Path, backup: &Path) -> io::Result<()> {
-    fs::create_dir(backup)?;
-    fill(files, dir, backup).inspect_err(|_| {
-        // A partial backup could be mistaken for a complete one.
-        let _ = fs::remove_dir_all(backup);
+    let backup = backup_of(dir, folder, found.store());
+    let entities = folder.map_or(Entities::IfThereIsRoom, |_| Entities::Required);
+    let not_copied =
+        copy(&*files, dir, &backup, entities).map_err(|source| RecoverError::Backup {
+            path: backup.clone(),
+            source,
+        })?;
+    let recovered = crate::raft::recover::rewrite(&files, dir, found, state, backup)?;
+    Ok(Recovered {
+        not_copied,
+        ..recovered
     })
 }
 
-fn fill(files: &dyn Files, dir: &Path, backup: &Path) -> io::Result<()> {
-    for name in files.list()?.iter().filter(|name| *name != LOCK_FILE) {
-        fs::copy(dir.join(name), backup.join(name))?;
-        fs::File::open(backup.join(name))?.sync_all()?;
+/// An unused path for the backup, in `folder` or else beside `dir`.
+fn backup_of(dir: &Path, folder: Option<&Path>, store: StoreId) -> PathBuf {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    let first = format!("{name}.backup-{store}");
+    let mut backup =
+        folder.map_or_else(|| dir.with_file_name(&first), |folder| folder.join(&first));
+    let mut attempt = 1;
+    while backup.exists() {
+        attempt += 1;
+        backup.set_file_name(format!("{first}-{attempt}"));
     }
-    Disk::open(backup)?.sync_dir()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn half_a_copy_is_not_left_behind() {
-        let dir = std::env::temp_dir().join(format!("funk-half-a-copy-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        fs::write(dir.join("a"), "there").unwrap();
-        // It names a second file, which cannot be copied.
-        let files = SimDisk::new();
-        for name in ["a", "b"] {
-            files.create(name).unwrap();
-        }
-        let backup = dir.join("backup");
-        let error = copy(&files, &dir, &backup).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::NotFound);
-        assert!(!backup.exists());
-        fs::remove_dir_all(&dir).unwrap();
-    }
+    backup
 }
