@@ -5,6 +5,7 @@ mod connection;
 mod failing;
 mod import;
 mod indexes;
+mod input;
 mod usage;
 
 use std::path::PathBuf;

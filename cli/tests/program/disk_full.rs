@@ -294,3 +294,35 @@ fn a_recovery_copies_the_entities_only_where_there_is_room() {
     assert!(recover(&[]).succeeds().contains("It has all files"));
     assert!(take_copy(&beside) == original);
 }
+
+#[test]
+fn a_restore_from_a_pipe_does_not_fill_the_disk() {
+    let scratch = Scratch::new("disk-pipe");
+    let Some(small) = small_disk(&scratch) else {
+        return;
+    };
+    let mut node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0"]);
+    node.operational();
+    let (addr, file) = (node.addr.to_string(), scratch.join("zeros"));
+    File::create(&file).unwrap().set_len(70 << 20).unwrap();
+    let restore = |input: Stdio| {
+        let mut command = scratch.command(&["state", "restore", "-", "--connect", &addr]);
+        command.env("TMPDIR", small.outside("")).stdin(input);
+        Ran::from(command.output().unwrap())
+    };
+    let from_pipe = || {
+        let cat = Command::new("cat")
+            .arg(&file)
+            .stdout(Stdio::piped())
+            .spawn();
+        let mut cat = Running(cat.unwrap());
+        restore(cat.0.stdout.take().unwrap().into())
+    };
+    // This error shows that the input has reached the verification.
+    let verified = ["no usable backup"];
+    restore(File::open(&file).unwrap().into()).fails(1, &verified);
+    small.remount("remount,size=80m");
+    from_pipe().fails(1, &["nearly full", "TMPDIR"]);
+    small.remount("remount,size=100m");
+    from_pipe().fails(1, &verified);
+}

@@ -74,17 +74,3 @@ fn is_partial_of(target: &OsStr, name: &OsStr) -> bool {
     rest.and_then(|rest| rest.strip_prefix(b".")?.strip_suffix(SUFFIX.as_bytes()))
         .is_some_and(|random| random.len() == DIGITS && random.iter().all(u8::is_ascii_hexdigit))
 }
-
-/// A temporary file without a name, which vanishes with the process.
-pub(super) fn unnamed() -> io::Result<File> {
-    let folder = std::env::temp_dir();
-    let partial = Partial::create(&folder.join("funk-backup"));
-    partial
-        .and_then(|partial| partial.file.try_clone())
-        .map_err(|error| {
-            io::Error::other(format!(
-                "cannot create a temporary file in {} ({error}); set TMPDIR to a folder with room for the backup",
-                folder.display()
-            ))
-        })
-}

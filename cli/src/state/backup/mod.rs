@@ -1,9 +1,10 @@
 //! `funk state backup` and `funk state restore`: the files and the output.
 
 mod files;
+mod output;
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,9 +14,11 @@ use funk_state::EntityClient;
 use funk_state::backup::{self, BackupError, IfNotEmpty, Progress, Summary};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 
+use super::input::{self, with_progress};
 use crate::failure::Failure;
 use crate::output::errln;
 use files::Partial;
+use output::{Output, Pipe};
 
 /// The seconds before each further attempt of a backup. A rolling restart can move shard 0 once for each node.
 const BACKOFFS: [u64; 8] = [1, 1, 2, 4, 8, 15, 30, 30];
@@ -99,15 +102,6 @@ fn check_redirected(stream: &impl IsTerminal, name: &str) -> Result<(), Failure>
     }
 }
 
-fn with_progress(input: impl Read, bytes: Option<u64>) -> impl Read {
-    let template = match bytes {
-        Some(_) => "{wide_bar} {bytes} of {total_bytes}",
-        None => "{spinner} {bytes} read",
-    };
-    let bar = super::progress(bytes, template).with_finish(ProgressFinish::AndClear);
-    bar.wrap_read(input)
-}
-
 pub(super) fn verify(path: &Path, json: bool) -> Result<u8, Failure> {
     let verified = if is_standard(path) {
         check_redirected(&io::stdin(), "standard input")?;
@@ -121,21 +115,22 @@ pub(super) fn verify(path: &Path, json: bool) -> Result<u8, Failure> {
     crate::write_out(&describe(&summary, "verified", json))
 }
 
-/// Writes a backup into `file`, and begins again if the cluster interrupts it.
-async fn fill(entities: &EntityClient, mut file: &File) -> Result<Summary, BackupError> {
+/// Writes a backup into `output`. If the cluster interrupts it, begins again as long as the output allows that.
+async fn fill(entities: &EntityClient, mut output: impl Output) -> Result<Summary, BackupError> {
     let mut backoffs = BACKOFFS.into_iter();
     loop {
         let progress = show(super::progress(None, "{spinner} {msg}"));
-        match (entities.backup(file, progress).await, backoffs.next()) {
-            (Err(error), Some(seconds)) if error.is_transient() => {
+        match (
+            entities.backup(&mut output, progress).await,
+            backoffs.next(),
+        ) {
+            (Err(error), Some(seconds)) if error.is_transient() && output.reset()? => {
                 errln!(
                     "funk state: the backup was interrupted, and begins again in {seconds} s ({error})"
                 );
                 Environment::current()
                     .sleep(Duration::from_secs(seconds))
                     .await;
-                file.set_len(0)?;
-                file.rewind()?;
             }
             (result, _) => return result,
         }
@@ -170,35 +165,18 @@ pub(super) async fn write(entities: &EntityClient, path: &Path, json: bool) -> R
     crate::write_out(&describe(&summary, "backed up", json))
 }
 
-/// Output cannot be taken back, so it begins when an attempt has succeeded.
+/// Uses no disk. Output cannot be taken back, so an interruption after its start is a failure.
 async fn write_to_stdout(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
     check_redirected(&io::stdout(), "standard output")?;
-    let mut file = files::unnamed().map_err(Failure::error)?;
-    let summary = fill(entities, &file).await;
-    let summary = summary.map_err(|error| failure("the temporary file in TMPDIR", error))?;
-    let mut stdout = io::stdout().lock();
-    file.rewind()
-        .and_then(|()| io::copy(&mut file, &mut stdout))
-        .and_then(|_| stdout.flush())
-        .map_err(|error| Failure::error(format!("cannot write to standard output: {error}")))?;
+    let summary = fill(entities, Pipe::new(io::stdout())).await;
+    let summary = summary.map_err(|error| match error {
+        BackupError::Io(error) => {
+            Failure::error(format!("cannot write to standard output: {error}"))
+        }
+        error => Failure::error(format!("{error}. The output is no complete backup")),
+    })?;
     errln!("{}", describe(&summary, "backed up", json).trim_end());
     Ok(0)
-}
-
-/// Standard input is copied, because it is verified before anything changes.
-fn open(path: &Path) -> Result<File, Failure> {
-    if !is_standard(path) {
-        check_regular(path)?;
-        return File::open(path).map_err(|error| failure(&source(path), error.into()));
-    }
-    check_redirected(&io::stdin(), "standard input")?;
-    let mut file = files::unnamed().map_err(Failure::error)?;
-    io::copy(&mut with_progress(io::stdin(), None), &mut file).map_err(|error| {
-        Failure::error(format!(
-            "cannot copy standard input to a file in TMPDIR: {error}"
-        ))
-    })?;
-    Ok(file)
 }
 
 pub(super) async fn restore(
@@ -207,7 +185,11 @@ pub(super) async fn restore(
     replaces: bool,
     json: bool,
 ) -> Result<u8, Failure> {
-    let file = open(path)?;
+    match is_standard(path) {
+        true => check_redirected(&io::stdin(), "standard input")?,
+        false => check_regular(path)?,
+    }
+    let file = input::open(path).map_err(|error| failure(&source(path), error.into()))?;
     let existing = if replaces {
         IfNotEmpty::Replace
     } else {

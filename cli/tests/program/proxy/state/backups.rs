@@ -1,6 +1,6 @@
 //! `funk state backup` and `restore` with pipes, signals and nodes that restart.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::process::{Command, Output, Stdio};
 
 use funk_harness::Signal;
@@ -34,7 +34,6 @@ fn a_backup_passes_through_pipes() {
         piped(command, input)
     };
     proxy.store("ann", "saved");
-    Ran::from(run(&["backup", "-"], b"")).fails(1, &["TMPDIR"]);
     std::fs::create_dir(&temporary).unwrap();
     let backup = run(&["backup", "-", "--json"], b"");
     assert!(backup.status.success(), "{backup:?}");
@@ -115,4 +114,39 @@ fn a_backup_outlives_a_restart_and_leaves_no_partial_files() {
     assert!(std::fs::exists(&bystander).unwrap());
     let summary = scratch.funk(&["state", "backup", &file, "--verify", "--json"]);
     assert_eq!(summary.json()[0]["entities"], VALUES);
+}
+
+#[test]
+fn a_large_backup_to_a_pipe_needs_no_disk_and_fails_if_it_is_interrupted() {
+    const VALUES: usize = 40;
+    let (scratch, [addr]) = (Scratch::new("backup-streamed"), free());
+    let arguments = format!(
+        "--name n1 --listen {addr} --shards 2 --state log --data-dir {}",
+        scratch.join("n1")
+    );
+    let mut proxy = Puppet::start(&scratch, &arguments);
+    let (mut random, mut value) = (rand_chacha::ChaCha8Rng::seed_from_u64(1), vec![0; 500_000]);
+    random.fill_bytes(&mut value);
+    (0..VALUES).for_each(|key| proxy.store(&key.to_string(), &value));
+    let mut backup = state(&scratch, &addr, &["backup", "-"]);
+    backup.env("TMPDIR", scratch.join("missing"));
+    let verify = |bytes: &[u8]| {
+        Ran::from(piped(
+            state(&scratch, &addr, &["backup", "-", "--verify", "--json"]),
+            bytes,
+        ))
+    };
+    let whole = backup.output().unwrap();
+    assert!(whole.status.success());
+    assert_eq!(verify(&whole.stdout).json()[0]["entities"], VALUES);
+
+    let mut interrupted = Running(backup.stdout(Stdio::piped()).spawn().unwrap());
+    let (mut pipe, mut bytes) = (interrupted.0.stdout.take().unwrap(), vec![0]);
+    pipe.read_exact(&mut bytes).unwrap();
+    proxy.node.signal("TERM");
+    assert!(proxy.node.ended().success());
+    let _restarted = Puppet::start(&scratch, &arguments);
+    pipe.read_to_end(&mut bytes).unwrap();
+    assert_eq!(interrupted.0.wait().unwrap().code(), Some(1));
+    verify(&bytes).fails(1, &["truncated"]);
 }
