@@ -15,7 +15,7 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      # Room for two backups.
+      # Room for two backups of a store at its --state-limit.
       storage: 8Gi
 ---
 apiVersion: batch/v1

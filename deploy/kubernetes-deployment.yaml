@@ -182,7 +182,8 @@ spec:
             # No limit for the processor: a node that is throttled loses its leases.
             requests:
               cpu: 250m
-              memory: 256Mi
+              # For a node with entities, whatever their size. Without them, 256Mi is enough.
+              memory: 1Gi
             limits:
               memory: 2Gi
           securityContext:

@@ -100,6 +100,8 @@ spec:
             - --join=shop-nodes:7401
             - --tag=zone=$(ZONE)
             - --data-dir=/data/node
+            # For --state=log, in MiB. Raise it together with the volume below.
+            - --state-limit=3072
             - --tls=/certificates
             # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
             # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.
@@ -218,4 +220,5 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
+            # Twice the store's size (--state-limit), plus 2 GiB.
             storage: 8Gi

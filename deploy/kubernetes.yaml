@@ -157,7 +157,8 @@ spec:
             # No limit for the processor: a node that is throttled loses its leases.
             requests:
               cpu: 250m
-              memory: 256Mi
+              # For a node with entities, whatever their size. Without them, 256Mi is enough.
+              memory: 1Gi
             limits:
               memory: 2Gi
           securityContext:
@@ -183,4 +184,5 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
+            # Twice the store's size, plus 2 GiB. So give a program with entities a `log_limit` of 3 GiB, or raise both.
             storage: 8Gi

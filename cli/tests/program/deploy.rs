@@ -82,6 +82,26 @@ fn numbers(manifest: &str, start: &str) -> Vec<u64> {
 }
 
 #[test]
+fn kubernetes_sizes_disks_and_memory_as_the_manual_says() {
+    let manual = include_str!("../../../docs/operating/production.md");
+    assert!(manual.contains("1 GiB of memory, and a disk of twice the store's size plus 2 GiB"));
+    // The first is the request, and a second the limit.
+    let gib = |manifest: &str, start| numbers(&manifest.replace("Gi\n", "\n"), start);
+    let store = numbers(SIDECAR, "- --state-limit=")[0].div_ceil(1 << 10);
+    let disk = 2 * store + 2;
+    assert!(manual.contains(&format!(
+        "volumes of {disk} GiB, which is enough for {store} GiB"
+    )));
+    for manifest in [KUBERNETES, SIDECAR] {
+        assert_eq!(gib(manifest, "storage: "), [disk]);
+    }
+    assert!(gib(BACKUP, "storage: ")[0] >= 2 * store);
+    for manifest in [KUBERNETES, SIDECAR, DEPLOYMENT, RECOVERY] {
+        assert!(matches!(gib(manifest, "memory: ")[..], [1, limit] if limit >= 1));
+    }
+}
+
+#[test]
 fn kubernetes_lets_a_leaving_node_vote_until_a_dead_voter_is_removed() {
     for manifest in [KUBERNETES, SIDECAR, DEPLOYMENT] {
         let pause = numbers(manifest, "seconds: ")[0];
