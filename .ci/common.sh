@@ -68,5 +68,5 @@ export_commit() {
 # shellcheck disable=SC2034
 readonly RELEASES=(
     7b1e7f90d96fb3b77315d49b76543933e74c0a48 98a61c3ed1c221b8b9f7e670ae0a99aa494eb3dc f53d3f0f81af7d87042f96190686148804431c99
-    0335000aac7ee18fc8dfcdc84fce4d6cac3d6382
+    0335000aac7ee18fc8dfcdc84fce4d6cac3d6382 41845201c176b5aabef611cda860872dbeb94d4d
 )

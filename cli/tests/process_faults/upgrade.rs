@@ -15,7 +15,7 @@ const SHARDS: u32 = 20;
 /// Answers that each load must get after each step.
 const ANSWERS: usize = 50;
 /// The newest protocol version of the last release.
-const RELEASED_VERSION: u8 = 5;
+const RELEASED_VERSION: u8 = 6;
 
 /// A build of `funk`.
 #[derive(Clone, Copy)]

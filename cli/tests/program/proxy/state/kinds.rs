@@ -154,7 +154,7 @@ fn proxies_that_find_different_kinds_execute_nothing() {
 
 #[test]
 #[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
-fn an_owner_of_the_last_release_rejects_a_request_with_a_kind() {
+fn an_owner_of_the_last_release_rejects_a_kind_that_it_has_no_route_for() {
     let released = std::env::var("FUNK_RELEASED_PROGRAM").expect("set FUNK_RELEASED_PROGRAM");
     let (scratch, [addr]) = (Scratch::new("state-kinds-released"), free());
     let cluster = format!("--join {addr} --shards 2 --state log");
@@ -183,6 +183,6 @@ fn an_owner_of_the_last_release_rejects_a_request_with_a_kind() {
         )
         .read()
     };
-    until(post, |response| response.status() != 200).is(503, "same release");
+    until(post, |response| response.status() != 200).is(503, "the same --route");
     assert!(old.requests.try_recv().is_err());
 }

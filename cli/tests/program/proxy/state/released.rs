@@ -1,4 +1,4 @@
-//! The collections, jobs and waiting messages that release 0335000a has stored, and its backup.
+//! What the releases 0335000a and 41845201 have stored, with their backups and exports.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,8 @@ use std::thread;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
-use super::puppet::{Handler, Puppet};
+use super::collections::respond_with;
+use super::puppet::{Handler, Puppet, send};
 use super::upgrade::{export, with_postgres};
 use crate::common::{HANG, Scratch, heavy, until};
 use crate::released_data::unpack;
@@ -16,12 +17,22 @@ use crate::released_data::unpack;
 /// The directories of three killed proxies for each store, a dump of PostgreSQL, a backup, an export, and the rows in `expected.json`.
 /// Two keys have a map and a log. `room` runs the job `endless`, and the messages `0` to `9` wait for `receiver`.
 const COLLECTIONS_OF_0335000A: &str = "collections-0335000a.tar.xz";
-const HANDLERS: &str = "--inbox /inbox --job /job";
+/// The same files for the listed kind `order`, with the index `status`. The job `fulfil` of `7` has run the step `reserve`, and waits for
+/// the signal `payment`. `8` has a timer that repeats. The directories of the log store have the file `entities` in format 1.
+const STEPS_OF_41845201: &str = "steps-41845201.tar.xz";
+
+/// The flags for the program's paths. A route has a space, so it needs a file.
+fn handlers(scratch: &Scratch) -> String {
+    let file = scratch.join("routes.toml");
+    fs::write(&file, r#"route = ["/orders/{key} kind=order"]"#).unwrap();
+    format!("--inbox /inbox --job /job --config {file}")
+}
 
 /// Proxies whose program leaves all requests to the test.
 struct Opened<'a> {
     scratch: &'a Scratch,
     addr: String,
+    http: String,
     requests: mpsc::Receiver<Handler>,
     _nodes: Vec<crate::common::Node>,
 }
@@ -30,6 +41,7 @@ impl<'a> Opened<'a> {
     fn of(scratch: &'a Scratch, proxies: Vec<Puppet>) -> Self {
         let (sender, requests) = mpsc::channel();
         let addr = proxies[0].node.addr.to_string();
+        let http = proxies[0].http.clone();
         let forward = |proxy: Puppet| {
             let (sender, requests) = (sender.clone(), proxy.requests);
             thread::spawn(move || requests.iter().try_for_each(|handler| sender.send(handler)));
@@ -38,6 +50,7 @@ impl<'a> Opened<'a> {
         Self {
             scratch,
             addr,
+            http,
             requests,
             _nodes: proxies.into_iter().map(forward).collect(),
         }
@@ -49,7 +62,8 @@ impl<'a> Opened<'a> {
             let dir = scratch.join(&format!("{folder}/n{n}"));
             let arguments = format!(
                 "--name n{n} --listen 127.0.0.1:820{n} --join 127.0.0.1:8201,127.0.0.1:8202,127.0.0.1:8203 --shards 64 \
-                 --data-dir {dir} --state {store} {HANDLERS}"
+                 --data-dir {dir} --state {store} {}",
+                handlers(scratch)
             );
             Puppet::start(scratch, &arguments)
         };
@@ -58,7 +72,7 @@ impl<'a> Opened<'a> {
 
     /// Loads `file` into an empty cluster with `funk state COMMAND`.
     fn loaded(scratch: &'a Scratch, command: &[&str], file: &str) -> Self {
-        let mut proxy = Puppet::alone(scratch, &format!("--state log {HANDLERS}"));
+        let mut proxy = Puppet::alone(scratch, &format!("--state log {}", handlers(scratch)));
         proxy.node.event("shards_gained");
         let opened = Self::of(scratch, vec![proxy]);
         let file = scratch.join(file);
@@ -71,17 +85,68 @@ impl<'a> Opened<'a> {
         parse_lines(&export(self.scratch, &self.addr))
     }
 
-    fn check(self) {
+    /// Checks the export against that of the release. Returns it, and `expected.json`.
+    fn check_export(&self) -> (Vec<Value>, Value) {
         let read = |name| fs::read_to_string(self.scratch.join(name)).unwrap();
         let lines = self.lines();
         assert_eq!(
             comparable(&lines),
             comparable(&parse_lines(&read("export.jsonl")))
         );
+        (lines, read("expected.json").parse().unwrap())
+    }
+
+    /// The lines that `funk state` prints. Retries, because an index may still be built.
+    fn state(&self, arguments: &[&str]) -> Vec<Value> {
+        let arguments = [&["state"], arguments, &["--json", "--connect", &self.addr]].concat();
+        until(
+            || self.scratch.funk(&arguments),
+            |ran| ran.status == Some(0),
+        )
+        .json()
+    }
+
+    fn check_steps(self) {
+        let (lines, expected) = self.check_export();
+        let eight = lines.iter().find(|line| line["key"] == "8").unwrap();
         assert_eq!(
-            rows(&lines),
-            read("expected.json").parse::<Value>().unwrap()
+            eight["timers"]["leap"],
+            expected["leap"].as_f64().unwrap() * 1e3
         );
+        let mut orders = json!({});
+        for (query, field, name) in [("status", "term", "status"), ("--values", "value", "value")] {
+            for found in self.state(&["find", "order", query]) {
+                orders[found["key"].as_str().unwrap()][name] = found[field].clone();
+            }
+        }
+        assert_eq!(orders, expected["orders"]);
+
+        let signal =
+            json!([{"method": "PUT", "path": "/jobs/fulfil/signals/payment", "text": "paid"}]);
+        let _client = send(&self.http, "POST /orders/7", "", b"");
+        loop {
+            let mut handler = self.requests.recv_timeout(HANG).unwrap();
+            assert_eq!(handler.request.header("funk-key"), Some("7"));
+            let Some(job) = handler.request.header("funk-job") else {
+                respond_with(&mut handler, 200, &format!("funk-changes: {signal}"));
+                continue;
+            };
+            assert_eq!(job, "fulfil");
+            handler.state("POST", "/steps/reserve").is(200, "hold-7");
+            // An import starts the job again, so an attempt may precede the signal.
+            let payment = handler.state("POST", "/waits/payment");
+            handler.respond(200, "");
+            if payment.status() != 202 {
+                payment.is(200, "paid");
+                break;
+            }
+        }
+        until(|| self.state(&["jobs"]), Vec::is_empty);
+    }
+
+    fn check_collections(self) {
+        let (lines, expected) = self.check_export();
+        assert_eq!(rows(&lines), expected);
 
         // Kept open, so that the job does not start again.
         let mut job = None;
@@ -167,31 +232,60 @@ fn rows(lines: &[Value]) -> Value {
     found
 }
 
-fn unpacked(name: &str) -> Scratch {
+fn unpacked(archive: &str, name: &str) -> Scratch {
     let scratch = Scratch::new(name);
-    unpack(COLLECTIONS_OF_0335000A, scratch.path());
+    unpack(archive, scratch.path());
     scratch
 }
 
 #[test]
 fn the_collections_of_0335000a_open_from_each_store() {
-    // The other test of released directories uses the same ports, and holds this too.
-    let (_heavy, scratch) = (heavy(), &unpacked("collections-0335000a"));
-    Opened::directories(scratch, "log", "log").check();
+    // The other tests of released directories use the same ports, and hold this too.
+    let (_heavy, scratch) = (
+        heavy(),
+        &unpacked(COLLECTIONS_OF_0335000A, "collections-0335000a"),
+    );
+    Opened::directories(scratch, "log", "log").check_collections();
     with_postgres(|postgres| {
         postgres.restore(&scratch.path().join("postgres.sql"));
-        Opened::directories(scratch, "postgres", &postgres.url()).check();
+        Opened::directories(scratch, "postgres", &postgres.url()).check_collections();
     });
 }
 
 #[test]
 fn the_backup_of_0335000a_is_restored() {
-    let scratch = &unpacked("backup-0335000a");
-    Opened::loaded(scratch, &["restore", "--replace"], "state.backup").check();
+    let scratch = &unpacked(COLLECTIONS_OF_0335000A, "backup-0335000a");
+    Opened::loaded(scratch, &["restore", "--replace"], "state.backup").check_collections();
 }
 
 #[test]
 fn the_export_of_0335000a_is_imported() {
-    let scratch = &unpacked("export-0335000a");
-    Opened::loaded(scratch, &["import"], "export.jsonl").check();
+    let scratch = &unpacked(COLLECTIONS_OF_0335000A, "export-0335000a");
+    Opened::loaded(scratch, &["import"], "export.jsonl").check_collections();
+}
+
+#[test]
+fn the_steps_of_41845201_open_from_each_store() {
+    let (_heavy, scratch) = (heavy(), &unpacked(STEPS_OF_41845201, "steps-41845201"));
+    Opened::directories(scratch, "log", "log").check_steps();
+    with_postgres(|postgres| {
+        postgres.restore(&scratch.path().join("postgres.sql"));
+        // The export is that of the log store, and each cluster has drawn its own seed for the job.
+        let file = scratch.join("export.jsonl");
+        let export = fs::read_to_string(&file).unwrap();
+        fs::write(file, export.replace("3512d76fbe99de35", "fb8b94b75cc02269")).unwrap();
+        Opened::directories(scratch, "postgres", &postgres.url()).check_steps();
+    });
+}
+
+#[test]
+fn the_backup_of_41845201_is_restored() {
+    let scratch = &unpacked(STEPS_OF_41845201, "backup-41845201");
+    Opened::loaded(scratch, &["restore", "--replace"], "state.backup").check_steps();
+}
+
+#[test]
+fn the_export_of_41845201_is_imported() {
+    let scratch = &unpacked(STEPS_OF_41845201, "export-41845201");
+    Opened::loaded(scratch, &["import"], "export.jsonl").check_steps();
 }

@@ -71,10 +71,14 @@ struct Proxies<'a> {
 
 impl Proxies<'_> {
     fn start(&self, at: usize, program: &str) -> Node {
+        self.start_expecting(at, program, 3)
+    }
+
+    fn start_expecting(&self, at: usize, program: &str, expect: usize) -> Node {
         let (name, join) = (format!("n{}", at + 1), self.addrs.join(","));
         let (dir, listen, store) = (self.scratch.join(self.folder), &self.addrs[at], self.store);
         let arguments = format!(
-            "--name {name} --listen {listen} --join {join} --bootstrap-expect 3 --shards 64 --data-dir {dir}/{name} \
+            "--name {name} --listen {listen} --join {join} --bootstrap-expect {expect} --shards 64 --data-dir {dir}/{name} \
              --state {store} --timer /timer"
         );
         let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, program];
@@ -191,10 +195,14 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
     check(&addr, "the import");
 }
 
+fn released_program() -> String {
+    std::env::var("FUNK_RELEASED_PROGRAM")
+        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release")
+}
+
 /// Two nodes go forward and back while the third is old, then all go forward.
 fn count_through_an_upgrade(name: &str, store: &str) {
-    let old = &*std::env::var("FUNK_RELEASED_PROGRAM")
-        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release");
+    let old = &*released_program();
     let (_heavy, scratch) = (heavy(), &Scratch::new(name));
     let proxies = Proxies {
         scratch,
@@ -298,4 +306,60 @@ fn counts_in_the_log_stay_exact() {
 #[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
 fn counts_in_postgres_stay_exact() {
     with_postgres(|postgres| count_through_an_upgrade("upgrade-postgres", &postgres.url()));
+}
+
+#[test]
+#[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
+fn the_entities_are_transferred_between_the_releases_in_both_directions() {
+    let old = &*released_program();
+    let (_heavy, scratch) = (heavy(), &Scratch::new("upgrade-transfer"));
+    let proxies = Proxies {
+        scratch,
+        folder: "nodes",
+        store: "log",
+        addrs: free(),
+        http: Mutex::default(),
+    };
+    let funk =
+        |arguments: &[&str]| scratch.funk(&[arguments, &["--connect", &proxies.addrs[0]]].concat());
+    let status = || funk(&["status", "--json"]).json().remove(0);
+    let mut first = proxies.start_expecting(0, old, 1);
+    first.event("shards_gained");
+
+    // Values of up to 500 kB. Together they exceed the 64 MiB after which the log is purged.
+    let line = |key: usize| {
+        let text = format!("{key:04} ").repeat(1 + key * 333);
+        format!(r#"{{"kind":"proxy","key":"{key}","text":"{text}"}}"#)
+    };
+    let (lines, file) = (Vec::from_iter((0..300).map(line)), scratch.join("lines"));
+    std::fs::write(&file, lines.join("\n")).unwrap();
+    funk(&["state", "import", &file]).succeeds();
+    let files = || {
+        let files = std::fs::read_dir(scratch.join("nodes/n1")).unwrap();
+        Vec::from_iter(files.map(|file| file.unwrap().file_name().into_string().unwrap()))
+    };
+    until(files, |names| {
+        !names.iter().any(|name| name.ends_with("-0000000000.log"))
+    });
+
+    let join = |at: usize, program: &str, leader: &str| {
+        assert_eq!(status()["leader"], leader);
+        let mut node = proxies.start_expecting(at, program, 0);
+        node.event("shards_gained");
+        assert_eq!(status()["leader"], leader);
+        node
+    };
+    let _second = join(1, NEW, "n1");
+    until(
+        || funk(&["ctl", "step-down", "--to", "n2"]),
+        |ran| ran.status == Some(0),
+    );
+    until(status, |status| status["leader"] == "n2");
+    let _third = join(2, old, "n2");
+
+    // An owner exports its own copy, and that of n3 has passed through both transfers.
+    funk(&["drain", "n1"]).succeeds();
+    funk(&["drain", "n2"]).succeeds();
+    let exported = export(scratch, &proxies.addrs[2]);
+    assert!(BTreeSet::from_iter(exported.lines()) == lines.iter().map(String::as_str).collect());
 }
