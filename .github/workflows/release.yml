@@ -61,7 +61,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "Read docs/operating/upgrades.md before you upgrade." funk-* funk_cluster-*.whl
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "Read CHANGELOG.md and docs/operating/upgrades.md before you upgrade." funk-* funk_cluster-*.whl
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
