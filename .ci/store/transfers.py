@@ -1,0 +1,89 @@
+"""Checks of nodes that join or catch up."""
+
+import dataclasses
+import re
+
+from .cluster import Cluster, Node, Settings, expect, running
+from .load import Load, random_keys
+from .machine import occupied, slow_link
+
+RECEIVING = "receiving the entities"
+VALUE_BYTES = 500_000
+
+
+def fail_over(cluster: Cluster, load: Load, node: Node) -> None:
+    """Kills a node, and waits until the others have its shards."""
+
+    def held() -> int:
+        return sum(other.metric("funk_shards_held") for other in cluster.live())
+
+    shards = held()
+    load.avoid(node)
+    node.kill()
+    cluster.until("its shards have moved", lambda: held() >= shards)
+
+
+def far_behind(settings: Settings) -> None:
+    """A node that is too far behind for the log catches up without room for a second copy."""
+    with running(settings, 3, 1024) as cluster:
+        load = Load(cluster, VALUE_BYTES)
+        load.fill(400)
+        leader = cluster.leader()
+        behind = next(node for node in cluster.nodes if node is not leader)
+        fail_over(cluster, load, behind)
+        load.run("the first missed writes", "POST", range(0, 800, 20))
+        needed = leader.files("*.log")
+        load.run("writes until those are purged", "POST", random_keys(20, lambda: bool(needed & leader.files()) and not load.problems))
+        with occupied(behind.disk, (leader.stored_bytes() >> 20) - 10):
+            cluster.serve(behind)
+            load.verify(behind)
+
+
+def crashed_leader(settings: Settings) -> None:
+    """A leader that has crashed catches up from the log, although its successor has taken a snapshot."""
+    with running(dataclasses.replace(settings, log_filter="info,openraft=error"), 3, 2048) as cluster:
+        load = Load(cluster, VALUE_BYTES)
+        # Just enough for a snapshot, so that the log is short afterwards.
+        load.fill(68)
+        cluster.until("the logs are purged", lambda: not any(node.files("*-0000000000.log") for node in cluster.nodes))
+        old = cluster.leader()
+        fail_over(cluster, load, old)
+        new = cluster.leader()
+        earlier = new.files("*.snapshot")
+        keys = random_keys(1_000, lambda: new.files("*.snapshot") == earlier and not load.problems)
+        load.run("small writes until a snapshot", "POST", (1_000 + key for key in keys), 10)
+        load.run("small writes while the log may be purged", "POST", range(1_000, 4_000), 10)
+        cluster.serve(old)
+        expect(RECEIVING not in old.log.read_text(), "the former leader needed a transfer")
+        load.verify(old)
+
+
+def interrupted_transfer(settings: Settings) -> None:
+    """A transfer shows its progress, and continues through a change of leader and a restart of the receiver."""
+    with running(settings, 3, 2048) as cluster:
+        load = Load(cluster, VALUE_BYTES)
+        load.fill(210)
+        first, new = cluster.leader(), cluster.add(2048)
+        second, stored = next(node for node in cluster.nodes if node is not first), first.stored_bytes()
+        with slow_link(new.address, 6) as received:
+            cluster.start(new)
+            cluster.until("a third has arrived", lambda: received() > stored / 3)
+            silent = [node for node in cluster.nodes if RECEIVING not in cluster.attempt("status", via=node).stdout]
+            load.problems += [f"the status of {node.name} does not show the transfer" for node in silent]
+            cluster.until("half has arrived", lambda: received() > stored / 2)
+            cluster.funk("ctl", "step-down", "--to", second.name)
+            cluster.until("most has arrived", lambda: received() > 0.85 * stored)
+            expect(not new.serves(), "the transfer has ended before the restart")
+            log_bytes = second.disk_bytes("*.log")
+            new.kill()
+            cluster.serve(new)
+            # Beginning again at either point would add at least half of the store.
+            if received() > 1.3 * stored + log_bytes:
+                load.problems.append(f"{received() >> 20} MiB were sent for a store of {stored >> 20} MiB")
+        for node, line in (new, rf"{RECEIVING}: \d+ % of \d+ MiB"), (first, "sending the entities"), (second, "sending the entities"):
+            if not re.search(line, node.log.read_text()):
+                load.problems.append(f"the log of {node.name} lacks `{line}`")
+        load.verify(new)
+
+
+CHECKS = [far_behind, crashed_leader, interrupted_transfer]
