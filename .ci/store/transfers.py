@@ -5,7 +5,7 @@ import re
 
 from .cluster import Cluster, Node, Settings, expect, running
 from .load import Load, random_keys
-from .machine import occupied, slow_link
+from .machine import occupied, resize, slow_link
 
 RECEIVING = "receiving the entities"
 VALUE_BYTES = 500_000
@@ -25,7 +25,7 @@ def fail_over(cluster: Cluster, load: Load, node: Node) -> None:
 
 def far_behind(settings: Settings) -> None:
     """A node that is too far behind for the log catches up without room for a second copy."""
-    with running(settings, 3, 1024) as cluster:
+    with running(settings, 3, 2048) as cluster:
         load = Load(cluster, VALUE_BYTES)
         load.fill(400)
         leader = cluster.leader()
@@ -34,6 +34,8 @@ def far_behind(settings: Settings) -> None:
         load.run("the first missed writes", "POST", range(0, 800, 20))
         needed = leader.files("*.log")
         load.run("writes until those are purged", "POST", random_keys(20, lambda: bool(needed & leader.files()) and not load.problems))
+        # On this disk the reserve is less than what stays free.
+        resize(behind.disk, 1024)
         with occupied(behind.disk, (leader.stored_bytes() >> 20) - 10):
             cluster.serve(behind)
             load.verify(behind)
