@@ -41,7 +41,7 @@ def main() -> None:
         sys.exit(__doc__)
     old, new = ((funk, ["sh", "-c", program]) for funk, program in (sys.argv[1:3], sys.argv[3:5]))
     counts, stop = [0] * KEYS, threading.Event()
-    with running(*old, "--state", "log", "--route", "/counters key=path:1 state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
+    with running(*old, "--state", "log", "--route", "/counters/{key} kind=counter state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
 
         def count(key: int) -> None:
             while not stop.wait(0.05):
