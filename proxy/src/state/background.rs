@@ -1,4 +1,4 @@
-//! Posts timers, messages and jobs to the program. After an error each is posted again.
+//! Posts timers, messages, jobs and requests for terms to the program. After an error each is posted again.
 
 use std::sync::Arc;
 
@@ -183,5 +183,40 @@ impl Program {
         let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));
         removed.map_err(|error| error.to_string())?;
         session.succeed(None).await.map_err(|fault| fault.text)
+    }
+
+    /// Posts an entity whose terms are not known. The program's response commits them.
+    pub(super) async fn ask_for_terms(self: Arc<Self>, admission: Admission) -> Result<(), String> {
+        let guard = admission.entity.guard().ok_or("the shard is moving")?;
+        let shard = funk_http::internal::proxy::shard(guard, admission.entity.key().clone());
+        let request = Request::post(HANDLERS)
+            .header(CALLER, "index")
+            .header(CONTENT_LENGTH, 0)
+            .extension(shard.clone())
+            .extension(FromProxy);
+        let mut request = request
+            .body(boxed(Full::new(Bytes::new())))
+            .map_err(|error| error.to_string())?;
+        crate::routing::kinds::add_header(request.headers_mut(), admission.entity.kind());
+        let mut session = self.session(admission, shard);
+        session.phase = Phase::Single;
+        let attempt = async {
+            let attempt = self.attempt(session, request).await;
+            let (mut session, status) = (attempt.session, attempt.response.status());
+            if !status.is_success() {
+                return Err(format!(
+                    "POST {HANDLERS} for its terms failed with {status}"
+                ));
+            }
+            let mut body = attempt.response.into_body();
+            while let Some(frame) = session.serve_until(body.frame()).await {
+                frame.map_err(|_| Fault::incomplete().text)?;
+            }
+            session.succeed(None).await.map_err(|fault| fault.text)
+        };
+        let ended = Environment::current()
+            .timeout(self.lock_timeout, attempt)
+            .await;
+        ended.ok_or("the program did not respond within --lock-timeout")?
     }
 }

@@ -21,11 +21,12 @@ use percent_encoding::{percent_decode_str, percent_encode};
 use tokio::sync::mpsc;
 
 use super::fault::Fault;
-use super::protocol::{Operation, Query, Reply};
-use super::request::Program;
-use super::session::{Call, Session};
+use super::operation::Operation;
+use super::query::Query;
+use super::reply::Reply;
+use super::request::{Locking, Program};
 use super::trace::Trace;
-use super::urls;
+use super::urls::{self, Call};
 use crate::headers::KIND;
 use crate::reserved::HANDLERS;
 use crate::routing::kinds;
@@ -35,19 +36,6 @@ use crate::upstream::own_headers::ESCAPED;
 /// Between proxies: `KIND/KEY` of the entity whose lock the caller holds.
 const HELD: HeaderName = HeaderName::from_static("funk-held");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-/// Request extension of a call. The first to decide wins: the call that has its lock, or the search that has found a cycle.
-#[derive(Clone)]
-pub(super) struct Locking(mpsc::Sender<()>);
-
-impl Locking {
-    /// Locks the key, and fails if the caller has meanwhile been told that the call has not run.
-    pub(super) async fn lock(self, session: &mut Session) -> Result<(), Fault> {
-        session.prefetch(false).await;
-        let is_wanted = self.0.try_send(());
-        is_wanted.map_err(|_| Fault::lost("the call was given up"))
-    }
-}
 
 /// On the owner: whether a request is a call.
 pub(super) fn is_call(head: &Parts) -> bool {

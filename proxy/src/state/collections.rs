@@ -8,7 +8,8 @@ use funk_state::{Entry, Error, Log, Map, Readable};
 use percent_encoding::percent_encode;
 use serde_json::{Value, json};
 
-use super::protocol::{Change, Read, Reply, with_body};
+use super::operation::{Change, Read};
+use super::reply::{Reply, with_body};
 use super::trace::{self, Trace};
 use crate::upstream::own_headers::ESCAPED;
 

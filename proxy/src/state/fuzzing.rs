@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::protocol::{Change, Handlers, Operation, with_body};
+use super::operation::{Change, Operation};
+use super::protocol::Handlers;
+use super::reply::with_body;
 
 /// Parses a batch, or a line with a method and a target, followed by a body. Returns whether it is valid.
 ///

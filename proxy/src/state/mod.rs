@@ -2,14 +2,17 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`urls`] | the loopback listener: turns the program's requests into operations |
-//! | [`protocol`] | their syntax |
-//! | [`collections`] | those on maps, logs, messages and jobs |
-//! | [`indexes`] | those on terms, queries, and the post that asks for terms |
-//! | [`steps`] | those on the steps and waits of a job |
+//! | [`listener`] | accepts the program's requests on loopback |
+//! | [`urls`] | finds the session of each URL |
+//! | [`protocol`], [`query`] | parse a request into an [`operation`] |
+//! | [`collections`] | carries out operations on maps, logs, messages and jobs |
+//! | [`indexes`] | carries out operations on terms |
+//! | [`steps`] | carries out operations on the steps and waits of a job |
+//! | [`reply`], [`fault`] | turn the result into a response |
+//! | [`find`] | answers queries |
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
-//! | [`background`] | posts timers, messages and jobs |
+//! | [`background`] | posts timers, messages, jobs and requests for terms |
 //! | [`pace`] | decides when they may start |
 //! | [`trace`] | their trace context |
 //! | [`calls`] | calls between entities |
@@ -26,11 +29,16 @@ mod closing;
 mod collections;
 mod detached;
 mod fault;
+mod find;
 pub(crate) mod fuzzing;
 mod indexes;
+mod listener;
+mod operation;
 mod outside;
 mod pace;
 mod protocol;
+mod query;
+mod reply;
 mod request;
 mod serial;
 mod session;
@@ -344,11 +352,7 @@ impl State {
         );
         cluster.spawn_supervised(
             "the server of the state URLs",
-            durable
-                .program
-                .urls
-                .clone()
-                .serve(listener, Arc::new(outside)),
+            listener::serve(durable.program.urls.clone(), listener, Arc::new(outside)),
         );
         durable.entities.serve_logs(layer)
     }

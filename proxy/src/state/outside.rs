@@ -16,7 +16,7 @@ use http::header::LOCATION;
 use tokio::sync::Semaphore;
 
 use super::fault::Fault;
-use super::protocol::Query;
+use super::query::Query;
 use super::request::Program;
 
 const MAX_OPEN: usize = 4_096;
@@ -43,7 +43,7 @@ pub(super) fn publish(path: &Path, url: &[u8]) -> io::Result<()> {
 
 pub(super) struct Outside {
     cluster: Cluster,
-    pub(super) entities: Entities,
+    pub(super) entities: Arc<Entities>,
     pub(super) client: EntityClient,
     pub(super) program: Arc<Program>,
     open: Arc<Semaphore>,
@@ -54,7 +54,7 @@ impl Outside {
         Self {
             client: cluster.clone().into(),
             cluster,
-            entities,
+            entities: Arc::new(entities),
             program,
             open: Arc::new(Semaphore::new(MAX_OPEN)),
         }

@@ -1,24 +1,18 @@
-//! The syntax of the state protocol (`docs/building/state-protocol.md`): requests become [`Operation`]s, and [`Reply`]s become responses.
+//! The syntax of the state protocol (`docs/building/state-protocol.md`): requests become [`Operation`]s.
 
-use std::collections::BTreeMap;
-use std::str::FromStr;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_state::internal::blob::{BlobRef, Calling, KindName};
-use funk_state::limits::MIN_TIMER_INTERVAL;
-use funk_state::{Items, Position, Repeat, RetryPolicy};
-use http::StatusCode;
-use http::header::CONTENT_TYPE;
-use percent_encoding::percent_decode_str;
-use serde_json::{Value, json};
+use funk_state::internal::blob::KindName;
+use funk_state::limits::{MAX_FAILURE_BYTES, MAX_TERMS, MIN_TIMER_INTERVAL};
+use funk_state::{Items, Repeat, RetryPolicy};
+use percent_encoding::{percent_decode, percent_decode_str};
 
 use super::fault::Fault;
-use super::indexes::{self, TermChange};
-use super::steps::{Step, retry_policy};
-use super::trace::Trace;
+use super::operation::{Change, Operation, Read, Step, TermChange};
+use super::query::{Query, TIME_USAGE, due_time, duration, name};
 
 /// The largest transaction fits, in Base64.
 pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
@@ -26,79 +20,9 @@ const MAX_BATCH_OPERATIONS: usize = 4_096;
 const DEFAULT_LIMIT: usize = 100;
 const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/indexes/NAME/TERM, URL/jobs/NAME or URL/expiry, \
                      or POST on URL/logs/NAME, URL/steps/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
-pub(super) const TIME_USAGE: &str =
-    "give the time as ?after=SECONDS or ?at=SECONDS since 1970, and without a body";
+const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, or POST on URL/waits/NAME, URL/sleeps/NAME or URL/fail";
 const TIMER_USAGE: &str = "give the time as ?after=SECONDS, ?at=SECONDS since 1970, ?every=SECONDS or ?cron=EXPRESSION&zone=ZONE, \
                            and without a body";
-
-#[derive(Debug)]
-pub(super) enum Operation {
-    Get,
-    Put(Vec<u8>),
-    Delete,
-    GetTimer(String),
-    GetExpiry,
-    GetTerms(String),
-    GetJob(String),
-    Read(Read),
-    /// Without the lock. `None` reads the value.
-    Snapshot(Option<Read>),
-    SetTimer(String, Duration),
-    RepeatTimer(String, Repeat),
-    CancelTimer(String),
-    Change(Change),
-    Step(Step),
-    /// To a job: its name, and the name and the value of the signal.
-    Signal(String, String, Bytes),
-    Commit,
-    Rollback,
-    /// Whether more changes are due before a success may commit.
-    Pending(bool),
-    /// The program will ask for the outcome of the next commit.
-    KeepOutcome,
-    /// The program is about to call this entity.
-    Calling(KindName, Bytes),
-    Batch(Vec<Operation>),
-    /// The program's request was invalid.
-    Fail(Fault),
-}
-
-/// Each with the name of its collection.
-#[derive(Debug)]
-pub(super) enum Read {
-    Row(String, Vec<u8>),
-    Rows(String, Items, usize),
-    EntriesFrom(String, u64, usize),
-    EntriesBefore(String, u64, usize),
-}
-
-/// What needs all nodes to have collections.
-#[derive(Debug)]
-pub(super) enum Change {
-    Row(String, Vec<u8>, Option<Bytes>),
-    ClearMap(String),
-    Terms(String, TermChange),
-    Append(String, Bytes),
-    Trim(String, u64),
-    KeepLast(String, u64),
-    ClearLog(String),
-    Send(KindName, Vec<u8>, Bytes, Duration),
-    Expiry(Option<Duration>),
-    StartJob(String, Option<RetryPolicy>),
-    CancelJob(String),
-}
-
-pub(super) enum Reply {
-    Done,
-    Value(Option<Bytes>),
-    Appended(Position),
-    Json(String),
-    /// Another success than 200 and 204, with its text.
-    Status(StatusCode, String),
-    Batch(Vec<Reply>),
-    /// The caller, and its mark as waiting if it holds the lock. The program does not see this.
-    Calling(BlobRef, Trace, Option<Calling>),
-}
 
 /// Which of `--timer`, `--inbox` and `--job` the proxy has.
 #[derive(Clone, Copy)]
@@ -108,85 +32,13 @@ pub(super) struct Handlers {
     pub(super) jobs: bool,
 }
 
-/// The parameters that have not been taken yet.
-pub(super) struct Query<'a>(BTreeMap<&'a str, &'a str>);
-
-impl<'a> Query<'a> {
-    pub(super) fn new(query: &'a str) -> Result<Self, Fault> {
-        let mut parameters = BTreeMap::new();
-        for pair in query.split_terminator('&') {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if parameters.insert(name, value).is_some() {
-                return Err(Fault::invalid(&format!(
-                    "the parameter {name:?} is repeated"
-                )));
-            }
-        }
-        Ok(Self(parameters))
-    }
-
-    pub(super) fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
-        Some(percent_decode_str(&self.0.remove(name)?.replace('+', " ")).collect())
-    }
-
-    pub(super) fn key(&mut self) -> Result<Vec<u8>, Fault> {
-        self.bytes("key")
-            .filter(|key| !key.is_empty())
-            .ok_or_else(|| Fault::invalid("it needs ?key=KEY"))
-    }
-
-    /// `proxy` by default.
-    pub(super) fn kind(&mut self) -> Result<KindName, Fault> {
-        let kind = self.0.remove("kind").map(str::parse).transpose();
-        kind.map(Option::unwrap_or_default)
-            .map_err(|reason: String| Fault::invalid(&reason))
-    }
-
-    pub(super) fn parse<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, Fault> {
-        let parsed = self.0.remove(name).map(str::parse).transpose();
-        parsed.map_err(|_| {
-            Fault::invalid(&format!(
-                "the parameter `{name}` must be a {}",
-                std::any::type_name::<T>()
-            ))
-        })
-    }
-
-    /// A misspelt parameter must not turn a trim into a deletion.
-    pub(super) fn end(self) -> Result<(), Fault> {
-        self.0.keys().next().map_or(Ok(()), |name| {
-            Err(Fault::invalid(&format!(
-                "the parameter {name:?} is unexpected here"
-            )))
-        })
-    }
-}
-
-/// A negative delay, as from a subtraction of times, is none.
-pub(super) fn duration(seconds: &str) -> Option<Duration> {
-    let seconds = seconds
-        .parse()
-        .ok()
-        .filter(|seconds: &f64| seconds.is_finite())?;
-    Duration::try_from_secs_f64(seconds.max(0.0)).ok()
-}
-
-/// The time since 1970 that a query names.
-pub(super) fn due_time(query: &str, now: Duration) -> Option<Duration> {
-    match query.split_once('=')? {
-        ("after", seconds) => now.checked_add(duration(seconds)?),
-        ("at", seconds) => duration(seconds),
-        _ => None,
-    }
-}
-
 /// How the query of a timer says that it repeats.
 fn repeat(query: &str, body: &[u8]) -> Result<Repeat, Fault> {
     let (mut query, usage) = (Query::new(query)?, || Fault::invalid(TIMER_USAGE));
     let [every, cron, zone] = ["every", "cron", "zone"]
         .map(|name| Some(String::from_utf8_lossy(&query.bytes(name)?).into_owned()));
     match (every, cron, zone) {
-        _ if !body.is_empty() || !query.0.is_empty() => Err(usage()),
+        _ if !body.is_empty() || !query.is_empty() => Err(usage()),
         (Some(seconds), None, None) => match duration(&seconds).ok_or_else(usage)? {
             interval if interval >= MIN_TIMER_INTERVAL => Ok(Repeat::every(interval)),
             _ => Err(Fault::invalid(&format!(
@@ -196,16 +48,6 @@ fn repeat(query: &str, body: &[u8]) -> Result<Repeat, Fault> {
         (None, Some(cron), zone) => Repeat::cron(&cron, zone.as_deref().unwrap_or("UTC"))
             .map_err(|error| Fault::invalid(&error.to_string())),
         _ => Err(usage()),
-    }
-}
-
-/// Names are used as they are written, here and in headers.
-pub(super) fn name(text: &str) -> Result<String, Fault> {
-    match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(text.to_owned()),
-        false => Err(Fault::invalid(
-            "a name must be one or more visible ASCII characters",
-        )),
     }
 }
 
@@ -288,7 +130,7 @@ impl Handlers {
                 }
             }
             (_, "steps" | "waits" | "sleeps" | "fail", _) => {
-                Operation::Step(Step::parse(method, path, query, body, now)?)
+                Operation::Step(step(method, path, query, body, now)?)
             }
             ("PUT", "expiry", None) => {
                 Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))
@@ -332,7 +174,7 @@ impl Handlers {
                 (method == "PUT").then_some(body),
             ),
             ("PUT" | "DELETE", ["indexes", index, term @ ..]) => {
-                let change = indexes::parse(method == "PUT", term.first().copied(), query, &body)?;
+                let change = term_change(method == "PUT", term.first().copied(), query, &body)?;
                 Change::Terms(name(index)?, change)
             }
             ("DELETE", ["maps", map]) => Change::ClearMap(name(map)?),
@@ -351,7 +193,7 @@ impl Handlers {
                     self.messages || kind.unless_default().is_some(),
                     "messages need `funk proxy --inbox PATH`",
                 )?;
-                let delay = duration(query.0.remove("after").unwrap_or("0"))
+                let delay = duration(query.raw("after").unwrap_or("0"))
                     .ok_or_else(|| Fault::invalid("`after` must be seconds"))?;
                 Change::Send(kind, query.key()?, body, delay)
             }
@@ -436,49 +278,89 @@ fn read(path: &str, query: &mut Query<'_>) -> Result<Read, Fault> {
     })
 }
 
-/// Adds a value to a JSON object.
-pub(super) fn with_body(mut object: Value, body: &[u8]) -> Value {
-    match str::from_utf8(body) {
-        Ok(text) => object["text"] = text.into(),
-        Err(_) => object["base64"] = BASE64_STANDARD.encode(body).into(),
-    }
-    object
+fn step(
+    method: &str,
+    path: &str,
+    query: &str,
+    body: Vec<u8>,
+    now: Duration,
+) -> Result<Step, Fault> {
+    let until = || {
+        let until = due_time(query, now).filter(|_| body.is_empty());
+        until.ok_or_else(|| Fault::invalid(TIME_USAGE))
+    };
+    let step = match (method, &Vec::from_iter(path.split('/'))[..]) {
+        ("POST", ["waits", wait]) if query.is_empty() && body.is_empty() => {
+            Step::Wait(name(wait)?, Duration::MAX)
+        }
+        ("POST", ["waits", wait]) => return Ok(Step::Wait(name(wait)?, until()?)),
+        ("POST", ["sleeps", sleep]) => return Ok(Step::Sleep(name(sleep)?, until()?)),
+        ("GET", ["steps", step]) => Step::Get(name(step)?),
+        ("POST", ["steps", step]) if body.is_empty() => Step::Begin(name(step)?),
+        ("PUT", ["steps", step]) => Step::Finish(name(step)?, body.into()),
+        ("POST", ["fail"]) if !body.trim_ascii().is_empty() => {
+            let reason = String::from_utf8_lossy(body.trim_ascii());
+            Step::GiveUp(reason[..reason.floor_char_boundary(MAX_FAILURE_BYTES)].to_owned())
+        }
+        ("POST", ["fail"]) => return Err(Fault::invalid("give the reason as the body")),
+        _ => return Err(Fault::invalid(STEP_USAGE)),
+    };
+    Query::new(query)?.end().map(|()| step)
 }
 
-impl Reply {
-    pub(super) fn bytes(&self) -> usize {
-        match self {
-            Self::Value(Some(value)) => value.len(),
-            Self::Json(json) => json.len(),
-            _ => 0,
-        }
+/// The policy that the start of a job names, if any.
+fn retry_policy(query: &mut Query<'_>) -> Result<Option<RetryPolicy>, Fault> {
+    let attempts = query.parse::<u32>("attempts")?;
+    let mut seconds = |name| {
+        let invalid = || Fault::invalid(&format!("`{name}` must be seconds"));
+        let text = query.parse::<String>(name)?;
+        text.map(|text| duration(&text).ok_or_else(invalid))
+            .transpose()
+    };
+    let (first, max) = (seconds("backoff")?, seconds("max_backoff")?);
+    if attempts == Some(0) {
+        return Err(Fault::invalid(
+            "`attempts` must be at least 1; leave it out to retry without end",
+        ));
     }
-
-    fn in_batch(&self) -> Value {
-        match self {
-            Self::Done | Self::Calling(..) => json!({"status": 204}),
-            Self::Appended(position) => json!({"status": 204, "id": position.to_string()}),
-            Self::Value(None) => json!({"status": 404}),
-            Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
-            Self::Json(text) => json!({"status": 200, "text": text}),
-            Self::Status(status, text) => json!({"status": status.as_u16(), "text": text}),
-            Self::Batch(replies) => replies.iter().map(Self::in_batch).collect(),
-        }
-    }
+    let policy = RetryPolicy::default();
+    let policy = attempts.into_iter().fold(policy, RetryPolicy::attempts);
+    let policy = first.into_iter().fold(policy, RetryPolicy::backoff);
+    let policy = max.into_iter().fold(policy, RetryPolicy::max_backoff);
+    Ok(Some(policy).filter(|policy| *policy != RetryPolicy::default()))
 }
 
-impl IntoResponse for Reply {
-    fn into_response(self) -> Response {
-        match self {
-            Self::Done | Self::Calling(..) => StatusCode::NO_CONTENT.into_response(),
-            Self::Appended(position) => {
-                (StatusCode::NO_CONTENT, [("funk-id", position.to_string())]).into_response()
+fn decode(term: &[u8]) -> Bytes {
+    percent_decode(term).collect()
+}
+
+/// A `PUT` or `DELETE` below `URL/indexes/NAME`.
+fn term_change(
+    is_put: bool,
+    term: Option<&str>,
+    query: &mut Query<'_>,
+    body: &[u8],
+) -> Result<TermChange, Fault> {
+    match (is_put, term.map(|term| decode(term.as_bytes()))) {
+        (true, Some(term)) => Ok(TermChange::Add(term)),
+        (false, Some(term)) => Ok(TermChange::Remove(term)),
+        (false, None) => Ok(TermChange::Clear),
+        (true, None) => {
+            let usage = "expected PUT URL/indexes/NAME/TERM, or PUT URL/indexes/NAME?version=N with a line break after each term";
+            let version = query.parse("version")?.filter(|version| *version > 0);
+            let version = version.filter(|_| body.is_empty() || body.ends_with(b"\n"));
+            let mut terms = BTreeSet::new();
+            for line in body.split_inclusive(|byte| *byte == b'\n') {
+                terms.insert(decode(&line[..line.len() - 1]));
+                // One more is enough for the error.
+                if terms.len() > MAX_TERMS {
+                    break;
+                }
             }
-            Self::Value(None) => StatusCode::NOT_FOUND.into_response(),
-            Self::Value(Some(value)) => value.into_response(),
-            Self::Json(text) => ([(CONTENT_TYPE, "application/json")], text).into_response(),
-            Self::Status(status, text) => (status, text).into_response(),
-            Self::Batch(_) => Self::Json(self.in_batch().to_string()).into_response(),
+            Ok(TermChange::Derive(
+                version.ok_or_else(|| Fault::invalid(usage))?,
+                terms,
+            ))
         }
     }
 }

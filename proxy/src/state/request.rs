@@ -22,15 +22,14 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
 
-use super::calls::Locking;
 use super::closing::SocketGuards;
 use super::detached::detached;
 use super::fault::Fault;
-use super::protocol::Operation;
-use super::session::{Call, Phase, Session};
+use super::operation::Operation;
+use super::session::{Phase, Session};
 use super::slots::{Slot, Slots};
 use super::trace::Trace;
-use super::urls::{self, Urls};
+use super::urls::{self, Call, Urls};
 use super::{CHANGES, STATE, VALUE};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
@@ -57,6 +56,19 @@ pub(super) struct Program {
     /// For calls. Weak, because it holds this.
     pub(super) routed: OnceLock<Weak<Routed>>,
     pub(super) lock_timeout: Duration,
+}
+
+/// Request extension of a call. The first to decide wins: the call that has its lock, or the search that has found a cycle.
+#[derive(Clone)]
+pub(super) struct Locking(pub(super) mpsc::Sender<()>);
+
+impl Locking {
+    /// Locks the key, and fails if the caller has meanwhile been told that the call has not run.
+    pub(super) async fn lock(self, session: &mut Session) -> Result<(), Fault> {
+        session.prefetch(false).await;
+        let is_wanted = self.0.try_send(());
+        is_wanted.map_err(|_| Fault::lost("the call was given up"))
+    }
 }
 
 /// A request that the program has responded to, with changes that are not committed yet.

@@ -19,10 +19,11 @@ use tokio::sync::oneshot;
 
 use super::collections::{self, hash};
 use super::fault::Fault;
-use super::protocol::{Change, Operation, Read, Reply, version};
-use super::steps::Step;
+use super::operation::{Change, Operation, Read, Step};
+use super::protocol::version;
+use super::reply::Reply;
 use super::trace::{self, Trace};
-use super::urls::Url;
+use super::urls::{Call, Url};
 
 /// How long the program of a WebSocket can still begin transactions once its shard drains.
 const DRAIN_GRACE: Duration = Duration::from_millis(500);
@@ -33,11 +34,6 @@ const MAX_LINGER: Duration = Duration::from_secs(30);
 /// How much the operations of one batch may read.
 const MAX_BATCH_REPLY_BYTES: usize = 16 << 20;
 const MAX_KNOWN_ROWS: usize = 4_096;
-
-pub(super) struct Call {
-    pub(super) operation: Operation,
-    pub(super) reply: oneshot::Sender<Result<Reply, Fault>>,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {

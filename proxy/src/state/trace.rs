@@ -3,12 +3,10 @@
 //! Entities of the kind `proxy` have none, because earlier releases serve them too.
 
 use bytes::Bytes;
-use funk_state::Error;
 use funk_state::internal::blob::{Blob, BlobRef, KindName};
 use funk_state::limits::MAX_ROW_BYTES;
+use funk_state::{Error, Map};
 use http::{HeaderMap, HeaderName, HeaderValue};
-
-use super::collections::map;
 
 const PARENT: HeaderName = HeaderName::from_static("traceparent");
 const STATE: HeaderName = HeaderName::from_static("tracestate");
@@ -63,8 +61,8 @@ impl Trace {
     /// Sets the context of a timer or a job. An empty one removes it.
     pub(super) fn store(&self, blob: &mut Blob, row: &str) -> Result<(), Error> {
         match (blob.kind().unless_default(), self.0.is_empty()) {
-            (Some(_), false) => map(MAP).put(blob, row, &self.0),
-            (Some(_), true) if blob.has_map(MAP) => map(MAP).delete(blob, row),
+            (Some(_), false) => Map::bytes(MAP).put(blob, row, &self.0),
+            (Some(_), true) if blob.has_map(MAP) => Map::bytes(MAP).delete(blob, row),
             _ => return Ok(()),
         }
         blob.check()
@@ -75,7 +73,7 @@ impl Trace {
         let stored = async {
             entity.kind().unless_default()?;
             let snapshot = entity.snapshot().await.ok()?;
-            map(MAP).get(&snapshot, row).await.ok()?
+            Map::bytes(MAP).get(&snapshot, row).await.ok()?
         };
         Self(stored.await.unwrap_or_default())
     }

@@ -13,7 +13,8 @@ use tokio::sync::oneshot;
 
 use super::collections;
 use super::fault::Fault;
-use super::protocol::{self, Query, Reply};
+use super::query::{Query, duration, name};
+use super::reply::Reply;
 
 /// How long the outcome of a commit is kept for the program.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,10 +64,10 @@ pub(super) async fn entries(client: &EntityClient, query: &str) -> Result<Reply,
     let mut query = Query::new(query)?;
     let (kind, key) = (query.kind()?, query.key()?);
     let log = String::from_utf8(query.bytes("log").unwrap_or_default()).unwrap_or_default();
-    let log = collections::log(&protocol::name(&log)?);
+    let log = collections::log(&name(&log)?);
     let start = query.parse("after")?.map_or(Start::First, Start::After);
     let timeout = query.parse::<String>("timeout")?;
-    let timeout = timeout.map_or(Some(DEFAULT_WAIT), |text| protocol::duration(&text));
+    let timeout = timeout.map_or(Some(DEFAULT_WAIT), |text| duration(&text));
     let timeout = timeout.filter(|timeout| *timeout <= MAX_WAIT);
     let timeout = timeout.ok_or_else(|| Fault::invalid("`timeout` must be at most 60 seconds"))?;
     query.end()?;
