@@ -1,4 +1,4 @@
-//! The layers of the library and of `funk-state`, as ARCHITECTURE.md draws them. A module may use only those that its line names.
+//! The layers of the library, of `funk-state` and of the proxy's state, as ARCHITECTURE.md draws them. A module may use only those that its line names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -65,6 +65,30 @@ const STATE_LAYERS: Layers = &[
     ("http", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
     ("internal", &[STATE_VALUES, BELOW_SHELL, ABOVE_SHELL]),
 ];
+
+/// The parts of the entities' shell, from the bottom up. A part may use only those before it.
+const SHELL_PARTS: &[&str] = &[
+    "node",
+    "gateway",
+    "shards",
+    "custody",
+    "pipeline",
+    "records",
+    "transaction",
+    "declarations",
+    // The struct through which handlers reach the parts before it, and the registry.
+    "Shell",
+    "execution",
+    "registry",
+    "scheduler",
+    "indexes",
+    "monitor",
+    "inspector",
+    "service",
+];
+
+/// Methods that types of other crates have too, so that the name alone does not tell which one is called.
+const FOREIGN_METHODS: &[&str] = &["is_empty", "get_or_insert", "into_response"];
 
 /// Files and folders with one of these in their names may use any module.
 const TEST_NAMES: [&str; 3] = ["tests", "fuzzing", "conformance"];
@@ -229,35 +253,147 @@ fn the_engine_of_entities_is_pure_and_below_their_api() {
     }
 }
 
+/// Splits formatted code into its `impl` blocks, each with the name of its type, and the code between them, with an empty name.
+fn blocks(code: &str) -> Vec<(&str, Vec<&str>)> {
+    let mut blocks = vec![("", Vec::new())];
+    for line in code.lines() {
+        let words = tokens(line);
+        if line.starts_with("impl") {
+            let mut depth = 0;
+            let outside_generics = words.iter().filter(|word| {
+                depth += i32::from(**word == "<") - i32::from(**word == ">");
+                depth == 0 && word.starts_with(char::is_uppercase)
+            });
+            blocks.push((
+                Vec::from_iter(outside_generics).pop().unwrap_or(&""),
+                Vec::new(),
+            ));
+        }
+        blocks.last_mut().unwrap().1.extend(words);
+        if line == "}" {
+            blocks.push(("", Vec::new()));
+        }
+    }
+    blocks
+}
+
+/// Which children of the module in `folder` each child uses, by a path or by calling a method. `mod.rs` is no child.
+///
+/// A call counts if its receiver is `self` or is named after its type, or if no other method in the crate has its name of several words.
+fn dependencies(source: &Path, folder: &Path) -> BTreeMap<String, BTreeSet<String>> {
+    let files = product_files(source, Path::new(""))
+        .into_iter()
+        .filter(|file| file.extension() == Some("rs".as_ref()));
+    let files = Vec::from_iter(files.map(|file| (product_code(&source.join(&file)), file)));
+    let parent = module_path(folder);
+    let child = |path: &[&str]| Some(path.strip_prefix(&parent[..])?.first()?.to_string());
+    let mut methods: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for (code, file) in &files {
+        for (owner, words) in blocks(code).iter().filter(|(owner, _)| !owner.is_empty()) {
+            for pair in words.windows(2).filter(|pair| pair[0] == "fn") {
+                methods
+                    .entry(pair[1])
+                    .or_default()
+                    .push((*owner, child(&module_path(file))));
+            }
+        }
+    }
+    let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (code, file) in &files {
+        let here = module_path(file);
+        let Some(user) = child(&here) else { continue };
+        let found = graph.entry(user.clone()).or_default();
+        found.extend(used(code, &here).iter().filter_map(|path| child(path)));
+        for (own_type, words) in blocks(code) {
+            for call in words.windows(4) {
+                let &[receiver, ".", name, "(" | "::"] = call else {
+                    continue;
+                };
+                let receiver = if receiver == "self" {
+                    own_type
+                } else {
+                    receiver
+                };
+                let candidates = methods.get(name).map_or(&[][..], Vec::as_slice);
+                let is_unique =
+                    candidates.len() == 1 && name.contains('_') && !FOREIGN_METHODS.contains(&name);
+                let called = candidates
+                    .iter()
+                    .filter(|(owner, _)| is_unique || owner.eq_ignore_ascii_case(receiver));
+                found.extend(called.filter_map(|(_, child)| child.clone()));
+            }
+        }
+        found.remove(&user);
+    }
+    graph
+}
+
+/// The part of a graph that is in a cycle, or uses one.
+fn cyclic(mut graph: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTreeSet<String>> {
+    while let Some(leaf) = graph
+        .iter()
+        .find(|(_, used)| !used.iter().any(|module| graph.contains_key(module)))
+        .map(|(module, _)| module.clone())
+    {
+        graph.remove(&leaf);
+    }
+    graph
+}
+
+#[test]
+fn the_parts_of_the_entities_shell_use_only_those_below_them() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let graph = dependencies(&source, Path::new("shell"));
+    assert!(graph["transaction"].contains("records"));
+    let rank = |part: &str| {
+        let rank = SHELL_PARTS.iter().position(|known| *known == part);
+        rank.unwrap_or_else(|| panic!("{part} is not in SHELL_PARTS"))
+    };
+    for (part, used) in &graph {
+        let above = Vec::from_iter(used.iter().filter(|used| rank(used) > rank(part)));
+        assert!(above.is_empty(), "{part} uses {above:?}");
+    }
+}
+
 #[test]
 fn the_modules_of_the_entities_shell_import_each_other_without_a_cycle() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
-    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for file in product_files(&source, Path::new("shell")) {
-        let here = module_path(&file);
-        // `shell` itself has the struct whose fields the modules define.
-        let Some(&module) = here.get(1) else { continue };
-        let code = product_code(&source.join(&file));
-        let siblings = used(&code, &here)
-            .into_iter()
-            .filter_map(|path| match path[..] {
-                ["shell", sibling, ..] if sibling != module => Some(sibling.to_owned()),
-                _ => None,
-            });
-        imports
-            .entry(module.to_owned())
-            .or_default()
-            .extend(siblings);
+    let files = product_files(&source, Path::new("shell"));
+    for folder in BTreeSet::from_iter(files.iter().filter_map(|file| file.parent())) {
+        let graph = dependencies(&source, folder);
+        assert!(!graph.is_empty(), "{}", folder.display());
+        let cycle = cyclic(graph);
+        assert!(cycle.is_empty(), "in or above a cycle: {cycle:#?}");
     }
-    assert!(imports["transaction"].contains("locking"));
-    while let Some(leaf) = imports
-        .iter()
-        .find(|(_, used)| !used.iter().any(|module| imports.contains_key(module)))
-        .map(|(module, _)| module.clone())
-    {
-        imports.remove(&leaf);
+}
+
+#[test]
+fn the_modules_of_the_proxys_state_use_each_other_without_a_cycle() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proxy/src");
+    let graph = dependencies(&source, Path::new("state"));
+    // Only by a method: the listener imports nothing from that file.
+    assert!(graph["listener"].contains("calls"));
+    let cycle = cyclic(graph);
+    assert!(cycle.is_empty(), "in or above a cycle: {cycle:#?}");
+}
+
+#[test]
+fn a_cycle_of_method_calls_is_found_without_any_import() {
+    let checkout = format!("layers-calls-{}", std::process::id());
+    let source = Path::new(env!("CARGO_TARGET_TMPDIR")).join(checkout);
+    fs::create_dir_all(source.join("part")).unwrap();
+    for (file, method) in [
+        ("a", "fn the_first(&self) { self.second() }"),
+        ("b", "fn second(&self) { self.whole.third::<u8>() }"),
+        ("c", "fn third<T>(&self) { any().the_first() }"),
+        ("d", "fn fourth(&self) { self.clock.second() }"),
+    ] {
+        let code = format!("impl<S> Whole<S> {{\n    {method}\n}}\n");
+        fs::write(source.join(format!("part/{file}.rs")), code).unwrap();
     }
-    assert!(imports.is_empty(), "in or above a cycle: {imports:#?}");
+    let cycle = cyclic(dependencies(&source, Path::new("part")));
+    fs::remove_dir_all(&source).unwrap();
+    assert_eq!(Vec::from_iter(cycle.keys()), ["a", "b", "c"]);
 }
 
 #[test]

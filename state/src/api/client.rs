@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::api::subscription::feed::Feeds;
 use crate::format::record::{Fingerprint, RecordKey};
 use crate::shell::Shell;
-use crate::shell::publishing::NEWS_TIMEOUT;
-use crate::shell::transaction::Transaction;
+use crate::shell::execution::Execution;
+use crate::shell::service::publishing::NEWS_TIMEOUT;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_DEADLINE;
 use crate::wire::call_ids::CallIds;
@@ -77,7 +77,7 @@ impl EntityClient {
     pub(crate) fn of_shell(shell: &Arc<Shell>) -> Self {
         Self(Arc::new(Shared {
             route: Route::Shell(shell.clone()),
-            call_ids: shell.node().call_ids.clone(),
+            call_ids: shell.node.call_ids().clone(),
             feeds: OnceLock::new(),
         }))
     }
@@ -144,7 +144,7 @@ impl EntityClient {
             Route::Cluster(cluster) => cluster.call(request).await,
             // Boxed, because it is by far the largest of the three.
             Route::Client(client) => Box::pin(client.call(request)).await,
-            Route::Shell(shell) => shell.cluster()?.call(request).await,
+            Route::Shell(shell) => shell.node.cluster()?.call(request).await,
         };
         let error = match result {
             Ok(answer) => return decode_response(answer.body),
@@ -190,7 +190,7 @@ impl EntityClient {
         };
         let shard = match &self.0.route {
             Route::Cluster(cluster) => own(cluster),
-            Route::Shell(shell) => shell.cluster().ok().as_ref().and_then(own),
+            Route::Shell(shell) => shell.node.cluster().ok().as_ref().and_then(own),
             Route::Client(_) => None,
         };
         shard.unwrap_or(funk::ShardId(0))
@@ -279,7 +279,7 @@ impl Envelope {
                 Identity::IdempotencyKey(key, fingerprint)
             }
         };
-        let (chain, _waiting) = match Transaction::caller().await {
+        let (chain, _waiting) = match Execution::caller().await {
             None => (Vec::new(), None),
             Some(caller) => {
                 let handler = caller.shell.kinds.handler(self.name);

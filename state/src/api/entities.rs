@@ -8,12 +8,13 @@ use funk::Builder;
 use funk::health::Effect;
 
 use crate::api::kind::{EntityState, Kind};
+use crate::shell::Shell;
 use crate::shell::custody::CONDITION;
+use crate::shell::node::Settings;
 use crate::shell::registry::Registry;
-use crate::shell::service::EntityService;
-use crate::shell::{Settings, Shell};
+use crate::shell::service::{EntityService, Server};
 use crate::store::Store;
-use crate::store::log::{LogStore, TAG};
+use crate::store::log::LogStore;
 use crate::types::error::Error;
 use crate::types::limits::MAX_RUNNING_JOBS;
 use crate::wire::SERVICE;
@@ -22,10 +23,12 @@ use crate::wire::SERVICE;
 ///
 /// Cheap to clone. It belongs to the node that it is [installed](Self::install) in: build another for each start.
 #[derive(Clone)]
-pub struct Entities(
-    pub(crate) Arc<Shell>,
-    #[cfg(feature = "http")] pub(crate) crate::http::Shared,
-);
+pub struct Entities {
+    pub(crate) shell: Arc<Shell>,
+    server: Arc<Server>,
+    #[cfg(feature = "http")]
+    pub(crate) http: crate::http::Shared,
+}
 
 impl fmt::Debug for Entities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,20 +59,17 @@ impl Entities {
 
     /// Adds the entities to a node. Its own services and `ReplicatedState` are not affected.
     pub fn install(&self, builder: Builder) -> Builder {
-        let builder = builder.named_service(SERVICE, EntityService(self.0.clone()));
-        let shell = self.0.clone();
-        let builder = builder
-            .extension_state(shell.replica.clone())
+        let builder = builder.named_service(SERVICE, EntityService(self.server.clone()));
+        let server = self.server.clone();
+        self.shell
+            .gateway
+            .install(builder)
             .condition(
                 CONDITION,
                 Effect::NotReady,
                 "the store of the entities has not been checked yet",
             )
-            .on_start(move |cluster| shell.attach(cluster));
-        match self.0.log {
-            Some(_) => builder.tag(TAG, "log"),
-            None => builder,
-        }
+            .on_start(move |cluster| server.attach(cluster))
     }
 }
 
@@ -203,15 +203,13 @@ impl EntitiesBuilder {
 
     /// Completes the description. Nothing connects or runs until the node starts.
     pub fn build(self) -> Entities {
-        Entities(
-            Arc::new(Shell::new(
-                self.store,
-                LogStore::new(self.log_limit),
-                self.kinds,
-                self.settings,
-            )),
+        let replica = LogStore::new(self.log_limit);
+        let server = Arc::new(Server::new(self.store, replica, self.kinds, self.settings));
+        Entities {
+            shell: server.shell.clone(),
+            server,
             #[cfg(feature = "http")]
-            self.http,
-        )
+            http: self.http,
+        }
     }
 }

@@ -19,10 +19,10 @@ use crate::api::repeat::Repeat;
 use crate::engine::{Due, Hold, View};
 use crate::format::json;
 use crate::format::record::{Content, State};
-use crate::shell::access::{Read, Reader, Write, Writer};
-use crate::shell::changes::Changes;
-use crate::shell::steps::Steps;
-use crate::shell::transaction::{Draft, Transaction};
+use crate::shell::execution::{Draft, Execution};
+use crate::shell::transaction::access::{Read, Reader, Write, Writer};
+use crate::shell::transaction::changes::Changes;
+use crate::shell::transaction::steps::Steps;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
 
@@ -45,7 +45,7 @@ pub struct Entity<T: EntityState> {
     had_head: bool,
     lock: Hold,
     changes: Changes,
-    transaction: Arc<Transaction>,
+    execution: Arc<Execution>,
 }
 
 impl<T: EntityState + fmt::Debug> fmt::Debug for Entity<T> {
@@ -70,13 +70,13 @@ impl<T: EntityState> Entity<T> {
     ///
     /// Dropping the future changes nothing, but the request cannot call this again.
     pub async fn current() -> Result<Self, Error> {
-        let transaction = Transaction::required()?;
-        let schema = transaction
+        let execution = Execution::required()?;
+        let schema = execution
             .shell
             .kinds
             .schema::<T>()
-            .map_err(|error| transaction.fail(error))?;
-        let opened = transaction.open(&schema.name, |lock, view| {
+            .map_err(|error| execution.fail(error))?;
+        let opened = execution.open(&schema.name, |lock, view| {
             let View {
                 content, is_own, ..
             } = view;
@@ -98,13 +98,13 @@ impl<T: EntityState> Entity<T> {
             is_changed: false,
             lock,
             changes: Changes::default(),
-            transaction,
+            execution,
         })
     }
 
     /// The entity's key.
     pub fn key(&self) -> &Bytes {
-        &self.transaction.request.key
+        &self.execution.request.key
     }
 
     /// Whether the entity has a state: it was changed before or by this handler, and not deleted since.
@@ -122,12 +122,15 @@ impl<T: EntityState> Entity<T> {
 
     /// The time that timers follow: the owner's wall clock, unless most nodes disagree with it. In a simulation it is simulated.
     pub fn now(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_millis(self.transaction.shell.now_ms())
+        UNIX_EPOCH + Duration::from_millis(self.execution.shell.node.now_ms())
     }
 
     /// Sets a timer that calls the kind's [`on_timer`](crate::Kind::on_timer) handler after `delay`. It replaces one of the same name.
     pub fn set_timer(&mut self, name: &str, delay: Duration) {
-        self.insert_timer(name, crate::later(self.transaction.shell.now_ms(), delay));
+        self.insert_timer(
+            name,
+            crate::later(self.execution.shell.node.now_ms(), delay),
+        );
     }
 
     /// Sets a timer for a point in time, as [`set_timer`](Self::set_timer) does. One in the past fires at once.
@@ -167,7 +170,7 @@ impl<T: EntityState> Entity<T> {
     ///
     /// An attempt that was cut off by a crash or a move does not count, so 1 does not prove that the handler has never run.
     pub fn attempt(&self) -> u32 {
-        let request = &self.transaction.request;
+        let request = &self.execution.request;
         let timer = request.timer.as_ref().map(Due::attempt);
         timer
             .or_else(|| request.duty.as_ref()?.message_attempt())
@@ -177,7 +180,7 @@ impl<T: EntityState> Entity<T> {
     /// Removes the timer that is firing, or sets it for its next time. Returns whether it was still set.
     pub(crate) fn take_timer(&mut self, due: &Due) -> Result<bool, Error> {
         self.is_changed = true;
-        due.take_from(&mut self.content, self.transaction.shell.now_ms())
+        due.take_from(&mut self.content, self.execution.shell.node.now_ms())
     }
 
     /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still
@@ -195,7 +198,7 @@ impl<T: EntityState> Entity<T> {
     /// }
     /// ```
     pub fn keep_changes(&mut self) {
-        self.transaction.keep_changes();
+        self.execution.keep_changes();
     }
 
     /// Sends a message to another entity. This one stays locked meanwhile.
@@ -204,8 +207,8 @@ impl<T: EntityState> Entity<T> {
     /// again on a new owner. To change two entities exactly once, use [`send`](Self::send).
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
         // The call may be awaited in another task, which does not know the transaction.
-        self.transaction.mark_call();
-        EntityClient::of_shell(&self.transaction.shell).ask(key, message)
+        self.execution.mark_call();
+        EntityClient::of_shell(&self.execution.shell).ask(key, message)
     }
 }
 
@@ -223,10 +226,13 @@ impl<T: EntityState> Entity<T> {
 
     /// Sends a message as [`send`](Self::send) does, but it joins the receiver's inbox only after `delay`. It cannot be cancelled.
     pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
-        self.writer()
-            .send(None, key.as_ref(), M::name(), delay, |version| {
-                to_json(&message, version)
-            });
+        let kinds = self.execution.shell.kinds.clone();
+        self.writer().send(
+            kinds.address(None, M::name()),
+            key.as_ref(),
+            delay,
+            |version| to_json(&message, version),
+        );
     }
 
     /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
@@ -266,14 +272,14 @@ impl<T: EntityState> Entity<T> {
         self.is_changed = true;
         Steps {
             writer: Writer {
-                shell: &self.transaction.shell,
+                records: &self.execution.shell.records,
                 key: &self.lock.key,
                 content: &mut self.content,
                 changes: &mut self.changes,
             },
-            owned: self.transaction.request.owned,
+            owned: self.execution.request.owned,
             lock: &self.lock,
-            transaction: Some(&self.transaction),
+            observer: Some(&*self.execution),
         }
     }
 
@@ -284,7 +290,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.
     pub fn expire_after(&mut self, duration: Duration) {
-        let at = crate::later(self.transaction.shell.now_ms(), duration);
+        let at = crate::later(self.execution.shell.node.now_ms(), duration);
         self.writer()
             .content
             .edit_head(|head| head.expires_ms = Some(at));
@@ -307,11 +313,11 @@ impl<T: EntityState> Readable for Entity<T> {}
 
 impl<T: EntityState> Read for Entity<T> {
     fn reader(&self) -> Reader<'_> {
-        let Transaction { shell, request, .. } = &*self.transaction;
+        let Execution { shell, request, .. } = &*self.execution;
         Reader {
             locked: Some((&self.lock, &self.changes)),
-            transaction: Some(&self.transaction),
-            ..Reader::unlocked(shell, request.owned, &self.lock.key, &self.content)
+            observer: Some(&*self.execution),
+            ..Reader::unlocked(&shell.records, request.owned, &self.lock.key, &self.content)
         }
     }
 }
@@ -322,7 +328,7 @@ impl<T: EntityState> Write for Entity<T> {
     fn writer(&mut self) -> Writer<'_> {
         self.is_changed = true;
         Writer {
-            shell: &self.transaction.shell,
+            records: &self.execution.shell.records,
             key: &self.lock.key,
             content: &mut self.content,
             changes: &mut self.changes,
@@ -350,7 +356,7 @@ impl<T: EntityState> Drop for Entity<T> {
         let panicked = || Err(Error::new(ErrorKind::Panicked, "the handler panicked"));
         // Something between here and the transaction may catch the panic and report success.
         if std::thread::panicking() {
-            return self.transaction.give_back(Some(Box::new(panicked)), None);
+            return self.execution.give_back(Some(Box::new(panicked)), None);
         }
         let has_more = self.had_head || self.content.head.is_some() || !self.changes.is_empty();
         let changes = has_more.then(|| Box::new(std::mem::take(&mut self.changes)));
@@ -360,7 +366,7 @@ impl<T: EntityState> Drop for Entity<T> {
                 .then(|| std::mem::take(&mut self.value));
             let (content, version, is_own) =
                 (std::mem::take(&mut self.content), self.version, self.is_own);
-            let indexes = self.transaction.shell.kinds.derivations::<T>();
+            let indexes = self.execution.shell.kinds.derivations::<T>();
             Box::new(move || match value {
                 None => Ok((content, is_own)),
                 Some(value) => {
@@ -371,7 +377,7 @@ impl<T: EntityState> Drop for Entity<T> {
                 }
             })
         });
-        self.transaction.give_back(draft, changes);
+        self.execution.give_back(draft, changes);
     }
 }
 

@@ -12,9 +12,9 @@ use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
 use crate::shell::Shell;
-use crate::shell::attempt::Attempt;
-use crate::shell::locking::Outcome;
-use crate::shell::transaction::{Reply, Request, Transaction};
+use crate::shell::execution::{Execution, Reply, Request};
+use crate::shell::records::locking::Outcome;
+use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 
 /// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
@@ -90,7 +90,7 @@ impl<T: EntityState> Job<T> {
     pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
         let snapshot = Snapshot::of(&self.shell, &self.request).await;
         let mut snapshot = snapshot.map_err(|error| self.attempt.excuse(error))?;
-        snapshot.job = Some(self.attempt.clone());
+        snapshot.observer = Some(self.attempt.clone());
         Ok(snapshot)
     }
 
@@ -128,7 +128,7 @@ impl<T: EntityState> Job<T> {
 
     /// Inside [`update`](Self::update), whatever needs the entity's lock would wait for itself.
     pub(super) fn check_unlocked(&self) -> Result<(), Error> {
-        match Transaction::current().is_some_and(|outer| outer.request.key == self.request.key) {
+        match Execution::current().is_some_and(|outer| outer.request.key == self.request.key) {
             false => Ok(()),
             true => Err(Error::invalid(
                 "a step, a wait or an update cannot run inside `Job::update`, which has locked the entity; move it outside, or use `Job::update_once`",

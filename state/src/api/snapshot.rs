@@ -11,9 +11,8 @@ use crate::api::collections::Readable;
 use crate::api::kind::EntityState;
 use crate::format::record::{Content, RecordKey};
 use crate::shell::Shell;
-use crate::shell::access::{Read, Reader};
-use crate::shell::attempt::Attempt;
-use crate::shell::transaction::{Request, Transaction};
+use crate::shell::execution::{Execution, Request};
+use crate::shell::transaction::access::{Read, ReadObserver, Reader};
 use crate::types::error::Error;
 
 /// The last durable state of the request's key, read without its lock. It dereferences to `T`.
@@ -29,8 +28,8 @@ pub struct Snapshot<T> {
     owned: OwnedShard,
     key: Bytes,
     record: RecordKey,
-    transaction: Option<Arc<Transaction>>,
-    pub(super) job: Option<Arc<Attempt>>,
+    /// The request or the attempt of a job that has taken the snapshot.
+    pub(super) observer: Option<Arc<dyn ReadObserver>>,
 }
 
 impl<T: fmt::Debug> fmt::Debug for Snapshot<T> {
@@ -49,12 +48,12 @@ impl<T: EntityState> Snapshot<T> {
     ///
     /// If the entity is unavailable or unreadable, as for [`Entity::current`](crate::Entity::current).
     pub async fn current() -> Result<Self, Error> {
-        let transaction = Transaction::required()?;
-        let snapshot = Self::of(&transaction.shell, &transaction.request)
+        let execution = Execution::required()?;
+        let snapshot = Self::of(&execution.shell, &execution.request)
             .await
-            .map_err(|error| transaction.fail(error))?;
+            .map_err(|error| execution.fail(error))?;
         Ok(Self {
-            transaction: Some(transaction),
+            observer: Some(execution),
             ..snapshot
         })
     }
@@ -62,7 +61,7 @@ impl<T: EntityState> Snapshot<T> {
     pub(crate) async fn of(shell: &Arc<Shell>, request: &Request) -> Result<Self, Error> {
         let schema = shell.kinds.schema::<T>()?;
         let record = RecordKey::entity(&schema.name, &request.key)?;
-        let content = shell.snapshot(request.owned, &record).await?;
+        let content = shell.records.snapshot(request.owned, &record).await?;
         let value = content
             .state
             .as_ref()
@@ -74,8 +73,7 @@ impl<T: EntityState> Snapshot<T> {
             owned: request.owned,
             key: request.key.clone(),
             record,
-            transaction: None,
-            job: None,
+            observer: None,
         })
     }
 
@@ -113,9 +111,8 @@ impl<T> Readable for Snapshot<T> {}
 impl<T> Read for Snapshot<T> {
     fn reader(&self) -> Reader<'_> {
         Reader {
-            transaction: self.transaction.as_deref(),
-            job: self.job.as_deref(),
-            ..Reader::unlocked(&self.shell, self.owned, &self.record, &self.content)
+            observer: self.observer.as_deref(),
+            ..Reader::unlocked(&self.shell.records, self.owned, &self.record, &self.content)
         }
     }
 }

@@ -19,11 +19,11 @@ use crate::engine::jobs::Failed;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{Wait, step_row};
 use crate::shell::Shell;
-use crate::shell::access::Reader;
-use crate::shell::attempt::Attempt;
+use crate::shell::execution::Request;
 use crate::shell::registry::RunJob;
-use crate::shell::steps::{JobsTransaction, Step, Waited};
-use crate::shell::transaction::Request;
+use crate::shell::transaction::access::Reader;
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::steps::{JobsTransaction, Step, Waited};
 use crate::types::error::Error;
 use crate::types::retry::GiveUp;
 
@@ -132,8 +132,12 @@ impl<T: EntityState> Job<T> {
     pub async fn result<R: DeserializeOwned>(&self, step: &str) -> Result<Option<R>, Error> {
         let (shell, owned, entity) = (&*self.shell, self.request.owned, self.entity()?);
         let excuse = |error| self.attempt.excuse(error);
-        let content = shell.snapshot(owned, &entity).await.map_err(excuse)?;
-        let reader = Reader::unlocked(shell, owned, &entity, &content);
+        let content = shell
+            .records
+            .snapshot(owned, &entity)
+            .await
+            .map_err(excuse)?;
+        let reader = Reader::unlocked(&shell.records, owned, &entity, &content);
         let stored = reader
             .job_row(self.name(), &step_row(step))
             .await
@@ -176,7 +180,13 @@ impl<T: EntityState> Job<T> {
     async fn open(&self) -> Result<JobsTransaction<'_>, Error> {
         self.check_unlocked()?;
         let (entity, request) = (self.entity()?, &self.request);
-        JobsTransaction::open(&self.shell, request.owned, &entity, request.duty.as_deref()).await
+        JobsTransaction::open(
+            &self.shell.records,
+            request.owned,
+            &entity,
+            request.duty.as_deref(),
+        )
+        .await
     }
 
     async fn begin(&self, name: &str) -> Result<Step<State>, Error> {
@@ -212,7 +222,7 @@ impl<T: EntityState> Job<T> {
         let wait = Wait {
             name: name.to_owned(),
             takes_signal,
-            until_ms: crate::later(self.shell.now_ms(), timeout),
+            until_ms: crate::later(self.shell.node.now_ms(), timeout),
         };
         let waited = async {
             let mut transaction = self.open().await?;

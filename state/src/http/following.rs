@@ -68,7 +68,7 @@ pub struct Begun(Seen);
 
 impl Begun {
     pub(crate) fn now(shell: &Shell, owned: OwnedShard) -> Self {
-        Self(shell.seen(owned))
+        Self(shell.records.seen(owned))
     }
 
     /// Marks the program's response if it follows a log. Call it before the response is recorded, so that a replay has the mark too.
@@ -123,6 +123,7 @@ async fn check(
 ) -> Result<Stamp, Error> {
     shell.kinds.by_name(&kind)?;
     let (content, life) = shell
+        .records
         .snapshot_and_life(owned, &RecordKey::entity(&kind, key)?)
         .await?;
     if life.is_deleted_since(begun) != Some(false) {

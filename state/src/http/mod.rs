@@ -30,15 +30,15 @@ use crate::api::entity::Entity;
 use crate::api::kind::EntityState;
 use crate::api::snapshot::Snapshot;
 use crate::format::record::CallId;
-use crate::http::fingerprint::{await_fingerprint, idempotency_key};
-use crate::http::following::{Begun, grant};
-use crate::http::read_ahead::{Upload, Uploads};
-use crate::http::replay::{Caller, CredentialHeaders, record, replay};
-use crate::shell::locking::Outcome;
-use crate::shell::transaction::{self, Reply, Transaction};
+use crate::shell::execution::{self, Execution, Reply};
+use crate::shell::records::locking::Outcome;
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
 use crate::wire::call_ids::CallIds;
+use fingerprint::{await_fingerprint, idempotency_key};
+use following::{Begun, grant};
+use read_ahead::{Upload, Uploads};
+use replay::{Caller, CredentialHeaders, record, replay};
 
 /// What all HTTP requests of one node share.
 #[derive(Clone, Default)]
@@ -185,7 +185,11 @@ fn start(
 }
 
 async fn serve(
-    Entities(shell, shared): &Entities,
+    Entities {
+        shell,
+        http: shared,
+        ..
+    }: &Entities,
     application: &Application,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
@@ -221,7 +225,7 @@ async fn serve(
         shard: guard(&shard).shard(),
         epoch: guard(&shard).epoch(),
     };
-    let request = transaction::Request {
+    let request = execution::Request {
         owned,
         key: shard.key().clone(),
         identity,
@@ -243,7 +247,7 @@ async fn serve(
             let mut response = response
                 .await
                 .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
-            Transaction::returned();
+            Execution::returned();
             begun.stamp(response.headers_mut());
             let response = response.map(at_once);
             Ok(Responded { response, caller })

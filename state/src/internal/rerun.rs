@@ -57,7 +57,7 @@ pub async fn with_reruns<F: Future<Output = Response<Body>>>(
         };
         // Also lets the caller notice that the guard has ended.
         Environment::current().sleep(BACKOFF).await;
-        if entities.0.is_available() {
+        if entities.shell.custody.is_available() {
             let request = Request::from_parts(copy.0.clone(), copy.1.clone().into());
             let mut next = Box::pin(run(request)).await;
             if !is_turned_away(&next) {

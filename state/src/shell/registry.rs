@@ -10,8 +10,9 @@ use funk::transport::BoxFuture;
 use serde_json::Value;
 
 use super::Shell;
-use super::attempt::Attempt;
-use super::transaction::Request;
+use super::execution::Request;
+use super::transaction::access::Address;
+use super::transaction::attempt::Attempt;
 use crate::engine::Due;
 use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
@@ -186,5 +187,34 @@ impl Registry {
             ))
         };
         self.handlers.get(message).ok_or_else(missing)
+    }
+
+    /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
+    pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
+        let mut derived = content.clone();
+        derived.set_derived(self.derive(entity, content).unwrap_or_default());
+        if derived.check_limits().is_ok() {
+            *content = derived;
+        }
+    }
+
+    /// Where the durable message `name` goes. `kind` chooses among the proxy's kinds, which share a handler.
+    pub(crate) fn address<'a>(
+        &'a self,
+        kind: Option<&'a str>,
+        name: &'a str,
+    ) -> Result<Address<'a>, Error> {
+        let handler = self.handler(name)?;
+        if !handler.can_be_sent {
+            return Err(Error::invalid(format!(
+                "{name} only reads, so it cannot be sent; use `ask`"
+            )));
+        }
+        let kind = kind.filter(|kind| self.registered_as(kind) == handler.kind);
+        Ok(Address {
+            kind: kind.unwrap_or(&handler.kind),
+            name,
+            version: handler.schema.version,
+        })
     }
 }

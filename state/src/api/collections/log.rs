@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Codec, Migrate, Readable, Writable};
-use crate::shell::access::Span;
+use crate::shell::transaction::access::Span;
 use crate::types::error::Error;
 use crate::types::position::{Entry, Position};
 

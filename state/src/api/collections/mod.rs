@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::api::kind::BoxError;
 use crate::format::json;
 use crate::format::record::{BYTES_VERSION, State};
-use crate::shell::access;
+use crate::shell::transaction::access;
 use crate::types::error::{Error, ErrorKind};
 pub use log::Log;
 pub use map::Map;

@@ -15,8 +15,8 @@ use crate::engine::{Access, Due, Write};
 use crate::format::record::Subject;
 use crate::http::fingerprint::idempotency_key;
 use crate::http::replay::{Caller, record, replay};
-use crate::shell::changes::Changes;
-use crate::shell::locking::{Held, Outcome};
+use crate::shell::records::locking::{Held, Outcome};
+use crate::shell::transaction::changes::Changes;
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::wire::Identity;
 
@@ -35,7 +35,7 @@ impl IdempotencyKey {
         upload: Option<&Upload>,
     ) -> Option<Self> {
         let identity = idempotency_key(parts, body, upload)?;
-        let caller = Caller::new(&entities.1.credentials, &parts.headers).of(&identity);
+        let caller = Caller::new(&entities.http.credentials, &parts.headers).of(&identity);
         Some(Self { identity, caller })
     }
 
@@ -67,6 +67,7 @@ impl BlobRef {
         {
             match self
                 .shell
+                .records
                 .hold_once(self.owned, &record, Access::Lock, identity.subject())
                 .await?
             {
@@ -77,12 +78,13 @@ impl BlobRef {
             }
         }
         if has_timers && let Ok(key) = key {
-            let at_ms = self.shell.now_ms();
-            let held = match &self.shell.log {
+            let at_ms = self.shell.node.now_ms();
+            let held = match self.shell.gateway.awaits_members() {
                 // Rule V2: a store that has never opened has no timers.
-                Some(log) if log.awaits_members() => Ok(None),
-                _ => self
+                true => Ok(None),
+                false => self
                     .shell
+                    .records
                     .hold(self.owned, &key, Access::AfterTimers)
                     .await
                     .map(Some),
@@ -161,11 +163,14 @@ impl Admission {
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
         let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
         let (held, view) = loop {
-            let held = shell.hold(self.entity.owned, &key, Access::Lock).await;
+            let held = shell
+                .records
+                .hold(self.entity.owned, &key, Access::Lock)
+                .await;
             let held = held.map_err(|error| self.excuse(error))?;
             held.delay_expiry();
             // What another process reads has left the node, so it must be durable (rule E2).
-            if let Ok(view) = held.read(shell)
+            if let Ok(view) = held.read(&shell.records)
                 && (is_early || held.sync().await.is_ok())
             {
                 break (held, view.map_err(|error| self.excuse(error))?);
@@ -178,12 +183,12 @@ impl Admission {
             && generation != Some(held.hold.generation)
             && stored.timers.values().any(|timer| timer.precedes(at_ms))
         {
-            return Err(shell.unavailable());
+            return Err(shell.custody.unavailable());
         }
         self.arrival = None;
         let mut content = stored.clone();
         let is_set = match &self.timer {
-            Some(due) => due.take_from(&mut content, shell.now_ms())?,
+            Some(due) => due.take_from(&mut content, shell.node.now_ms())?,
             None => true,
         };
         let is_current = is_set && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
@@ -246,7 +251,7 @@ impl Admission {
             if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
             {
                 edits = Box::pin(blob.changes.settle(
-                    shell,
+                    &shell.records,
                     self.entity.owned,
                     &blob.held.hold,
                     &mut blob.content,
@@ -264,20 +269,22 @@ impl Admission {
             duty,
             content: content.map(|content| (&seen.hold, content, false)),
             receipt: receipt.map(|(held, subject)| {
-                shell.receipt(held, *subject, Duration::ZERO, is_success, response)
+                shell
+                    .records
+                    .receipt(held, *subject, Duration::ZERO, is_success, response)
             }),
         };
-        let committed = shell.commit(seen, write);
+        let committed = shell.records.commit(seen, write);
         // The commit of a message does not wait by itself, but the program learns of its outcome.
         let consumed = duty.map(|_| seen.sync_shard());
         drop(entity);
         committed
             .await
-            .map_err(|reset| shell.after_reset(reset))??;
+            .map_err(|reset| shell.custody.after_reset(reset))??;
         match consumed {
             Some(consumed) => consumed
                 .await
-                .map_err(|_| shell.unavailable().after_doubt()),
+                .map_err(|_| shell.custody.unavailable().after_doubt()),
             None => Ok(()),
         }
     }

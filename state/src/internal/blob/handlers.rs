@@ -10,8 +10,8 @@ use crate::api::entities::EntitiesBuilder;
 use crate::engine::Due;
 use crate::engine::inbox::Duty;
 use crate::format::record::State;
+use crate::shell::execution::Execution;
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
-use crate::shell::transaction::Transaction;
 use crate::types::error::Error;
 
 /// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
@@ -42,12 +42,12 @@ impl Handle for Inbox {
         message: State,
     ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
         Box::pin(async move {
-            let transaction = Transaction::required()?;
-            let entity = BlobRef::of(&transaction, kind_of(&transaction.request));
+            let execution = Execution::required()?;
+            let entity = BlobRef::of(&execution, kind_of(&execution.request));
             let Admitted::New(mut admission) = entity.admit(None, true).await? else {
                 unreachable!("there is no idempotency key");
             };
-            admission.duty = transaction.request.duty.clone();
+            admission.duty = execution.request.duty.clone();
             Ok(self.0(admission, message.data)
                 .await
                 .map(|()| Bytes::new())
@@ -57,7 +57,7 @@ impl Handle for Inbox {
 }
 
 /// The kind of the entity whose message or job a request handles.
-fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
+fn kind_of(request: &crate::shell::execution::Request) -> KindName {
     let Some(Duty::Message(hold, ..) | Duty::Job(hold)) = request.duty.as_deref() else {
         unreachable!("messages and jobs have a duty");
     };
@@ -82,7 +82,7 @@ impl EntitiesBuilder {
     /// Runs the jobs of the kind [`KIND`]. The handler is dropped when the attempt ends.
     #[doc(hidden)]
     pub fn blob_jobs(mut self, on_job: Arc<OnJob>) -> Self {
-        let run = move |shell, request: crate::shell::transaction::Request, job: Arc<Attempt>| {
+        let run = move |shell, request: crate::shell::execution::Request, job: Arc<Attempt>| {
             let entity = BlobRef {
                 shell,
                 kind: kind_of(&request),
@@ -116,7 +116,7 @@ impl EntitiesBuilder {
             let on_timer = on_timer.clone();
             let kind = kind.parse().expect("the registry has checked the kind");
             Box::pin(async move {
-                let timer = Transaction::current().expect("timers fire in a transaction");
+                let timer = Execution::current().expect("timers fire in a transaction");
                 let entity = BlobRef::of(&timer, kind);
                 let name = due.name.clone();
                 let handled = on_timer(

@@ -12,9 +12,9 @@ use super::{BlobRef, Calling, KindName};
 use crate::api::collections::{Readable, Writable};
 use crate::api::repeat::Repeat;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
-use crate::shell::access::{self, Reader, Write as _, Writer};
-use crate::shell::changes::Changes;
-use crate::shell::locking::Held;
+use crate::shell::records::locking::Held;
+use crate::shell::transaction::access::{self, Reader, Write as _, Writer};
+use crate::shell::transaction::changes::Changes;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
 
@@ -37,7 +37,7 @@ impl Blob {
         }
         let (durable, shell) = (self.held.sync(), self.entity.shell.clone());
         Some(Box::pin(async move {
-            durable.await.map_err(|_| shell.unavailable())
+            durable.await.map_err(|_| shell.custody.unavailable())
         }))
     }
 
@@ -69,7 +69,7 @@ impl Blob {
     pub fn begin_call(&self, kind: &KindName, key: &[u8]) -> Result<Calling, Error> {
         let target = RecordKey::entity(kind.as_str(), key).ok();
         let calling = self.held.begin_call(target);
-        calling.map_err(|_| self.entity.shell.unavailable())
+        calling.map_err(|_| self.entity.shell.custody.unavailable())
     }
 
     /// A hash of [`value`](Self::value), to detect a change without keeping a copy.
@@ -95,13 +95,18 @@ impl Blob {
 
     /// Sends a durable message to another entity.
     pub fn send(&mut self, kind: &KindName, key: &[u8], data: Bytes, delay: Duration) {
-        self.writer()
-            .send(Some(kind.as_str()), key, MESSAGE, delay, |_| {
+        let kinds = self.entity.shell.kinds.clone();
+        self.writer().send(
+            kinds.address(Some(kind.as_str()), MESSAGE),
+            key,
+            delay,
+            |_| {
                 Ok(State {
                     version: BYTES_VERSION,
                     data,
                 })
-            });
+            },
+        );
     }
 
     /// Starts a job, in place of one with that name.
@@ -137,7 +142,7 @@ impl Blob {
 
     /// Fails if a change of a collection, a message or the expiry has made the transaction impossible to commit.
     pub fn check(&self) -> Result<(), Error> {
-        self.entity.shell.check_rows()?;
+        self.entity.shell.gateway.check_rows()?;
         self.changes
             .check()
             .and_then(|()| self.content.check_limits())
@@ -173,7 +178,7 @@ impl access::Read for Blob {
         let (BlobRef { shell, owned, .. }, lock) = (&self.entity, &self.held.hold);
         Reader {
             locked: Some((lock, &self.changes)),
-            ..Reader::unlocked(shell, *owned, &lock.key, &self.content)
+            ..Reader::unlocked(&shell.records, *owned, &lock.key, &self.content)
         }
     }
 }
@@ -183,7 +188,7 @@ impl Writable for Blob {}
 impl access::Write for Blob {
     fn writer(&mut self) -> Writer<'_> {
         Writer {
-            shell: &self.entity.shell,
+            records: &self.entity.shell.records,
             key: &self.held.hold.key,
             content: &mut self.content,
             changes: &mut self.changes,

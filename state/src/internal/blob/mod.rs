@@ -29,13 +29,14 @@ pub use crate::http::following::Begun;
 use crate::http::following::grant;
 pub use crate::http::read_ahead::{Upload, Uploads};
 pub use crate::http::{is_success, respond, statuses};
-use crate::shell::access::{self, Reader};
-pub use crate::shell::attempt::Attempt;
-pub use crate::shell::cycles::Calling;
+use crate::shell::Shell;
+use crate::shell::execution::Execution;
+use crate::shell::node::MAX_HOLD;
+pub use crate::shell::records::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
-pub use crate::shell::steps::{Step, Waited};
-use crate::shell::transaction::Transaction;
-use crate::shell::{MAX_HOLD, Shell};
+use crate::shell::transaction::access::{self, Reader};
+pub use crate::shell::transaction::attempt::Attempt;
+pub use crate::shell::transaction::steps::{Step, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
 pub use admission::{Admission, Admitted, IdempotencyKey};
@@ -56,7 +57,7 @@ pub fn redact_keys() {
 
 /// The time since 1970 that timers follow. The node must have started.
 pub fn now(entities: &Entities) -> Duration {
-    Duration::from_millis(entities.0.now_ms())
+    Duration::from_millis(entities.shell.node.now_ms())
 }
 
 /// A guard for work without a deadline, if the shard is open. It is held while the lease is out (rule S6b).
@@ -87,7 +88,7 @@ impl BlobRef {
     /// The entity of a request's key.
     pub fn new(entities: &Entities, shard: &Shard) -> Self {
         Self {
-            shell: entities.0.clone(),
+            shell: entities.shell.clone(),
             owned: OwnedShard {
                 shard: shard.shard(),
                 epoch: shard.epoch(),
@@ -100,7 +101,7 @@ impl BlobRef {
     /// The entity of a key outside any request. The guard must be that of the key's shard.
     pub fn guarded(entities: &Entities, guard: &ShardGuard, key: Bytes) -> Self {
         Self {
-            shell: entities.0.clone(),
+            shell: entities.shell.clone(),
             owned: OwnedShard {
                 shard: guard.shard(),
                 epoch: guard.epoch(),
@@ -124,19 +125,19 @@ impl BlobRef {
         RecordKey::entity(self.kind.as_str(), &self.key)
     }
 
-    fn of(transaction: &Transaction, kind: KindName) -> Self {
+    fn of(execution: &Execution, kind: KindName) -> Self {
         Self {
             kind,
-            shell: transaction.shell.clone(),
-            owned: transaction.request.owned,
-            key: transaction.request.key.clone(),
+            shell: execution.shell.clone(),
+            owned: execution.request.owned,
+            key: execution.request.key.clone(),
         }
     }
 
     /// Reads the last durable content, without the lock (rule E16). The caller holds a guard.
     pub async fn snapshot(&self) -> Result<BlobSnapshot, Error> {
         let key = self.record_key()?;
-        let content = self.shell.snapshot(self.owned, &key).await?;
+        let content = self.shell.records.snapshot(self.owned, &key).await?;
         check(&key, &content)?;
         Ok(BlobSnapshot {
             entity: self.clone(),
@@ -148,7 +149,7 @@ impl BlobRef {
     /// Completes if this entity's lock is that of a caller, or waits for it (rule E8).
     pub async fn find_cycle(&self, kind: &KindName, key: &[u8]) -> Error {
         match (RecordKey::entity(kind.as_str(), key), self.record_key()) {
-            (Ok(caller), Ok(target)) => self.shell.find_cycle(&[caller], &target).await,
+            (Ok(caller), Ok(target)) => self.shell.records.find_cycle(&[caller], &target).await,
             _ => std::future::pending().await,
         }
     }
@@ -165,7 +166,7 @@ impl BlobRef {
 
     /// Fails while no change can be committed because of an operator: the store is suspended, being restored, or not the cluster's.
     pub fn check_writable(&self) -> Result<(), Error> {
-        self.shell.check_writable()
+        self.shell.custody.check_writable()
     }
 
     /// The entity's key.
@@ -185,7 +186,7 @@ impl BlobRef {
 
     /// A new resumable guard, if the shard is still open under the same epoch.
     pub fn guard(&self) -> Option<ShardGuard> {
-        let guard = resumable_guard(&self.shell.cluster().ok()?, self.owned.shard)?;
+        let guard = resumable_guard(&self.shell.node.cluster().ok()?, self.owned.shard)?;
         (guard.epoch() == self.owned.epoch).then_some(guard)
     }
 }
@@ -209,7 +210,7 @@ impl Readable for BlobSnapshot {}
 impl access::Read for BlobSnapshot {
     fn reader(&self) -> Reader<'_> {
         Reader::unlocked(
-            &self.entity.shell,
+            &self.entity.shell.records,
             self.entity.owned,
             &self.key,
             &self.content,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{Attempt, Blob, Step, Waited};
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{Wait, step_row};
-use crate::shell::access::{Read, Writer};
-use crate::shell::steps::Steps;
+use crate::shell::transaction::access::{Read, Writer};
+use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
 
 fn stored(data: Bytes) -> State {
@@ -22,14 +22,14 @@ impl Blob {
     fn steps(&mut self) -> Steps<'_> {
         Steps {
             writer: Writer {
-                shell: &self.entity.shell,
+                records: &self.entity.shell.records,
                 key: &self.held.hold.key,
                 content: &mut self.content,
                 changes: &mut self.changes,
             },
             owned: self.entity.owned,
             lock: &self.held.hold,
-            transaction: None,
+            observer: None,
         }
     }
 

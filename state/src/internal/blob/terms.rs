@@ -30,6 +30,7 @@ impl Blob {
         match self
             .entity
             .shell
+            .declarations
             .takes_explicit_terms(&self.held, &id)
             .await?
         {
@@ -48,12 +49,16 @@ impl Blob {
             return Ok(());
         }
         let id = IndexId::new(kind, index);
-        self.entity.shell.declare_for(&self.held, id, version).await
+        self.entity
+            .shell
+            .declarations
+            .declare_for(&self.held, id, version)
+            .await
     }
 
     /// Replaces the terms in an index that is [not declared](Self::check_undeclared).
     pub fn set_terms(&mut self, index: &str, terms: BTreeSet<Bytes>) -> Result<(), Error> {
-        self.entity.shell.check_indexes()?;
+        self.entity.shell.gateway.check_indexes()?;
         let version = EXPLICIT;
         self.content.edit_head(|head| match terms.is_empty() {
             true => head.indexes.remove(index),

@@ -1,6 +1,5 @@
 //! One check of the store, and changes of its control record. The decisions are those of [`Tenancy`].
 
-use std::mem::discriminant;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,12 +8,11 @@ use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 use funk::{Cluster, MemberState, NodeId, ShardId};
 
-use super::{CONDITION, Standing, TAG};
+use super::{CONDITION, Custody, Standing, TAG};
 use crate::engine::custody::{
     ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
 };
 use crate::lock;
-use crate::shell::Shell;
 use crate::store::control::{Control, KEY, SHARD, START, Swap};
 use crate::store::{Change, Fence, StoreError};
 use crate::types::error::{Error, ErrorKind};
@@ -122,16 +120,7 @@ pub(super) fn replacement(found: &Found, new: &mut ControlRecord) -> Swap {
     }
 }
 
-impl Shell {
-    /// This node's store, if it has this record.
-    pub(super) fn store_id(&self, record: &ControlRecord) -> StoreId {
-        match (&self.log, self.store.control()) {
-            (Some(_), _) => StoreId::Log,
-            (None, Some(_)) => StoreId::Database(record.id),
-            (None, None) => StoreId::Custom,
-        }
-    }
-
+impl Custody {
     /// The store that the cluster has recorded, or else has evidently used.
     pub(super) async fn remembered(
         &self,
@@ -143,7 +132,8 @@ impl Shell {
         {
             Some(register) => decode(&register.value).map(Some).ok_or_else(unreadable),
             None => Ok(self
-                .replica
+                .gateway
+                .replica()
                 .positions(START, 1)
                 .await?
                 .pop()
@@ -153,27 +143,25 @@ impl Shell {
 
     /// Brings the node's [`Standing`] up to date. `reopens`: a request to the store has failed. Cancel safe.
     pub(crate) async fn check(&self, reopens: bool) -> Result<(), StoreError> {
-        let mut checker = self.custody.checker.lock().await;
+        let mut checker = self.checker.lock().await;
         checker.is_open &= !reopens;
         self.check_with(&mut checker).await
     }
 
     /// Checks, with a current copy of the log, unless the node has seen this change already. Returns whether it has seen it then.
     pub(super) async fn catch_up(&self, mark: Mark) -> Result<bool, StoreError> {
-        let has_seen = || matches!(&*self.custody.standing.borrow(), Standing::Admitted(store, record) if *store == mark.store && record.revision >= mark.revision);
-        let mut checker = self.custody.checker.lock().await;
+        let has_seen = || matches!(&*self.standing.borrow(), Standing::Admitted(store, record) if *store == mark.store && record.revision >= mark.revision);
+        let mut checker = self.checker.lock().await;
         if !has_seen() {
             checker.knows_register = false;
-            if self.log.is_some() {
-                self.store.claim(&[]).await?;
-            }
+            self.gateway.refresh().await?;
             self.check_with(&mut checker).await?;
         }
         Ok(has_seen())
     }
 
     async fn check_with(&self, checker: &mut Checker) -> Result<(), StoreError> {
-        let cluster = self.cluster().map_err(failure)?;
+        let cluster = self.node.cluster().map_err(failure)?;
         if checker.has_released {
             return Err(failure("the node has left"));
         }
@@ -219,7 +207,7 @@ impl Shell {
         cluster: &Cluster,
     ) -> Result<Option<Standing>, StoreError> {
         // They matter only until this node has joined them.
-        let peers = if self.custody.standing.borrow().record().is_some() {
+        let peers = if self.standing.borrow().record().is_some() {
             Vec::new()
         } else {
             peers(cluster)
@@ -230,41 +218,31 @@ impl Shell {
             .or(checker.used)
             .or(peers.first().map(|(_, id)| StoreId::Database(*id)));
         let expected = expected.filter(|_| !mutated(Mutant::StoreNotRemembered));
-        let own = self.store_id(&ControlRecord::default());
-        if let Some(expected) =
-            expected.filter(|expected| discriminant(expected) != discriminant(&own))
-        {
-            return Ok(Some(Standing::Rejected(expected.mismatch(
-                if own == StoreId::Log {
-                    "the log"
-                } else {
-                    "another"
-                },
-            ))));
+        let own = self.gateway.store_id(&ControlRecord::default());
+        if let Some(reason) = expected.and_then(|expected| self.gateway.mismatch(expected)) {
+            return Ok(Some(Standing::Rejected(reason)));
         }
         if !checker.is_open {
-            let (name, shards) = (cluster.name().as_str(), cluster.shard_map().shards());
-            let opened = match self.store.control() {
-                Some(control) => control.prepare(name, shards, expected.is_none()).await,
-                None => self.store.open(name, shards).await,
-            };
-            if let (Err(error), StoreId::Log) = (&opened, own) {
+            let opened = self.gateway.open(cluster, expected.is_none()).await;
+            if let Err(error) = &opened
+                && self.gateway.fails_with_cluster()
+            {
                 // The log waits for a rollout, which must not wait for the log.
                 self.publish(Standing::Unchecked);
                 cluster.set_condition(CONDITION, Effect::Warning, Some(error.to_string()));
             }
             opened?;
-            if own == StoreId::Custom {
-                self.store.list(ShardId(0), b"", 1).await?;
+            if self.gateway.store.control().is_none() {
+                self.gateway.store.list(ShardId(0), b"", 1).await?;
             }
             checker.is_open = true;
         }
-        let Some(control) = self.store.control() else {
+        let Some(control) = self.gateway.store.control() else {
             return Ok(Some(Standing::Admitted(own, ControlRecord::default())));
         };
-        let committed = Vec::from_iter(lock(&self.custody.committed).clone());
+        let committed = Vec::from_iter(lock(&self.committed).clone());
         let found = read(control, &committed).await?;
-        if self.settings.awaits_restore
+        if self.node.settings.awaits_restore
             && expected.is_none()
             && found.record.is_none()
             && control.positions(START, 1).await?.is_empty()
@@ -273,7 +251,7 @@ impl Shell {
         }
         let mut record = found.record.clone().unwrap_or_default();
         let expected = match expected {
-            _ if own == StoreId::Log => return Ok(Some(Standing::Admitted(own, record))),
+            _ if !self.gateway.needs_tenancy() => return Ok(Some(Standing::Admitted(own, record))),
             Some(StoreId::Database(id)) => Some(id),
             _ => None,
         };
@@ -295,7 +273,7 @@ impl Shell {
                     };
                     checker.tenancy.renewed(&record, at_ms);
                     checker.renewed_at = Some(now);
-                    lock(&self.custody.committed)
+                    lock(&self.committed)
                         .retain(|shard, fence| committed.binary_search(&(*shard, *fence)).is_err());
                 }
                 return Ok(Some(Standing::Admitted(
@@ -306,13 +284,13 @@ impl Shell {
             Decision::TakeOver => drop(self.occupy(cluster, control, &found, record).await?),
             Decision::RolledBack => {
                 tracing::error!(node = %me.node, "{ROLLED_BACK}");
-                *lock(&self.custody.rolled_back_at) = Some(now);
-                self.discard_caches();
+                *lock(&self.rolled_back_at) = Some(now);
+                self.shards.discard_caches();
                 // For nodes that have cached a lost change without having written it.
                 record.generation = cluster.environment().next_seed();
                 if control.swap(replacement(&found, &mut record)).await? {
                     checker.tenancy.forget_lease();
-                    lock(&self.custody.committed).clear();
+                    lock(&self.committed).clear();
                 }
             }
         }
@@ -328,7 +306,7 @@ impl Shell {
         mut record: ControlRecord,
     ) -> Result<Option<ControlRecord>, StoreError> {
         let (me, mut rows) = (holder(cluster)?, Vec::new());
-        if self.log.is_none() && record.cluster != me.cluster {
+        if self.gateway.needs_tenancy() && record.cluster != me.cluster {
             let map = cluster.shard_map();
             let shards: Vec<_> = (0..map.shards()).map(ShardId).collect();
             let highest = control
@@ -369,10 +347,9 @@ impl Shell {
         &self,
         edit: impl Fn(&mut ControlRecord),
     ) -> Result<Mark, StoreError> {
-        let cluster = self.cluster().map_err(failure)?;
-        let (mut checker, mut record) =
-            (self.custody.checker.lock().await, ControlRecord::default());
-        if let Some(control) = self.store.control() {
+        let cluster = self.node.cluster().map_err(failure)?;
+        let (mut checker, mut record) = (self.checker.lock().await, ControlRecord::default());
+        if let Some(control) = self.gateway.store.control() {
             let (found, now) = (read(control, &[]).await?, cluster.environment().now());
             if let Decision::Reject(reason) =
                 Tenancy::default().decide(&holder(&cluster)?, None, &[], &found, now)
@@ -385,7 +362,7 @@ impl Shell {
             record = occupied
                 .ok_or_else(|| failure("another operation has changed the store meanwhile"))?;
         }
-        let value = encode(&self.store_id(&record));
+        let value = encode(&self.gateway.store_id(&record));
         while let Some(register) = cluster
             .register()
             .filter(|register| register.value != value)
@@ -404,12 +381,13 @@ impl Shell {
         &self,
         edit: impl Fn(&mut ControlRecord) -> Result<(), Error>,
     ) -> Result<Mark, Error> {
-        let (cluster, control) = (self.cluster()?, self.control()?);
+        let (cluster, control) = (self.node.cluster()?, self.gateway.control()?);
         loop {
             let found = self.admitted_record().await?;
             let mut record = found.record.clone().unwrap_or_default();
             edit(&mut record)?;
             if self
+                .gateway
                 .request(control.swap(replacement(&found, &mut record)))
                 .await
                 .map_err(for_operator)?
@@ -422,15 +400,11 @@ impl Shell {
     /// The current record, if the store is this cluster's.
     pub(super) async fn admitted_record(&self) -> Result<Found, Error> {
         let check = async {
-            if self.log.is_some() {
-                // Brings this node's copy up to date.
-                self.store.open("", 0).await?;
-                self.store.claim(&[]).await?;
-            }
+            self.gateway.open_and_refresh().await?;
             self.check(false).await
         };
-        self.request(check).await.map_err(for_operator)?;
-        let standing = self.custody.standing.borrow().clone();
+        self.gateway.request(check).await.map_err(for_operator)?;
+        let standing = self.standing.borrow().clone();
         match standing {
             Standing::Admitted(_, record) => Ok(Found {
                 record: Some(record).filter(|record| record.revision > 0),
@@ -444,7 +418,7 @@ impl Shell {
 
     fn mark(&self, cluster: &Cluster, record: &ControlRecord) -> Mark {
         Mark {
-            store: self.store_id(record),
+            store: self.gateway.store_id(record),
             revision: record.revision,
             generation: record.generation,
             shards: cluster.shard_map().shards(),
@@ -453,11 +427,11 @@ impl Shell {
 
     /// Rule O2: once all nodes have done this, another cluster need not wait.
     pub(super) async fn release_lease(&self, cluster: &Cluster) {
-        let mut checker = self.custody.checker.lock().await;
+        let mut checker = self.checker.lock().await;
         checker.has_released = true;
         if let (true, Some(control), Ok(me)) = (
             checker.tenancy.has_lease(),
-            self.store.control(),
+            self.gateway.store.control(),
             holder(cluster),
         ) && let Ok(found) = read(control, &[]).await
             && let Some(mut record) = found.record.clone()
@@ -476,7 +450,7 @@ impl Shell {
         let identity = |record: &ControlRecord| (record.id, record.generation);
         let loaded = value.and_then(|value| decode(&value));
         loaded.is_some_and(|loaded| {
-            Some(identity(&loaded)) == self.custody.standing.borrow().record().map(identity)
+            Some(identity(&loaded)) == self.standing.borrow().record().map(identity)
         })
     }
 }

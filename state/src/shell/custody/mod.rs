@@ -7,10 +7,11 @@
 //! | [`operations`] | suspensions, backups and restores |
 
 mod check;
-mod operations;
+pub(super) mod operations;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,11 +21,15 @@ use funk::time::Time;
 use funk::{Cluster, Role, ShardId};
 use tokio::sync::{self, watch};
 
-use super::Shell;
+use super::gateway::Gateway;
+use super::node::Node;
+use super::shards::Shards;
+use crate::engine::Reset;
 use crate::engine::custody::{ControlRecord, Mode, StoreId};
 use crate::engine::schedule::Input;
 use crate::lock;
 use crate::store::Fence;
+use crate::store::control::Snapshot;
 use crate::types::error::{Error, ErrorKind};
 
 /// The name of the condition, which a node has from its start.
@@ -32,7 +37,7 @@ pub(crate) const CONDITION: &str = "store";
 /// Names the database in which a node holds a lease.
 const TAG: &str = "funk.store";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const MIN_BACKOFF: Duration = Duration::from_millis(20);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(20);
 /// How long a node that stops tries to release its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// When the timers resume after an import has stopped renewing its pause.
@@ -40,6 +45,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the status shows a rollback, and a commit that has failed.
 const ROLLBACK_WARNING: Duration = Duration::from_secs(3_600);
 const COMMIT_WARNING: Duration = Duration::from_secs(30);
+
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 
 const RESTORING: &str =
     "a backup is being restored; if `funk state restore` was interrupted, run it again";
@@ -105,8 +112,17 @@ impl Standing {
     }
 }
 
-#[derive(Default)]
-pub(super) struct Custody {
+/// The snapshot that a running backup reads.
+struct Backup {
+    id: u64,
+    snapshot: Arc<dyn Snapshot>,
+    used_at: Time,
+}
+
+pub(crate) struct Custody {
+    node: Arc<Node>,
+    gateway: Arc<Gateway>,
+    shards: Arc<Shards>,
     pub(super) standing: watch::Sender<Standing>,
     /// A copy for requests.
     is_suspended: AtomicBool,
@@ -121,10 +137,28 @@ pub(super) struct Custody {
     pub(super) commit_failure: Mutex<Option<(Time, String)>>,
     checker: sync::Mutex<check::Checker>,
     rolled_back_at: Mutex<Option<Time>>,
-    backups: Mutex<Vec<operations::Backup>>,
+    backups: Mutex<Vec<Backup>>,
 }
 
 impl Custody {
+    pub(super) fn new(node: Arc<Node>, gateway: Arc<Gateway>, shards: Arc<Shards>) -> Self {
+        Self {
+            node,
+            gateway,
+            shards,
+            standing: Default::default(),
+            is_suspended: Default::default(),
+            committing: Default::default(),
+            firing: Default::default(),
+            working: Default::default(),
+            committed: Default::default(),
+            commit_failure: Default::default(),
+            checker: Default::default(),
+            rolled_back_at: Default::default(),
+            backups: Default::default(),
+        }
+    }
+
     pub(super) fn is_suspended(&self) -> bool {
         self.is_suspended.load(SeqCst)
     }
@@ -158,22 +192,62 @@ impl Custody {
             format!("retry later: {reason}"),
         ))
     }
-}
 
-impl Shell {
+    /// Why requests should not wait for the store: it is not served, or has been failing for long.
+    pub(super) fn outage(&self) -> Option<String> {
+        let closure = self.standing.borrow().closure().map(str::to_owned);
+        closure.or_else(|| {
+            self.gateway
+                .health()
+                .outage(self.node.environment().now())
+                .map(str::to_owned)
+        })
+    }
+
+    pub(crate) fn unavailable(&self) -> Error {
+        if let Some(error) = self.obstacle() {
+            return error;
+        }
+        let reason = self.gateway.reason_for_clients();
+        let message = format!("the store is unavailable, retry later: {reason}");
+        Error::new(ErrorKind::Unavailable, message).discarded()
+    }
+
+    /// Whether a change has a chance to be committed now.
+    #[cfg(feature = "http")]
+    pub(crate) fn is_available(&self) -> bool {
+        self.outage().is_none() && self.check_writable().is_ok()
+    }
+
+    /// The error for a request that does not run again after a reset.
+    pub(crate) fn after_reset(&self, reset: Reset) -> Error {
+        match reset.is_in_doubt {
+            true => self.unavailable().after_doubt(),
+            false => self.unavailable(),
+        }
+    }
+
+    /// A suspended store would reject the commit, and that would reset the shard.
+    pub(super) fn check_not_suspended(&self) -> Result<(), Error> {
+        match self.is_suspended() {
+            true => Err(Error::suspended()),
+            false => Ok(()),
+        }
+    }
+
     /// Only under the lock of the checker, so that no claim completes in between.
     fn publish(&self, new: Standing) {
-        let (old, node) = (self.custody.standing.borrow().clone(), &self.node().name);
+        let (old, node) = (self.standing.borrow().clone(), self.node.name());
         if old == new {
             return;
         }
         let is_suspended = new
             .record()
             .is_some_and(|record| matches!(record.mode, Mode::Suspended(_)));
-        self.custody.is_suspended.store(is_suspended, SeqCst);
-        self.custody.standing.send_replace(new.clone());
+        self.is_suspended.store(is_suspended, SeqCst);
+        self.standing.send_replace(new.clone());
         if old != Standing::Unchecked && old.cache_key() != new.cache_key() {
-            self.discard_caches();
+            self.shards.discard_caches();
         }
         match (&new, old.closure().or(old.pause()), new.pause()) {
             (Standing::Rejected(reason), ..) => {
@@ -182,7 +256,7 @@ impl Shell {
             (_, before, Some(pause)) if before != Some(pause) => tracing::warn!(%node, "{pause}"),
             (_, Some(_), None) => {
                 tracing::info!(%node, "entities and their timers are served");
-                self.schedule(Input::DueAt(0));
+                self.shards.schedule(Input::DueAt(0));
             }
             _ => {}
         }
@@ -191,37 +265,26 @@ impl Shell {
 
     #[cfg(feature = "http")]
     pub(crate) fn check_writable(&self) -> Result<(), Error> {
-        let is_closed =
-            self.custody.is_suspended() || self.custody.standing.borrow().closure().is_some();
+        let is_closed = self.is_suspended() || self.standing.borrow().closure().is_some();
         is_closed
-            .then(|| self.custody.obstacle())
+            .then(|| self.obstacle())
             .flatten()
             .map_or(Ok(()), Err)
     }
 
-    fn discard_caches(&self) {
-        let now = self.now();
-        for shard in self.shards.matching(|shard| shard.epoch().is_some()) {
-            shard.step(|shard| {
-                if let Some(epoch) = shard.epoch() {
-                    shard.release();
-                    shard.acquire(epoch, Vec::new(), now);
-                }
-            });
-        }
-    }
-
     fn report_conditions(&self) {
-        let Ok(cluster) = self.cluster() else { return };
+        let Ok(cluster) = self.node.cluster() else {
+            return;
+        };
         let (standing, now) = (
-            self.custody.standing.borrow().clone(),
-            self.node().environment.now(),
+            self.standing.borrow().clone(),
+            self.node.environment().now(),
         );
         // The log fails on all nodes alike, and the library has its own conditions for that.
         let failure = |error: Option<&str>| {
             Some(format!(
                 "the store of the entities is unavailable: {}",
-                error.filter(|_| self.log.is_none())?
+                error.filter(|_| !self.gateway.fails_with_cluster())?
             ))
         };
         match &standing {
@@ -232,9 +295,9 @@ impl Shell {
             Standing::Admitted(..) => cluster.set_condition(
                 CONDITION,
                 Effect::NoShards,
-                failure(lock(&self.health).outage(now)),
+                failure(self.gateway.health().outage(now)),
             ),
-            Standing::Unchecked => failure(lock(&self.health).reason()).is_some_and(|reason| {
+            Standing::Unchecked => failure(self.gateway.health().reason()).is_some_and(|reason| {
                 cluster.set_condition(CONDITION, Effect::NotReady, Some(reason))
             }),
         };
@@ -243,14 +306,13 @@ impl Shell {
             Effect::Warning,
             standing.pause().map(str::to_owned),
         );
-        let rollback =
-            lock(&self.custody.rolled_back_at).filter(|at| now.since(*at) < ROLLBACK_WARNING);
+        let rollback = lock(&self.rolled_back_at).filter(|at| now.since(*at) < ROLLBACK_WARNING);
         cluster.set_condition(
             "store-rolled-back",
             Effect::Warning,
             rollback.map(|_| check::ROLLED_BACK.to_owned()),
         );
-        let commit = lock(&self.custody.commit_failure)
+        let commit = lock(&self.commit_failure)
             .clone()
             .filter(|(at, _)| now.since(*at) < COMMIT_WARNING);
         cluster.set_condition(
@@ -261,7 +323,7 @@ impl Shell {
     }
 
     pub(super) async fn keep_custody(self: Arc<Self>) {
-        if let Ok(cluster) = self.cluster() {
+        if let Ok(cluster) = self.node.cluster() {
             cluster
                 .finish_before_stop(async {
                     tokio::select! {
@@ -281,7 +343,7 @@ impl Shell {
     }
 
     async fn check_periodically(&self, cluster: &Cluster) {
-        let environment = &self.node().environment;
+        let environment = self.node.environment();
         let mut events = cluster.events();
         while cluster.shard_map().shards() == 0 && cluster.role() != Role::NonMember {
             if let Some(None) = environment.timeout(CHECK_INTERVAL, events.next()).await {
@@ -297,19 +359,20 @@ impl Shell {
             (MIN_BACKOFF, None, (BTreeMap::new(), environment.now()));
         loop {
             // Only a check that asks the store says anything about its health.
-            let is_healthy = lock(&self.health).reason().is_none()
-                && self.custody.standing.borrow().record().is_some();
-            let checked = match self.log.is_some() || (self.store.control().is_none() && is_healthy)
+            let is_healthy = self.gateway.health().reason().is_none()
+                && self.standing.borrow().record().is_some();
+            let checked = match self.gateway.fails_with_cluster()
+                || (self.gateway.store.control().is_none() && is_healthy)
             {
                 true => self.check(false).await,
-                false => self.request(self.check(!is_healthy)).await,
+                false => self.gateway.request(self.check(!is_healthy)).await,
             };
             self.report_conditions();
             self.expire_backups();
-            let (standing, now) = (self.custody.standing.borrow().clone(), environment.now());
+            let (standing, now) = (self.standing.borrow().clone(), environment.now());
             let database = match standing {
                 Standing::Admitted(StoreId::Database(id), _)
-                    if lock(&self.health).outage(now).is_none() =>
+                    if self.gateway.health().outage(now).is_none() =>
                 {
                     Some(id.to_string())
                 }
@@ -340,5 +403,10 @@ impl Shell {
             };
             environment.sleep(interval).await;
         }
+    }
+
+    fn expire_backups(&self) {
+        let now = self.node.environment().now();
+        lock(&self.backups).retain(|backup| now.since(backup.used_at) < BACKUP_IDLE_TIMEOUT);
     }
 }

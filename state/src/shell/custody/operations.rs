@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
-use funk::time::Time;
 use funk::{Cluster, ShardId};
 
-use super::RESTORING;
 use super::check::{for_operator, read, replacement};
+use super::{Backup, Custody, RESTORING};
 use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
 use crate::format::index::CATALOG_KEY;
 use crate::format::record::shard_of;
 use crate::lock;
-use crate::shell::Shell;
-use crate::shell::reads::SECTIONS_VERSION;
+use crate::shell::gateway::Gateway;
+use crate::shell::gateway::features::SECTIONS_VERSION;
+use crate::shell::node::Node;
+use crate::shell::shards::Shards;
 use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
 use crate::store::{Change, StoreError};
 use crate::types::error::{Error, ErrorKind};
@@ -24,17 +25,10 @@ use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, encode
 
 /// Each holds a connection, or keeps the log store from reusing the space of replaced rows. A further one ends the one that was used longest ago.
 const MAX_BACKUPS: usize = 2;
-const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// So many of the longest keys fit one entry of the log.
 const KEYS_PER_DELETION: usize = 512;
 const DELETIONS_PER_CALL: usize = 32;
-
-pub(super) struct Backup {
-    id: u64,
-    snapshot: Arc<dyn Snapshot>,
-    used_at: Time,
-}
 
 fn needs_confirmation() -> Error {
     Error::invalid(
@@ -46,17 +40,34 @@ fn superseded() -> Error {
     Error::invalid("another operation has interrupted this restore; run it again")
 }
 
-impl Shell {
-    pub(super) fn control(&self) -> Result<&dyn Control, Error> {
-        let message = "a custom store cannot be suspended, backed up or restored by funk; use its own tools, or `funk state export`";
-        self.store.control().ok_or_else(|| Error::invalid(message))
+/// Carries out an operator's calls that concern the whole store.
+pub(crate) struct Operations {
+    node: Arc<Node>,
+    gateway: Arc<Gateway>,
+    shards: Arc<Shards>,
+    custody: Arc<Custody>,
+}
+
+impl Operations {
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        gateway: &Arc<Gateway>,
+        shards: &Arc<Shards>,
+        custody: &Arc<Custody>,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            gateway: gateway.clone(),
+            shards: shards.clone(),
+            custody: custody.clone(),
+        }
     }
 
     async fn ask_store<T>(
         &self,
         request: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, Error> {
-        self.request(request).await.map_err(for_operator)
+        self.gateway.request(request).await.map_err(for_operator)
     }
 
     pub(crate) async fn operate(
@@ -77,7 +88,7 @@ impl Shell {
         }
         let random = cluster.environment().next_seed();
         let set_mode = |new: Mode| {
-            self.amend(move |record| {
+            self.custody.amend(move |record| {
                 record.mode = match (record.mode, new) {
                     (old @ Mode::Suspended(_), Mode::Suspended(_)) => old,
                     (Mode::Clearing | Mode::Loading, _) => return Err(Error::invalid(RESTORING)),
@@ -91,35 +102,38 @@ impl Shell {
             Operation::Suspend => set_mode(Mode::Suspended(random)).await,
             Operation::Resume => set_mode(Mode::Active).await,
             Operation::PauseTimers { id, renewals } => {
-                self.amend(|record| match record.pauses.insert(id, renewals) {
-                    None if renewals > 0 => Err(Error::invalid(
-                        "the pause of the timers has expired, so some may have fired",
-                    )),
-                    _ => Ok(()),
-                })
-                .await
+                self.custody
+                    .amend(|record| match record.pauses.insert(id, renewals) {
+                        None if renewals > 0 => Err(Error::invalid(
+                            "the pause of the timers has expired, so some may have fired",
+                        )),
+                        _ => Ok(()),
+                    })
+                    .await
             }
             Operation::PauseAlone { id } => {
-                self.amend(|record| {
-                    if record.pauses.keys().any(|other| *other != id) {
-                        let message = "another import is running; wait until it has ended";
-                        return Err(Error::new(ErrorKind::Overloaded, message));
-                    }
-                    record.pauses.insert(id, 0);
-                    Ok(())
-                })
-                .await
+                self.custody
+                    .amend(|record| {
+                        if record.pauses.keys().any(|other| *other != id) {
+                            let message = "another import is running; wait until it has ended";
+                            return Err(Error::new(ErrorKind::Overloaded, message));
+                        }
+                        record.pauses.insert(id, 0);
+                        Ok(())
+                    })
+                    .await
             }
             Operation::ResumeTimers { id } => {
-                self.amend(|record| {
-                    record.pauses.remove(&id);
-                    Ok(())
-                })
-                .await
+                self.custody
+                    .amend(|record| {
+                        record.pauses.remove(&id);
+                        Ok(())
+                    })
+                    .await
             }
             Operation::UseStore => {
                 self.open_or_create(cluster).await?;
-                self.ask_store(self.adopt(|record| record.generation = random))
+                self.ask_store(self.custody.adopt(|record| record.generation = random))
                     .await
             }
             Operation::BeginBackup => {
@@ -134,9 +148,7 @@ impl Shell {
                 bytes,
                 replaces,
             } => {
-                if let Some(log) = &self.log {
-                    log.check_room(rows, bytes).await?;
-                }
+                self.gateway.check_room(rows, bytes).await?;
                 let begun = self.begin_restore(cluster, &origin, replaces, random);
                 return Ok(encode(&begun.await?));
             }
@@ -157,13 +169,15 @@ impl Shell {
                 self.advance(generation, Mode::Loading, Mode::Active).await
             }
             Operation::FreeLog(origin) => {
-                let is_replaced = self.log.is_none() && self.admitted_record().await.is_ok();
-                return Ok(encode(
-                    &match self.log_of(&origin).await?.filter(|_| is_replaced) {
-                        Some(found) => self.delete_rows(&self.replica, &found).await?,
-                        None => 0,
-                    },
-                ));
+                let replaced = match self.gateway.unused_replica() {
+                    Some(replica) if self.custody.admitted_record().await.is_ok() => Some(replica),
+                    _ => None,
+                };
+                let deleted = match replaced.zip(self.log_of(&origin).await?) {
+                    Some((replica, found)) => self.delete_rows(replica, &found).await?,
+                    None => 0,
+                };
+                return Ok(encode(&deleted));
             }
         };
         Ok(encode(&mark?))
@@ -171,7 +185,7 @@ impl Shell {
 
     /// Rule O4: returns once nothing can happen in this shard that the marked change forbids.
     async fn comply(&self, shard: ShardId, mark: Mark) -> Result<(), Error> {
-        if !self.ask_store(self.catch_up(mark)).await? {
+        if !self.ask_store(self.custody.catch_up(mark)).await? {
             let reason = self
                 .custody
                 .standing
@@ -181,7 +195,7 @@ impl Shell {
                 .to_owned();
             return Err(Error::new(
                 ErrorKind::Unavailable,
-                format!("{} does not follow: {reason}", self.node().name),
+                format!("{} does not follow: {reason}", self.node.name()),
             ));
         }
         if self.custody.standing.borrow().pause().is_none() {
@@ -195,7 +209,8 @@ impl Shell {
         // Settles the commits of former owners, and this node's own whose outcome is unknown. So has any claim that rejects this one.
         if let Some(claim) = self.shards.get(shard)?.step(|shard| shard.pending_claim()) {
             self.ask_store(
-                self.store
+                self.gateway
+                    .store
                     .claim(&[(shard, claim.offset(self.custody.epoch_offset()))]),
             )
             .await?;
@@ -204,18 +219,17 @@ impl Shell {
     }
 
     async fn open_or_create(&self, cluster: &Cluster) -> Result<(), Error> {
-        let (name, shards) = (cluster.name().as_str(), cluster.shard_map().shards());
-        let open = self.store.control().map_or_else(
-            || self.store.open(name, shards),
-            |control| control.prepare(name, shards, true),
-        );
-        self.ask_store(open).await
+        self.ask_store(self.gateway.open(cluster, true)).await
     }
 
     async fn begin_backup(&self, cluster: &Cluster, id: u64) -> Result<Origin, Error> {
         let (control, checked) = (
-            self.control()?,
-            self.admitted_record().await?.record.unwrap_or_default(),
+            self.gateway.control()?,
+            self.custody
+                .admitted_record()
+                .await?
+                .record
+                .unwrap_or_default(),
         );
         let snapshot: Arc<dyn Snapshot> = self.ask_store(control.snapshot()).await?.into();
         let first = self
@@ -249,7 +263,7 @@ impl Shell {
         Ok(Origin {
             cluster: cluster.name().to_string(),
             shards: cluster.shard_map().shards(),
-            taken_ms: self.now_ms(),
+            taken_ms: self.node.now_ms(),
             suspension,
         })
     }
@@ -269,12 +283,15 @@ impl Shell {
             .iter_mut()
             .find(|backup| backup.id == id)
             .map(|backup| {
-                backup.used_at = self.node().environment.now();
+                backup.used_at = self.node.environment().now();
                 backup.snapshot.clone()
             });
         let mut snapshot = snapshot.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
         if mutated(Mutant::BackupWithoutSnapshot) {
-            snapshot = self.ask_store(self.control()?.snapshot()).await?.into();
+            snapshot = self
+                .ask_store(self.gateway.control()?.snapshot())
+                .await?
+                .into();
         }
         let mut rows = self
             .ask_store(snapshot.page(after, bytes.clamp(1, MAX_COMMIT_BYTES)))
@@ -283,15 +300,9 @@ impl Shell {
         Ok(rows)
     }
 
-    pub(super) fn expire_backups(&self) {
-        let now = self.node().environment.now();
-        lock(&self.custody.backups)
-            .retain(|backup| now.since(backup.used_at) < BACKUP_IDLE_TIMEOUT);
-    }
-
     /// Fails unless all nodes have protocol version 6. A cluster that has just been formed or upgraded needs a moment to switch.
     async fn require_sections(&self, cluster: &Cluster) -> Result<(), Error> {
-        let environment = &self.node().environment;
+        let environment = self.node.environment();
         let begun = environment.now();
         while cluster.cluster_version() < SECTIONS_VERSION {
             if environment.now().since(begun) >= SWITCH_TIMEOUT {
@@ -310,7 +321,9 @@ impl Shell {
 
     /// The log's control record, if the backup has everything that the log has: it was taken during the suspension that still lasts.
     async fn log_of(&self, origin: &Origin) -> Result<Option<Found>, Error> {
-        let found = read(&self.replica, &[]).await.map_err(for_operator)?;
+        let found = read(self.gateway.replica(), &[])
+            .await
+            .map_err(for_operator)?;
         let is_same = found
             .record
             .as_ref()
@@ -326,21 +339,26 @@ impl Shell {
         replaces: bool,
         random: u64,
     ) -> Result<(Mark, bool), Error> {
-        let control = self.control()?;
+        let control = self.gateway.control()?;
         self.open_or_create(cluster).await?;
         let record = self
             .ask_store(read(control, &[]))
             .await?
             .record
             .unwrap_or_default();
-        let remembered = self.remembered(cluster).await.map_err(for_operator)?;
-        let is_in_use = remembered == Some(self.store_id(&record));
+        let remembered = self
+            .custody
+            .remembered(cluster)
+            .await
+            .map_err(for_operator)?;
+        let is_in_use = remembered == Some(self.gateway.store_id(&record));
         let is_partial =
             |record: &ControlRecord| matches!(record.mode, Mode::Clearing | Mode::Loading);
         let abandons_state = match remembered.filter(|_| !is_in_use) {
             None => false,
             Some(StoreId::Log) => {
-                self.log_of(origin).await?.is_none() && self.has_rows(&self.replica).await?
+                self.log_of(origin).await?.is_none()
+                    && self.has_rows(self.gateway.replica()).await?
             }
             Some(_) => true,
         };
@@ -360,23 +378,27 @@ impl Shell {
             };
             record.generation = random;
         };
-        Ok((self.ask_store(self.adopt(close)).await?, is_lossless))
+        Ok((
+            self.ask_store(self.custody.adopt(close)).await?,
+            is_lossless,
+        ))
     }
 
     async fn advance(&self, generation: u64, from: Mode, to: Mode) -> Result<Mark, Error> {
-        self.amend(|record| {
-            if record.generation != generation || ![from, to].contains(&record.mode) {
-                return Err(superseded());
-            }
-            record.mode = to;
-            Ok(())
-        })
-        .await
+        self.custody
+            .amend(|record| {
+                if record.generation != generation || ![from, to].contains(&record.mode) {
+                    return Err(superseded());
+                }
+                record.mode = to;
+                Ok(())
+            })
+            .await
     }
 
     /// The mode and the record of a restore that is still the current one.
     async fn restoring(&self, generation: u64) -> Result<(Mode, Found), Error> {
-        let found = self.admitted_record().await?;
+        let found = self.custody.admitted_record().await?;
         let record = found
             .record
             .as_ref()
@@ -386,7 +408,7 @@ impl Shell {
 
     /// Returns how many rows it has deleted. After 0, the store is ready for the new ones.
     async fn clear(&self, generation: u64, replaces: bool) -> Result<u64, Error> {
-        let control = self.control()?;
+        let control = self.gateway.control()?;
         loop {
             match self.restoring(generation).await? {
                 // Written between the first check and the owners' compliance.
@@ -436,9 +458,7 @@ impl Shell {
         let (Mode::Loading, found) = self.restoring(generation).await? else {
             return Err(superseded());
         };
-        if let Some(log) = &self.log {
-            log.check_members_have_room()?;
-        }
+        self.gateway.check_members_have_room()?;
         let shards = cluster.shard_map().shards();
         let rows = rows
             .into_iter()
@@ -454,7 +474,7 @@ impl Shell {
         let rows = rows.ok_or_else(|| {
             Error::invalid("the backup has records of a newer release; upgrade the nodes")
         })?;
-        self.write_rows(self.control()?, &found, rows).await
+        self.write_rows(self.gateway.control()?, &found, rows).await
     }
 
     /// Conditional on the control record, so a write that arrives after its phase has no effect.

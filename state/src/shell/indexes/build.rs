@@ -9,25 +9,27 @@ use funk::{OwnedShard, ShardId};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 
-use super::{Count, MAX_BACKOFF, MIN_BACKOFF};
+use super::Indexes;
 use crate::format::index::{Catalog, Declared, IndexId, MARK, Pass, SHARD};
 use crate::format::keys::{prefixed, successor};
 use crate::lock;
-use crate::shell::Shell;
-use crate::shell::locking::Held;
+use crate::shell::custody::MIN_BACKOFF;
+use crate::shell::declarations::MAX_BACKOFF;
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
 use crate::store::Scan;
 use crate::types::error::Error;
 use crate::wire::index::IndexCall;
 
 /// How often a cluster with indexes looks for marks.
-pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The most shards that one step of a pass visits.
 const MAX_SHARDS_PER_STEP: u32 = 128;
 const FIRST_SHARDS_PER_STEP: u32 = 8;
 const MARKS_PER_SCAN: usize = 256;
 const MARKS_IN_FLIGHT: usize = 32;
 
-impl Shell {
+impl Indexes {
     fn catalog_shard(&self) -> Option<OwnedShard> {
         let epoch = self.shards.get(SHARD).ok()?.step(|shard| shard.epoch())?;
         Some(OwnedShard {
@@ -37,18 +39,18 @@ impl Shell {
     }
 
     fn report_failure(&self, id: &IndexId, error: &Error, is_logged: bool) {
-        let node = self.node();
-        node.indexes.count(Count::Failure, 1);
-        lock(&node.indexes.errors).insert(id.clone(), error.to_string());
+        let node = &self.node;
+        node.counters().count(Count::IndexFailure);
+        lock(&self.errors).insert(id.clone(), error.to_string());
         if is_logged {
-            tracing::warn!(node = %node.name, %error, "{id} cannot be completed yet");
+            tracing::warn!(node = %node.name(), %error, "{id} cannot be completed yet");
         }
     }
 
     pub(super) async fn drive_passes(&self) {
-        let node = self.node();
+        let node = &self.node;
         loop {
-            node.indexes.has_passes.notified().await;
+            self.has_passes.notified().await;
             let (mut widths, mut backoff) = (BTreeMap::new(), MIN_BACKOFF);
             while let Some(owned) = self.catalog_shard() {
                 match self
@@ -58,8 +60,8 @@ impl Shell {
                     Ok(None) => break,
                     Ok(Some(true)) => backoff = MIN_BACKOFF,
                     Ok(Some(false)) | Err(_) => {
-                        let woken = node.indexes.has_passes.notified();
-                        node.environment.timeout(backoff, woken).await;
+                        let woken = self.has_passes.notified();
+                        node.environment().timeout(backoff, woken).await;
                         backoff = (backoff * 2).min(MAX_BACKOFF);
                     }
                 }
@@ -74,7 +76,7 @@ impl Shell {
         widths: &mut BTreeMap<IndexId, u32>,
         logs_failures: bool,
     ) -> Result<Option<bool>, Error> {
-        let claimed = self.await_claim(owned).await?;
+        let claimed = self.records.await_claim(owned).await?;
         let catalog = self
             .amend_catalog(owned, |catalog, _| Ok(catalog.clone()))
             .await?;
@@ -101,7 +103,7 @@ impl Shell {
         declared: &Declared,
         width: &mut u32,
     ) -> Result<(), Error> {
-        let shards = self.cluster()?.shard_map().shards();
+        let shards = self.node.cluster()?.shard_map().shards();
         let stored = declared.pass.clone().filter(|pass| pass.shards == shards);
         let mut pass = stored.unwrap_or_else(|| Pass {
             shards,
@@ -117,7 +119,8 @@ impl Shell {
                 revision: declared.since,
                 from: std::mem::take(&mut from),
             };
-            self.call_index::<(u64, Option<Bytes>)>(ShardId(shard), call)
+            self.declarations
+                .call_index::<(u64, Option<Bytes>)>(ShardId(shard), call)
         });
         let (visits, mut outcome) = (Vec::from_iter(visits), Ok(()));
         for visited in join_all(visits).await {
@@ -137,27 +140,27 @@ impl Shell {
         let advance = |catalog: &mut Catalog, held: &Held| {
             // After a restore, the visits say nothing about the entities.
             held.step(|shard, _| shard.check_generation(&claimed.hold))
-                .map_err(|_| self.unavailable())?;
+                .map_err(|_| self.custody.unavailable())?;
             Ok(catalog.advance(id, declared, pass))
         };
-        let (node, is_finished) = (self.node(), self.amend_catalog(owned, advance).await?);
-        node.indexes.has_marks.notify_one();
+        let (node, is_finished) = (&self.node, self.amend_catalog(owned, advance).await?);
+        self.has_marks.notify_one();
         if is_finished {
-            lock(&node.indexes.errors).remove(id);
+            lock(&self.errors).remove(id);
             let done = if declared.is_dropped {
                 "dropped"
             } else {
                 "built"
             };
-            tracing::info!(node = %node.name, version = declared.version, "{id} has been {done}");
+            tracing::info!(node = %node.name(), version = declared.version, "{id} has been {done}");
         }
         outcome
     }
 
     pub(super) async fn resolve_marks(&self) {
-        let (node, all) = (self.node(), prefixed(Bytes::from_static(&[MARK])));
+        let (node, all) = (&self.node, prefixed(Bytes::from_static(&[MARK])));
         loop {
-            node.indexes.has_marks.notified().await;
+            self.has_marks.notified().await;
             let (mut rest, mut backoff) = (all.clone(), SCAN_INTERVAL);
             while let Some(owned) = self.catalog_shard() {
                 let is_unused = |catalog: &mut Catalog, _: &Held| Ok(catalog.kinds.is_empty());
@@ -165,7 +168,12 @@ impl Shell {
                     break;
                 }
                 let scan = Scan::new(SHARD, rest.clone(), MARKS_PER_SCAN);
-                let marks = self.scan_unfenced(&scan).await.unwrap_or_default().rows;
+                let marks = self
+                    .records
+                    .scan_unfenced(&scan)
+                    .await
+                    .unwrap_or_default()
+                    .rows;
                 let last = marks.last().filter(|_| scan.is_cut_short(&marks));
                 let (last, is_idle) = (last.map(|(last, _)| last.clone()), marks.is_empty());
                 let has_succeeded = self.resolve(marks, backoff == MAX_BACKOFF).await;
@@ -182,8 +190,8 @@ impl Shell {
                     false => (backoff + SCAN_INTERVAL).min(MAX_BACKOFF),
                 };
                 if !has_succeeded {
-                    let woken = node.indexes.has_marks.notified();
-                    node.environment.timeout(backoff, woken).await;
+                    let woken = self.has_marks.notified();
+                    node.environment().timeout(backoff, woken).await;
                 }
             }
         }
@@ -196,13 +204,16 @@ impl Shell {
             let key = Bytes::copy_from_slice(key);
             calls.push(async move {
                 let shard = self
+                    .node
                     .cluster()
                     .ok()
                     .and_then(|cluster| cluster.shard_of(&key));
                 let call = IndexCall::Derive(id.clone(), key);
                 (
                     id,
-                    self.call_index::<()>(shard.unwrap_or(SHARD), call).await,
+                    self.declarations
+                        .call_index::<()>(shard.unwrap_or(SHARD), call)
+                        .await,
                 )
             });
         }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use funk::OwnedShard;
 use funk::mutants::{Mutant, mutated};
 
-use super::{Count, catalog_of, one_row};
+use super::Indexes;
 use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE, TERM};
 use crate::format::keys::{REST, prefixed};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
-use crate::shell::Shell;
-use crate::shell::locking::Held;
-use crate::shell::pipeline::each;
+use crate::shell::gateway::{catalog_of, each, one_row};
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
 use crate::store::{Pending, Scan, control};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::index_status::{IndexState, IndexStatus};
@@ -33,22 +33,22 @@ fn stale(id: &IndexId) -> String {
     )
 }
 
-impl Shell {
+impl Indexes {
     pub(super) async fn find(&self, owned: OwnedShard, find: &Find) -> Result<Answer, Error> {
         find.id.check()?;
         self.kinds.by_name(&find.id.kind)?;
-        let claimed = self.await_claim(owned).await?;
-        self.barrier().await?;
+        let claimed = self.records.await_claim(owned).await?;
+        self.records.barrier().await?;
         let answer = self.read_page(find).await?;
         // A restore has begun meanwhile, if the shard was reset (rule O6).
         claimed
             .step(|shard, hold| shard.check_generation(hold))
-            .map_err(|_| self.unavailable())?;
+            .map_err(|_| self.custody.unavailable())?;
         let count = match answer {
             Answer::Page { .. } => Count::Query,
             Answer::Incomplete(_) => Count::IncompleteQuery,
         };
-        self.node().indexes.count(count, 1);
+        self.node.counters().count(count);
         Ok(answer)
     }
 
@@ -58,18 +58,18 @@ impl Shell {
         results: usize,
         request: impl FnOnce() -> Pending<'a, Vec<T>>,
     ) -> Result<Vec<T>, Error> {
-        let node = self.node();
+        let node = &self.node;
         let turn = node
-            .environment
-            .timeout(MAX_TURN_WAIT, node.indexes.reads.acquire());
+            .environment()
+            .timeout(MAX_TURN_WAIT, self.reads.acquire());
         let _turn = turn.await.ok_or_else(|| {
             Error::new(
                 ErrorKind::Overloaded,
                 "too many queries wait for the store; retry later",
             )
         })?;
-        let read = self.request(each(results, request())).await;
-        read.map_err(|_| self.unavailable())
+        let read = self.gateway.request(each(results, request())).await;
+        read.map_err(|_| self.custody.unavailable())
     }
 
     async fn read_page(&self, find: &Find) -> Result<Answer, Error> {
@@ -91,17 +91,21 @@ impl Shell {
         scans.extend((!page.range.is_empty()).then_some(page));
         // Rule O1: a database that was replaced would seem to have no entities.
         scans.extend(
-            self.has_database()
+            self.gateway
+                .needs_tenancy()
                 .then(|| one_row(control::SHARD, control::KEY)),
         );
         // One request sees one point in time.
         let mut scanned = self
-            .read_in_turn(scans.len(), || self.store.scan(&scans))
+            .read_in_turn(scans.len(), || self.gateway.store.scan(&scans))
             .await?;
-        if self.has_database() {
+        if self.gateway.needs_tenancy() {
             let identity = scanned.pop().and_then(|mut found| found.rows.pop());
-            if !self.is_checked_store(identity.map(|(_, value)| value)) {
-                return Err(self.unavailable());
+            if !self
+                .custody
+                .is_checked_store(identity.map(|(_, value)| value))
+            {
+                return Err(self.custody.unavailable());
             }
         }
         let incomplete = self.check_built(find, &catalog_of(&scanned[0])?).await?;
@@ -131,7 +135,7 @@ impl Shell {
                     ),
                 )),
                 Some(wanted) if self.kinds.is_proxy || own == Some(wanted) => {
-                    self.declare(id, wanted).await?;
+                    self.declarations.declare(id, wanted).await?;
                     Ok(Some(format!("{id} is being built; {SEE_STATUS}")))
                 }
                 None if catalog.get(&id.kind, &id.name).is_some() => {
@@ -186,8 +190,8 @@ impl Shell {
                     }
                     let has_term =
                         id.is_listing() || own.is_some_and(|own| own.terms.contains(term));
-                    let is_expired =
-                        content.is_expired(self.now_ms()) && !mutated(Mutant::QueryFindsExpired);
+                    let is_expired = content.is_expired(self.node.now_ms())
+                        && !mutated(Mutant::QueryFindsExpired);
                     let is_in_range = |term: &Bytes| find.range.contains(&id.row(term, key));
                     // A value must not contradict the term by which it was found. And the row may be that of an entity that had
                     // expired, and was created anew since the scan.
@@ -217,14 +221,14 @@ impl Shell {
         if entities.is_empty() {
             return Ok(Vec::new());
         }
-        let (cluster, mut keys) = (self.cluster()?, Vec::new());
+        let (cluster, mut keys) = (self.node.cluster()?, Vec::new());
         for entity in entities {
             let shard = entity.routing_key().and_then(|key| cluster.shard_of(&key));
             let shard = shard.ok_or_else(Error::moving)?;
             keys.extend([(shard, entity.0.clone()), (shard, entity.part(REST, b"").0)]);
         }
         let values = self
-            .read_in_turn(keys.len(), || self.store.load(&keys))
+            .read_in_turn(keys.len(), || self.gateway.store.load(&keys))
             .await?;
         let decode = |(entity, halves): (&RecordKey, &[Option<Bytes>])| {
             let [Some(value), rest] = halves else {
@@ -256,9 +260,9 @@ impl Shell {
         if id.is_listing() || self.amend_catalog(owned, is_known).await? {
             return Ok(false);
         }
-        self.barrier().await?;
+        self.records.barrier().await?;
         let first = Scan::new(SHARD, id.starting_with(b""), RECORDS_PER_LOAD);
-        let rows = self.scan_unfenced(&first).await?.rows;
+        let rows = self.records.scan_unfenced(&first).await?.rows;
         let keys = rows.iter().filter_map(|(row, _)| id.parse(row));
         let entities = keys.map(|(_, key)| RecordKey::entity(&id.kind, &key));
         let entities = entities.collect::<Result<Vec<_>, _>>()?;
@@ -278,12 +282,13 @@ impl Shell {
         let catalog = self
             .amend_catalog(owned, |catalog, _| Ok(catalog.clone()))
             .await?;
-        self.barrier().await?;
+        self.records.barrier().await?;
         let mut found: BTreeMap<_, _> = catalog.iter().map(|(id, own)| (id, Some(own))).collect();
         // The catalog lacks the indexes whose terms are set one by one, so skip from one to the next.
         let mut rest = prefixed(Bytes::from_static(&[TERM]));
         while found.len() < 2 * MAX_DECLARED_INDEXES {
             let first = self
+                .records
                 .scan_unfenced(&Scan::new(SHARD, rest.clone(), 1))
                 .await?;
             let Some((id, _)) = first.rows.first().and_then(|(row, _)| IndexId::of(row)) else {
@@ -298,7 +303,7 @@ impl Shell {
                 max_bytes: MAX_READ_BYTES,
                 ..Scan::new(SHARD, id.marks(), MAX_COUNTED_MARKS)
             };
-            let stale = self.scan_unfenced(&marks).await?.rows.len() as u64;
+            let stale = self.records.scan_unfenced(&marks).await?.rows.len() as u64;
             let pass = declared.and_then(|own| own.pass.as_ref());
             let state = match declared {
                 Some(own) if own.is_dropped => IndexState::Dropping,
@@ -306,7 +311,7 @@ impl Shell {
                 _ if stale > 0 => IndexState::Stale,
                 _ => IndexState::Ready,
             };
-            let error = lock(&self.node().indexes.errors).get(&id).cloned();
+            let error = lock(&self.errors).get(&id).cloned();
             statuses.push(IndexStatus {
                 name: (!id.is_listing()).then(|| id.name.clone()),
                 kind: id.kind,

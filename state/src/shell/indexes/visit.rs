@@ -1,19 +1,17 @@
 //! What an entity's owner does for a pass (rule X3), and for a mark (rule X4).
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
-use super::Count;
+use super::Indexes;
 use crate::engine::{Access, Reset, Write};
 use crate::format::index::{Derived, IndexId, STALE};
 use crate::format::keys::prefixed;
 use crate::format::record::{Content, RecordKey};
-use crate::shell::Shell;
-use crate::shell::locking::Held;
-use crate::shell::reads::Layers;
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
+use crate::shell::records::reads::Layers;
 use crate::shell::registry::Background;
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
@@ -22,7 +20,7 @@ const RECORDS_PER_PAGE: usize = 256;
 /// So many of the largest records fit in memory easily.
 const RECORDS_IN_FLIGHT: usize = 64;
 
-impl Shell {
+impl Indexes {
     /// Returns the number of records, and where the next page starts, if there is one.
     pub(super) async fn visit_page(
         &self,
@@ -31,7 +29,7 @@ impl Shell {
         revision: u64,
         from: Bytes,
     ) -> Result<(u64, Option<Bytes>), Error> {
-        let claimed = self.await_claim(owned).await?;
+        let claimed = self.records.await_claim(owned).await?;
         self.follow_catalog(&claimed, revision).await?;
         // From here on every change conforms by itself, and the scan finds all earlier ones.
         self.sync_accepted(&claimed).await?;
@@ -41,10 +39,13 @@ impl Shell {
         if scan.range.is_empty() {
             return Ok((0, None));
         }
-        let records = self.read_step(owned, &mut scan, Layers::default()).await?;
+        let records = self
+            .records
+            .read_step(owned, &mut scan, Layers::default())
+            .await?;
         let version = claimed.step(|shard, _| shard.catalog().version(&id.kind, &id.name));
         for chunk in records.chunks(RECORDS_IN_FLIGHT) {
-            if version.is_some() && self.store.is_full() {
+            if version.is_some() && self.gateway.store.is_full() {
                 return Err(Error::full());
             }
             let mut visits = Vec::new();
@@ -55,7 +56,7 @@ impl Shell {
         }
         self.sync_accepted(&claimed).await?;
         let count = records.len() as u64;
-        self.node().indexes.count(Count::Visited, count);
+        self.node.counters().add(Count::IndexVisit, count);
         Ok((count, (!scan.range.is_empty()).then_some(scan.range.start)))
     }
 
@@ -68,11 +69,13 @@ impl Shell {
                 break;
             }
             if needs_barrier {
-                self.barrier().await?;
+                self.records.barrier().await?;
             }
-            self.read_catalog(claimed).await?;
+            self.declarations.read_catalog(claimed).await?;
         }
-        is_known().then_some(()).ok_or_else(|| self.unavailable())
+        is_known()
+            .then_some(())
+            .ok_or_else(|| self.custody.unavailable())
     }
 
     /// Waits until all that the shard has accepted is durable. Fails if it was reset since the hold began.
@@ -85,14 +88,16 @@ impl Shell {
             Ok(None) => true,
             Err(_) => false,
         };
-        is_durable.then_some(()).ok_or_else(|| self.unavailable())
+        is_durable
+            .then_some(())
+            .ok_or_else(|| self.custody.unavailable())
     }
 
     async fn visit(&self, owned: OwnedShard, id: &IndexId, entity: RecordKey) -> Result<(), Error> {
-        let _permit = self.node().indexes.visits.acquire().await;
+        let _permit = self.visits.acquire().await;
         loop {
-            let held = self.hold(owned, &entity, Access::Read).await?;
-            self.check_not_suspended()?;
+            let held = self.records.hold(owned, &entity, Access::Read).await?;
+            self.custody.check_not_suspended()?;
             match held.step(|shard, hold| shard.visit(hold, id)) {
                 Ok(false) => return Ok(()),
                 Ok(true) => break,
@@ -109,19 +114,20 @@ impl Shell {
     /// Locks an entity once its shard has room for a change that no client waits for.
     async fn lock_with_room(&self, owned: OwnedShard, entity: &RecordKey) -> Result<Held, Error> {
         loop {
-            let held = self.hold(owned, entity, Access::Lock).await?;
+            let held = self.records.hold(owned, entity, Access::Lock).await?;
             if held.step(|shard, _| shard.has_spare_room()) {
                 return Ok(held);
             }
             drop(held);
-            self.sync_accepted(&self.await_claim(owned).await?).await?;
+            self.sync_accepted(&self.records.await_claim(owned).await?)
+                .await?;
         }
     }
 
     /// Writes an entity so that it conforms, and `derives` the terms that this program can. The inner error says why it could not.
     async fn refresh(&self, held: Held, derives: bool) -> Result<Result<(), Error>, Error> {
-        let failed = |_| self.unavailable();
-        let view = held.read(self).map_err(failed)??;
+        let failed = |_| self.custody.unavailable();
+        let view = held.read(&self.records).map_err(failed)??;
         let (entity, mut content) = (&held.hold.key, view.content.clone());
         let kind = entity.as_entity().unwrap_or_default().0;
         let catalog = held.step(|shard, _| shard.catalog().clone());
@@ -146,26 +152,28 @@ impl Shell {
             content: Some((&held.hold, content, view.is_own)),
             ..Write::default()
         };
-        let committed = self.commit(&held, write);
+        let committed = self.records.commit(&held, write);
         drop(held);
         committed.await.map_err(failed)?.map(|()| derived)
     }
 
     /// Succeeds if the entity's mark is gone afterwards.
     pub(super) async fn derive_marked(
-        self: &Arc<Self>,
+        &self,
         owned: OwnedShard,
         id: &IndexId,
         key: &[u8],
     ) -> Result<(), Error> {
         id.check()?;
-        let (entity, failed) = (RecordKey::entity(&id.kind, key)?, |_| self.unavailable());
-        if self.cluster()?.shard_of(key) != Some(owned.shard) {
+        let (entity, failed) = (RecordKey::entity(&id.kind, key)?, |_| {
+            self.custody.unavailable()
+        });
+        if self.node.cluster()?.shard_of(key) != Some(owned.shard) {
             return Err(Error::invalid("the key is not in this shard"));
         }
         let held = self.lock_with_room(owned, &entity).await?;
-        held.read(self).map_err(failed)??;
-        self.check_not_suspended()?;
+        held.read(&self.records).map_err(failed)??;
+        self.custody.check_not_suspended()?;
         if !held
             .step(|shard, hold| shard.confirm_mark(hold, id))
             .map_err(failed)?
@@ -178,31 +186,22 @@ impl Shell {
             own.is_some_and(|own| own.version == STALE)
         };
         if let Some(ask) = &self.kinds.ask_for_terms
-            && is_marked(self.snapshot(owned, &entity).await?)
+            && is_marked(self.records.snapshot(owned, &entity).await?)
         {
-            let _permit = self.node().indexes.posts.acquire().await;
+            let _permit = self.posts.acquire().await;
             let _paced = self.kinds.pace(Background::Timer).await;
-            let asked = ask(self.clone(), owned, entity.clone()).await;
+            let asked = ask(self.shell.clone(), owned, entity.clone()).await;
             asked.map_err(|reason| {
                 Error::new(ErrorKind::Unavailable, format!("{entity}: {reason}"))
             })?;
         }
-        if is_marked(self.snapshot(owned, &entity).await?) {
+        if is_marked(self.records.snapshot(owned, &entity).await?) {
             let message = format!(
                 "the program on {} does not derive this version of {id}; complete its rollout, or remove the index with `funk state drop-index`",
-                self.node().name
+                self.node.name()
             );
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         Ok(())
-    }
-
-    /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
-    pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
-        let mut derived = content.clone();
-        derived.set_derived(self.kinds.derive(entity, content).unwrap_or_default());
-        if derived.check_limits().is_ok() {
-            *content = derived;
-        }
     }
 }

@@ -1,0 +1,490 @@
+//! One request on its owner: it locks its entity, runs its handler, queues the change and waits for the commit (rules E2, E3, E6).
+
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use funk::mutants::{Mutant, mutated};
+use futures_util::FutureExt;
+
+use super::Shell;
+use super::node::MAX_HOLD;
+use super::records::cycles::Calling;
+use super::records::locking::{Held, Outcome};
+use super::transaction::access::ReadObserver;
+use super::transaction::changes::Changes;
+use crate::engine::inbox::Duty;
+use crate::engine::{Access, Due, Hold, Reset, View, Write};
+use crate::format::record::{Content, RecordKey};
+use crate::lock;
+use crate::types::error::{Context, Error, ErrorKind};
+use crate::types::limits::MAX_CALL_DEPTH;
+use crate::wire::Identity;
+
+/// How often a request runs on one owner while commits fail.
+const MAX_ATTEMPTS: usize = 4;
+
+tokio::task_local! {
+    static CURRENT: Arc<Execution>;
+}
+
+#[derive(Clone)]
+pub(crate) struct Request {
+    pub(crate) owned: OwnedShard,
+    pub(crate) key: Bytes,
+    pub(crate) identity: Identity,
+    /// The entities that the request's callers have locked.
+    pub(crate) chain: Vec<RecordKey>,
+    /// How long the caller may still repeat it.
+    pub(crate) time_left: Duration,
+    /// The timer that the request fires.
+    pub(crate) timer: Option<Due>,
+    /// The message that it handles, or the job that makes it.
+    pub(crate) duty: Option<Box<Duty>>,
+}
+
+impl Request {
+    /// A request that no caller repeats.
+    pub(super) fn background(
+        owned: OwnedShard,
+        key: Bytes,
+        timer: Option<Due>,
+        duty: Option<Duty>,
+    ) -> Self {
+        Self {
+            owned,
+            key,
+            identity: Identity::None,
+            chain: Vec::new(),
+            time_left: Duration::ZERO,
+            timer,
+            duty: duty.map(Box::new),
+        }
+    }
+}
+
+/// What a handler returned.
+pub(crate) trait Reply {
+    fn is_success(&self) -> bool;
+    /// The bytes for the receipt, unless the reply is streamed.
+    fn record(&self) -> Option<Bytes>;
+}
+
+/// An encoded reply, which is `Err` if the handler reported failure.
+impl Reply for Result<Bytes, Bytes> {
+    fn is_success(&self) -> bool {
+        self.is_ok()
+    }
+
+    fn record(&self) -> Option<Bytes> {
+        let (Ok(reply) | Err(reply)) = self;
+        Some(reply.clone())
+    }
+}
+
+/// An entity's new content, and whether its state has only fields that this program knows. Computed only if it is to be stored.
+pub(crate) type Draft = Box<dyn FnOnce() -> Result<(Content, bool), Error> + Send>;
+
+/// One attempt of a request. The handler's task finds it in a task-local variable.
+pub(crate) struct Execution {
+    pub(crate) shell: Arc<Shell>,
+    pub(crate) request: Request,
+    state: Mutex<State>,
+    /// Whether the handler has asked another entity.
+    has_called: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    is_opened: bool,
+    has_returned: bool,
+    locks: Option<Locks>,
+    /// Whether the handler still has its `Entity`.
+    is_lent: bool,
+    keeps_changes: bool,
+    draft: Option<Draft>,
+    changes: Option<Box<Changes>>,
+    /// Why the handler did not get its entity. It overrides whatever the handler returns.
+    verdict: Option<Result<Bytes, Error>>,
+}
+
+struct Locks {
+    entity: Held,
+    idempotency_key: Option<Held>,
+    /// Whether what the handler sees was durable when it got the lock.
+    is_durable: bool,
+}
+
+impl Shell {
+    /// Runs a request until its outcome is durable. `start` starts the handler, or returns `None` if it cannot do that again.
+    pub(crate) async fn execute<R: Reply, F>(
+        self: &Arc<Self>,
+        mut request: Request,
+        mut start: impl FnMut() -> Option<F>,
+    ) -> Result<Outcome<R>, Error>
+    where
+        F: Future<Output = Result<R, Error>>,
+    {
+        let (mut is_in_doubt, mut has_called, mut failure) = (false, false, None);
+        for handler in std::iter::from_fn(&mut start).take(MAX_ATTEMPTS) {
+            let running = Running(Arc::new(Execution {
+                shell: self.clone(),
+                request,
+                state: Mutex::default(),
+                has_called: AtomicBool::new(false),
+            }));
+            let handled = AssertUnwindSafe(CURRENT.scope(running.0.clone(), handler))
+                .catch_unwind()
+                .await
+                .unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, "the handler panicked")));
+            has_called |= running.0.has_called.load(Relaxed);
+            match running.finish(handled, is_in_doubt).await {
+                Ok(Ok(outcome)) => return Ok(outcome),
+                Ok(Err(error)) => {
+                    failure = Some(error);
+                    break;
+                }
+                Err(reset) => is_in_doubt |= reset.is_in_doubt,
+            }
+            request = running.0.request.clone();
+        }
+        let mut error = failure.unwrap_or_else(|| self.custody.unavailable());
+        if is_in_doubt {
+            error = error.after_doubt();
+        }
+        if has_called {
+            error.context = Context::AfterCall;
+        }
+        Err(error)
+    }
+
+    /// Rule E19: a task that a job has spawned is not held with its attempt. Without a lease, it may have loaded a successor's state.
+    async fn await_lease(&self, owned: OwnedShard) -> Result<(), Error> {
+        match self.node.cluster()?.resumable_guard(owned.shard, MAX_HOLD) {
+            Some(guard) if !guard.resumed().await => Err(self.custody.unavailable()),
+            // The attempts of a closed shard are being ended.
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Releases the locks of a cancelled request, even if a task of the handler still has the `Entity`.
+struct Running(Arc<Execution>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl Running {
+    fn end(&self) -> State {
+        let ended = State {
+            is_opened: true,
+            ..State::default()
+        };
+        std::mem::replace(&mut *lock(&self.0.state), ended)
+    }
+
+    /// Queues what the handler has changed, releases the locks, and waits until the outcome is durable.
+    async fn finish<R: Reply>(
+        &self,
+        handled: Result<R, Error>,
+        is_in_doubt: bool,
+    ) -> Result<Result<Outcome<R>, Error>, Reset> {
+        let mut state = self.end();
+        let mut handled = match state.verdict.take() {
+            Some(Ok(recorded)) => return Ok(Ok(Outcome::Replayed(recorded))),
+            Some(Err(error)) => Err(error),
+            None => handled,
+        };
+        let Some(locks) = state.locks.take() else {
+            // The handler has not read the receipts, so its reply says nothing about the earlier attempt.
+            if is_in_doubt && handled.is_ok() {
+                handled = Err(Error::invalid(
+                    "the handler returned before it got its entity",
+                ));
+            }
+            return Ok(handled.map(Outcome::New));
+        };
+        // A read of rows has failed because of a reset.
+        if handled.as_ref().is_err_and(Error::is_retryable) {
+            locks.entity.step(|shard, hold| shard.check(hold))?;
+        }
+        let (mut write, changes) = (Write::default(), state.changes.take());
+        let mut handled = handled.and_then(|reply| {
+            write = self.0.effects(state, &locks, &reply)?;
+            Ok(Outcome::New(reply))
+        });
+        if let (Some((lock, content, _)), Some(changes)) = (&mut write.content, changes) {
+            let settled = changes.settle(
+                &self.0.shell.records,
+                self.0.request.owned,
+                lock,
+                content,
+                write.duty,
+            );
+            match Box::pin(settled).await {
+                Ok(edits) => write.edits = edits,
+                Err(error) => {
+                    locks.entity.step(|shard, hold| shard.check(hold))?;
+                    (write, handled) = (Write::default(), Err(error));
+                }
+            }
+        }
+        if write.content.is_none()
+            && write.receipt.is_none()
+            && write.duty.is_none()
+            && locks.is_durable
+        {
+            return Ok(handled);
+        }
+        let committed = self.0.shell.records.commit(&locks.entity, write);
+        drop(locks);
+        Ok(committed.await?.and(handled))
+    }
+}
+
+impl Execution {
+    /// The transaction of the running handler.
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        CURRENT.try_with(Arc::clone).ok()
+    }
+
+    pub(crate) fn required() -> Result<Arc<Self>, Error> {
+        let outside = "this request has no key, or its handler is not behind `Entities::behind`";
+        Self::current().ok_or_else(|| Error::invalid(outside))
+    }
+
+    /// The transaction that a call from this task belongs to.
+    ///
+    /// A response body is polled once before the commit, in case it is complete. A call in it waits for the next poll, when the
+    /// transaction is durable and holds no lock.
+    pub(crate) async fn caller() -> Option<Arc<Self>> {
+        poll_fn(|context| match Self::current() {
+            Some(caller) if lock(&caller.state).has_returned => {
+                context.waker().wake_by_ref();
+                Poll::Pending
+            }
+            caller => Poll::Ready(caller),
+        })
+        .await
+    }
+
+    /// The running handler has returned, and its response body is about to be polled.
+    #[cfg(feature = "http")]
+    pub(crate) fn returned() {
+        CURRENT.with(|current| lock(&current.state).has_returned = true);
+    }
+
+    /// Locks and loads the request's entity, and passes it to `read`.
+    pub(crate) async fn open<T>(
+        &self,
+        kind: &str,
+        read: impl FnOnce(&Hold, View) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if std::mem::replace(&mut lock(&self.state).is_opened, true) {
+            return Err(self.fail(Error::invalid(
+                "a request gets one entity, once; reach others with `Entity::ask`",
+            )));
+        }
+        let (locks, view) = match self.lock(kind).await.map_err(|error| self.fail(error))? {
+            Outcome::New(locked) => locked,
+            Outcome::Replayed(recorded) => {
+                lock(&self.state).verdict = Some(Ok(recorded));
+                return Err(Error::new(
+                    ErrorKind::ReplyLost,
+                    "an earlier attempt has taken effect",
+                ));
+            }
+        };
+        let opened = read(&locks.entity.hold, view).map_err(|error| self.fail(error));
+        let mut state = lock(&self.state);
+        (state.locks, state.is_lent) = (Some(locks), opened.is_ok());
+        opened
+    }
+
+    /// Makes the request fail with this error, whatever its handler returns.
+    pub(crate) fn fail(&self, error: Error) -> Error {
+        lock(&self.state).verdict.get_or_insert(Err(error.clone()));
+        error
+    }
+
+    async fn lock(&self, kind: &str) -> Result<Outcome<(Locks, View)>, Error> {
+        let (key, chain) = (
+            RecordKey::entity(kind, &self.request.key)?,
+            &self.request.chain,
+        );
+        if chain.is_empty() || mutated(Mutant::CyclesUndetected) {
+            return self.take_locks(&key).await;
+        }
+        Error::check_size("the depth of nested calls", chain.len(), MAX_CALL_DEPTH)?;
+        tokio::select! {
+            biased;
+            cycle = Box::pin(self.shell.records.find_cycle(chain, &key)) => Err(cycle),
+            locked = Box::pin(self.take_locks(&key)) => locked,
+        }
+    }
+
+    async fn take_locks(&self, key: &RecordKey) -> Result<Outcome<(Locks, View)>, Error> {
+        let Request {
+            owned,
+            identity,
+            timer,
+            ..
+        } = &self.request;
+        let access = if timer.is_some() {
+            Access::Lock
+        } else {
+            Access::LockAfterTimers
+        };
+        loop {
+            let (mut subject, mut idempotency_key) = (identity.subject(), None);
+            // First, so that neither its load nor a duplicate holds up other requests for the entity.
+            if let Some(record) = identity.own_record(key)? {
+                match self
+                    .shell
+                    .records
+                    .hold_once(*owned, &record, Access::Lock, subject.take())
+                    .await?
+                {
+                    Outcome::New(held) => idempotency_key = Some(held),
+                    Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
+                }
+            }
+            let locked = self
+                .shell
+                .records
+                .hold_once(*owned, key, access, subject)
+                .await;
+            // A due timer cannot fire during an import, and the error would end the job's attempt (rule O7).
+            if locked.is_err()
+                && matches!(self.request.duty.as_deref(), Some(Duty::Job(_)))
+                && Box::pin(self.shell.custody.outlast_import()).await
+            {
+                continue;
+            }
+            let entity = match locked? {
+                Outcome::New(held) => held,
+                Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
+            };
+            if matches!(self.request.duty.as_deref(), Some(Duty::Job(_))) {
+                Box::pin(self.shell.await_lease(*owned)).await?;
+            }
+            // A reset in between has ended the first lock (rule E5).
+            let view = entity.step(|shard, hold| {
+                idempotency_key
+                    .iter()
+                    .try_for_each(|held| shard.check(&held.hold))?;
+                let view = shard.read(hold, || {
+                    (self.shell.records.capacity(), self.shell.node.now())
+                })?;
+                Ok::<_, Reset>(
+                    self.request
+                        .duty
+                        .iter()
+                        .try_for_each(|duty| shard.check_duty(duty))
+                        .and(view),
+                )
+            });
+            if let Ok(view) = view {
+                let view = view?;
+                let locks = Locks {
+                    entity,
+                    idempotency_key,
+                    is_durable: view.is_durable,
+                };
+                return Ok(Outcome::New((locks, view)));
+            }
+        }
+    }
+
+    pub(crate) fn keep_changes(&self) {
+        lock(&self.state).keeps_changes = true;
+    }
+
+    /// The handler has dropped its `Entity`.
+    pub(crate) fn give_back(&self, draft: Option<Draft>, changes: Option<Box<Changes>>) {
+        let mut state = lock(&self.state);
+        (state.is_lent, state.draft, state.changes) = (false, draft, changes);
+    }
+
+    /// Rule E3: what a handler that has returned `reply` leaves behind.
+    fn effects<'a>(
+        &'a self,
+        state: State,
+        locks: &'a Locks,
+        reply: &impl Reply,
+    ) -> Result<Write<'a>, Error> {
+        let (request, is_success, mut write) =
+            (&self.request, reply.is_success(), Write::default());
+        if is_success || state.keeps_changes || mutated(Mutant::FailureCommits) {
+            if state.is_lent {
+                return Err(Error::invalid(
+                    "the handler returned while its `Entity` still existed; clone the state for a task or stream",
+                ));
+            }
+            write.duty = request.duty.as_deref();
+            if let Some(draft) = state.draft {
+                let (mut content, is_own) = draft()?;
+                if let Some(failed) = request.timer.as_ref().filter(|_| !is_success) {
+                    failed.put_back(&mut content);
+                }
+                write.content = Some((&locks.entity.hold, content, is_own));
+            }
+        }
+        let held = locks
+            .idempotency_key
+            .as_ref()
+            .or(write.content.as_ref().map(|_| &locks.entity));
+        write.receipt = held.zip(request.identity.subject()).map(|(held, subject)| {
+            self.shell
+                .records
+                .receipt(held, subject, request.time_left, is_success, reply.record())
+        });
+        Ok(write)
+    }
+
+    /// From now on the request may have had an effect, even if it fails.
+    pub(crate) fn mark_call(&self) {
+        self.has_called.store(true, Relaxed);
+    }
+
+    /// Prepares a call from the handler to `target`. Waits until what the handler has seen is durable (rule E2), and returns the locks
+    /// that the call carries, with a guard that marks it as in flight (rule E8).
+    pub(crate) async fn begin_call(
+        &self,
+        target: Option<RecordKey>,
+    ) -> Result<(Vec<RecordKey>, impl Send + use<>), Error> {
+        self.mark_call();
+        let mut chain = self.request.chain.clone();
+        let held = lock(&self.state)
+            .locks
+            .as_ref()
+            .map(|Locks { entity, .. }| (entity.sync(), entity.shard.clone(), entity.hold.clone()));
+        let Some((durable, shard, hold)) = held else {
+            return Ok((chain, None));
+        };
+        chain.push(hold.key.clone());
+        let calling = durable
+            .await
+            .and_then(|()| Calling::new(shard, hold, target));
+        Ok((
+            chain,
+            Some(calling.map_err(|_| self.shell.custody.unavailable())?),
+        ))
+    }
+}
+
+/// The request fails if the store does, so that the client gets the right response.
+impl ReadObserver for Execution {
+    fn read_failed(&self, error: &Error) {
+        self.fail(error.clone());
+    }
+}

@@ -1,0 +1,79 @@
+//! What the store and the cluster support, and how the stores differ.
+
+use funk::Cluster;
+
+use super::Gateway;
+use crate::store::log::LogStore;
+use crate::types::error::{Error, ErrorKind};
+
+/// The version of the protocol from which all nodes know rows.
+const ROWS_VERSION: u8 = 5;
+/// The version from which they know indexes, steps, and the other sections of a record.
+pub(crate) const SECTIONS_VERSION: u8 = 6;
+/// The protocol version from which a node with the log store needs no call to notice its messages.
+const WAKES_ITSELF_VERSION: u8 = 6;
+
+impl Gateway {
+    /// Whether reads go to a copy on this node. They are then cheap and need no quorum, but may lag behind other nodes' commits.
+    pub(crate) fn reads_locally(&self) -> bool {
+        self.log.is_some()
+    }
+
+    /// Whether the store depends on the cluster's quorum. It then fails briefly in each election, and on all nodes alike.
+    pub(crate) fn fails_with_cluster(&self) -> bool {
+        self.log.is_some()
+    }
+
+    /// Whether the node must check that the store was not replaced, taken by another cluster, or rolled back (rules O1 to O3).
+    pub(crate) fn needs_tenancy(&self) -> bool {
+        self.log.is_none() && self.store.control().is_some()
+    }
+
+    /// Whether each node learns of its messages from the store, without a call from their sender.
+    pub(crate) fn reports_deliveries(&self, cluster: &Cluster) -> bool {
+        self.log.is_some() && cluster.cluster_version() >= WAKES_ITSELF_VERSION
+    }
+
+    /// Whether the store has never opened, because it waits for a rollout (rule V2).
+    #[cfg(feature = "http")]
+    pub(crate) fn awaits_members(&self) -> bool {
+        self.log.as_ref().is_some_and(LogStore::awaits_members)
+    }
+
+    /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.
+    pub(crate) fn check_rows(&self) -> Result<(), Error> {
+        self.check_version(
+            "collections, expiry, durable messages and jobs",
+            ROWS_VERSION,
+        )
+    }
+
+    /// Fails unless the store has rows, and all nodes can read the sections of a record. `what` names the feature, in the plural.
+    pub(crate) fn check_sections(&self, what: &str) -> Result<(), Error> {
+        self.check_version(what, SECTIONS_VERSION)
+    }
+
+    /// Fails unless the store and all nodes have indexes.
+    pub(crate) fn check_indexes(&self) -> Result<(), Error> {
+        if !self.store.has_indexes() {
+            let message = "listings and indexes need a store that implements `Store::has_indexes`";
+            return Err(Error::invalid(message));
+        }
+        self.check_sections("listings and indexes")
+    }
+
+    fn check_version(&self, what: &str, version: u8) -> Result<(), Error> {
+        if !self.store.has_rows() {
+            return Err(Error::invalid(format!(
+                "{what} need a store that implements `Store::has_rows`"
+            )));
+        }
+        if self.node.cluster()?.cluster_version() < version {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("{what} are available once all nodes have been upgraded"),
+            ));
+        }
+        Ok(())
+    }
+}

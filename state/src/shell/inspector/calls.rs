@@ -1,0 +1,257 @@
+//! The owner's side of what operators do with collections and messages.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use futures_util::future::try_join_all;
+
+use super::Inspector;
+use crate::engine::jobs::JobRecord;
+use crate::engine::rows::{ONLY, Row};
+use crate::engine::{Access, Write};
+use crate::format::head::Head;
+use crate::format::keys::{ARRIVAL, INBOX, JOB, WAITING, last_number, prefixed};
+use crate::format::record::{Content, Record, RecordKey};
+use crate::lock;
+use crate::shell::records::reads::Layers;
+use crate::shell::transaction::access::Reader;
+use crate::shell::transaction::steps::JobsTransaction;
+use crate::store::Scan;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::position::Position;
+use crate::wire::{Import, Inspect, JobReport, encode};
+
+/// So many messages fit one transaction, whatever their receiver's key.
+const ROWS_PER_PAGE: usize = 128;
+/// So many of the longest keys fit one commit.
+const DISCARDS_PER_COMMIT: usize = 512;
+
+/// The map in which the proxy keeps the trace context of each job (`proxy/src/state/trace.rs`).
+const TRACES: &str = "funk.traces";
+
+impl Inspector {
+    pub(crate) async fn inspect(
+        &self,
+        owned: OwnedShard,
+        key: &[u8],
+        call: Inspect,
+    ) -> Result<Bytes, Error> {
+        match call {
+            Inspect::Scan(range) => Ok(encode(&self.first_rows(owned, range).await?)),
+            Inspect::Jobs(range) => {
+                let (rows, rest) = self.first_rows(owned, range).await?;
+                let jobs = rows.into_iter().map(|row| self.report_job(owned, row));
+                let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
+                Ok(encode(&(jobs, rest)))
+            }
+            Inspect::Retry(kind) => {
+                self.unblock(owned, &RecordKey::checked(&kind, key)?, None)
+                    .await
+            }
+            Inspect::Discard(kind, message) => {
+                self.unblock(owned, &RecordKey::checked(&kind, key)?, Some(message))
+                    .await
+            }
+            Inspect::DiscardAll(kind) => {
+                let discarded = self
+                    .discard_all(owned, &RecordKey::checked(&kind, key)?)
+                    .await?;
+                Ok(encode(&discarded))
+            }
+            Inspect::RetryJob(kind, job) => {
+                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, false)
+                    .await
+            }
+            Inspect::CancelJob(kind, job) => {
+                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, true)
+                    .await
+            }
+            Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
+            Inspect::ImportEntity(kind, content, head) => {
+                self.gateway
+                    .check_sections("repeating timers and indexes")?;
+                let head = Head::decode(&head).map_err(Error::invalid)?;
+                self.import(owned, &kind, key, Import::Entity(content, head))
+                    .await?;
+                Ok(Bytes::new())
+            }
+            Inspect::Import(kind, import) => {
+                self.import(owned, &kind, key, import).await?;
+                Ok(Bytes::new())
+            }
+        }
+    }
+
+    /// The first stored rows of a range, and the rest of the range.
+    async fn first_rows(
+        &self,
+        owned: OwnedShard,
+        range: Range<Bytes>,
+    ) -> Result<(Vec<Row>, Range<Bytes>), Error> {
+        if range.is_empty() || !self.gateway.store.has_rows() {
+            return Ok(Default::default());
+        }
+        // Waits for the claim.
+        self.records
+            .hold(owned, &RecordKey::checked("", b"")?, Access::Read)
+            .await?;
+        if range.start.first() == Some(&ARRIVAL) {
+            self.records.barrier().await?;
+        }
+        let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
+        let rows = self
+            .records
+            .read_step(owned, &mut scan, Layers::default())
+            .await?;
+        Ok((rows, scan.range))
+    }
+
+    /// `None` if the job has lost the id of this record.
+    async fn report_job(
+        &self,
+        owned: OwnedShard,
+        (key, value): Row,
+    ) -> Result<Option<JobReport>, Error> {
+        let job = RecordKey(key);
+        let is_job = matches!(job.tag(), Some(JOB | WAITING));
+        let Some((entity, _)) = job.as_part().filter(|_| is_job) else {
+            return Ok(None);
+        };
+        let record = JobRecord::of(&Record::decode(&value).unwrap_or_default().content);
+        let running = self.scheduler.running.attempt(&job);
+        let mut report = JobReport {
+            entity: entity.clone(),
+            name: String::new(),
+            timer: record.timer,
+            is_running: running.is_some(),
+            attempt: record.attempt(),
+            step: running.map_or(record.progress.step, |running| {
+                lock(&running.notes).step.clone()
+            }),
+            wait: None,
+            failure: None,
+            last_error: record.progress.error,
+        };
+        let named = async {
+            let content = self.records.snapshot(owned, &entity).await?;
+            let Some(name) = content.head().job_name(last_number(&job.0)) else {
+                return Ok(false);
+            };
+            let reader = Reader::unlocked(&self.records, owned, &entity, &content);
+            report.name = name.clone();
+            report.wait = content.head().waits.get(name).cloned();
+            report.failure = reader.failure(name).await?;
+            Ok::<_, Error>(true)
+        };
+        match named.await {
+            Ok(false) => return Ok(None),
+            Ok(true) if report.last_error.is_some() => {}
+            Ok(true) => report.last_error = self.scheduler.timer_errors.last(&job, ONLY),
+            Err(error) if error.kind() == ErrorKind::Unreadable => {
+                report.last_error = Some(error.to_string());
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(Some(report))
+    }
+
+    async fn repair_job(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        job: &str,
+        cancels: bool,
+    ) -> Result<Bytes, Error> {
+        let mut transaction = JobsTransaction::open(&self.records, owned, entity, None).await?;
+        if !transaction.view.content.head().jobs.contains_key(job) {
+            return Ok(encode(&false));
+        }
+        match cancels {
+            true => _ = transaction.steps().writer.end_job(job),
+            false => transaction.steps().writer.renew_job(job, None),
+        }
+        if cancels && transaction.view.content.head().maps.contains_key(TRACES) {
+            let row = format!("jobs/{job}");
+            transaction.steps().writer.put(TRACES, row.as_bytes(), None);
+        }
+        transaction.commit().await?;
+        if cancels {
+            tracing::warn!(node = %self.node.name(), %entity, job, "an operator has cancelled a job");
+        }
+        Ok(encode(&true))
+    }
+
+    async fn unblock(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        discarded: Option<Position>,
+    ) -> Result<Bytes, Error> {
+        if self.custody.is_suspended() {
+            return Err(Error::suspended());
+        }
+        let (inbox, now) = (
+            self.records
+                .hold(owned, &entity.part(INBOX, b""), Access::Lock)
+                .await?,
+            self.node.now(),
+        );
+        let failed = |reset| self.custody.after_reset(reset);
+        let first = inbox
+            .read(&self.records)
+            .map_err(failed)??
+            .content
+            .first_message();
+        let is_found = inbox.step(|shard, hold| match (first, discarded) {
+            (None, _) => Ok(false),
+            (_, Some(message)) => shard.discard(hold, message, now),
+            (_, None) => shard.reschedule(hold, Some(now.wall_ms)).map(|()| true),
+        });
+        inbox.sync().await.map_err(failed)?;
+        if let (Ok(true), Some(position)) = (is_found, discarded) {
+            tracing::warn!(node = %self.node.name(), %entity, %position, "an operator has discarded a message");
+        }
+        Ok(encode(&is_found.map_err(failed)?))
+    }
+
+    /// Empties an entity's inbox, and deletes its first arrivals. Returns how many messages that were, and whether more may be left.
+    async fn discard_all(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+    ) -> Result<(u64, bool), Error> {
+        if !self.gateway.store.has_rows() {
+            return Ok((0, false));
+        }
+        self.records.barrier().await?;
+        // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
+        let inbox = entity.part(INBOX, b"");
+        let inbox = self.records.hold(owned, &inbox, Access::Lock).await?;
+        let arrivals = prefixed(entity.part(ARRIVAL, b"").0);
+        let mut scan = Scan::new(owned.shard, arrivals, DISCARDS_PER_COMMIT).keys_only();
+        let mut write = Write::default();
+        for (key, _) in self
+            .records
+            .read_step(owned, &mut scan, Layers::under(&inbox))
+            .await?
+        {
+            write.edits.set(key, None)?;
+        }
+        let view = inbox
+            .read(&self.records)
+            .map_err(|reset| self.custody.after_reset(reset))?;
+        let taken_in = view.map_or(0, |view| view.content.messages().len());
+        let messages = taken_in + write.edits.rows.len() as u64;
+        write.content = Some((&inbox.hold, Content::default(), false));
+        let committed = self.records.commit(&inbox, write);
+        drop(inbox);
+        committed
+            .await
+            .map_err(|reset| self.custody.after_reset(reset))??;
+        if messages > 0 {
+            tracing::warn!(node = %self.node.name(), %entity, messages, "an operator has discarded messages");
+        }
+        Ok((messages, !scan.range.is_empty()))
+    }
+}

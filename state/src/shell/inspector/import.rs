@@ -1,0 +1,274 @@
+//! The owner's side of an import (rule O8).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use funk::mutants::{Mutant, mutated};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Inspector;
+use crate::engine::rows::Outgoing;
+use crate::engine::{Access, Write};
+use crate::format::head::{Collection, Head, StoredMessage};
+use crate::format::index::{EXPLICIT, IndexId};
+use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
+use crate::format::steps::job_of;
+use crate::later;
+use crate::shell::records::Records;
+use crate::shell::records::locking::Outcome;
+use crate::shell::transaction::access::Writer;
+use crate::shell::transaction::changes::Changes;
+use crate::shell::transaction::steps::FEATURE;
+use crate::types::error::Error;
+use crate::wire::{Import, MAX_IMPORTED_INDEX, encode};
+
+/// Longer than an import repeats a request.
+const RECEIPT_RETENTION: Duration = Duration::from_secs(60);
+
+/// Names a key that the node's log must not show, for the operator who has sent it.
+pub(crate) fn with_key(error: Error, key: &[u8]) -> Error {
+    error.map_message(|text| text.replace(&redact(key), &quote(key)))
+}
+
+impl Inspector {
+    /// The first entity that this program would reject.
+    pub(super) fn check_imports(
+        &self,
+        contents: &[(RecordKey, Content)],
+    ) -> Option<(usize, Error)> {
+        contents
+            .iter()
+            .enumerate()
+            .find_map(|(at, (entity, content))| {
+                let (kind, key) = entity.as_entity().unwrap_or_default();
+                let kind = self.kinds.by_name(kind);
+                let error = kind.and_then(|kind| (kind.check)(entity, content)).err()?;
+                Some((at, with_key(error, &key)))
+            })
+    }
+
+    pub(super) async fn import(
+        &self,
+        owned: OwnedShard,
+        kind: &str,
+        key: &[u8],
+        import: Import,
+    ) -> Result<(), Error> {
+        let (key, kind) = (&RecordKey::checked(kind, key)?, self.kinds.by_name(kind)?);
+        match import {
+            Import::Messages(messages) => return self.enqueue(owned, key, messages).await,
+            Import::Entity(ref content, _) => (kind.check)(key, content)?,
+            _ => {}
+        }
+        let failed = |reset| self.custody.after_reset(reset);
+        let held = self.records.hold(owned, key, Access::Lock).await?;
+        let mut content = match held.read(&self.records).map_err(failed)? {
+            Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
+            view => view?.content,
+        };
+        if let Import::Map { name, .. } = &import
+            && job_of(name).is_some()
+        {
+            self.gateway.check_sections(FEATURE)?;
+            // Steps without their job would never be deleted (rule W5).
+            if !content.head().is_steps(name) {
+                return Ok(());
+            }
+        }
+        // An entity's first collection splits its record, which writes a large state again. That may not fit beside the rows.
+        if let Import::Map { name, .. } = &import
+            && content.split_state().is_none()
+        {
+            let (mut split, id) = (content.clone(), self.node.new_id());
+            let empty = Collection {
+                id,
+                ..Collection::default()
+            };
+            split.edit_head(|head| head.maps.insert(name.clone(), empty));
+            if split.split_state().is_some() {
+                content = split.clone();
+                let write = Write {
+                    content: Some((&held.hold, split, false)),
+                    ..Write::default()
+                };
+                self.records.commit(&held, write).await.map_err(failed)??;
+            }
+        }
+        let (mut changes, is_entity) = (Changes::default(), matches!(import, Import::Entity(..)));
+        apply(
+            import,
+            Writer {
+                records: &self.records,
+                key,
+                content: &mut content,
+                changes: &mut changes,
+            },
+        )?;
+        if is_entity {
+            // A drop that has ended must not take these terms. A declared index derives its own.
+            for name in content.head().indexes.keys() {
+                let id = IndexId::new(key.as_entity().unwrap_or_default().0, name);
+                self.declarations.takes_explicit_terms(&held, &id).await?;
+            }
+            self.kinds.derive_imported(key, &mut content);
+        }
+        let write = Write {
+            edits: changes
+                .settle(&self.records, owned, &held.hold, &mut content, None)
+                .await?,
+            content: Some((&held.hold, content, false)),
+            ..Write::default()
+        };
+        let committed = self.records.commit(&held, write);
+        drop(held);
+        committed.await.map_err(failed)?
+    }
+
+    /// Adds messages, once. They have waited before, so neither the limit of the inbox nor a missing handler keeps them out.
+    async fn enqueue(
+        &self,
+        owned: OwnedShard,
+        receiver: &RecordKey,
+        messages: Vec<(Bytes, Option<u64>, StoredMessage)>,
+    ) -> Result<(), Error> {
+        self.gateway.check_rows()?;
+        let subject = Subject::Request(Fingerprint {
+            head: 0,
+            body: None,
+        });
+        let record = receiver.with_idempotency_key(&xxh3_128(&encode(&messages)).to_be_bytes());
+        let held = self
+            .records
+            .hold_once(owned, &record, Access::Lock, Some(subject));
+        let Outcome::New(held) = held.await? else {
+            return Ok(());
+        };
+        // The record of the receipt is the sender, so the receiver's own need not be readable or fit the commit.
+        let mut write = Write {
+            content: Some((&held.hold, Content::default(), false)),
+            receipt: Some(self.records.receipt(
+                &held,
+                subject,
+                RECEIPT_RETENTION,
+                true,
+                Some(Bytes::new()),
+            )),
+            ..Write::default()
+        };
+        let now_ms = self.node.now_ms();
+        for (_, due_ms, message) in messages {
+            let due_ms = due_ms.map(|due_ms| later(due_ms, Duration::ZERO));
+            write.edits.send(Outgoing {
+                shard: owned.shard,
+                receiver: receiver.clone(),
+                delayed_until_ms: due_ms.filter(|due_ms| *due_ms > now_ms),
+                message: encode(&message),
+                epoch_offset: self.custody.epoch_offset(),
+            })?;
+        }
+        let committed = self.records.commit(&held, write);
+        drop(held);
+        committed
+            .await
+            .map_err(|reset| self.custody.after_reset(reset))?
+    }
+}
+
+fn empty_log(records: &Records, next: u64) -> Result<Collection, Error> {
+    let too_high = || Error::invalid(format!("an index is at most {MAX_IMPORTED_INDEX}"));
+    (next <= MAX_IMPORTED_INDEX)
+        .then(|| Collection {
+            id: records.node.new_id(),
+            first: next,
+            next,
+        })
+        .ok_or_else(too_high)
+}
+
+/// Applying the same line again changes nothing more, except that jobs start again.
+fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
+    let records = writer.records;
+    match import {
+        // What the line names is kept, so that editing a state does not lose its rows.
+        Import::Entity(mut content, named) => {
+            let old = writer.content.head();
+            let mut new = Head {
+                maps: old.maps.clone(),
+                expires_ms: named.expires_ms,
+                repeats: named.repeats,
+                ..Head::default()
+            };
+            // Derived terms may not fit a state that was edited.
+            new.indexes = named.indexes;
+            new.indexes.retain(|_, own| own.version == EXPLICIT);
+            if !new.indexes.is_empty() {
+                records.gateway.check_indexes()?;
+            }
+            new.maps.retain(|name, _| {
+                let has_owner = job_of(name).is_none_or(|job| named.jobs.contains_key(job));
+                named.maps.contains_key(name) && has_owner
+            });
+            for (name, log) in named.logs {
+                let kept = old
+                    .logs
+                    .get(&name)
+                    .filter(|old| log.len() > 0 || old.len() == 0);
+                new.logs.insert(
+                    name,
+                    kept.copied()
+                        .map_or_else(|| empty_log(records, log.next), Ok)?,
+                );
+            }
+            // New ids, because a running attempt would continue from the replaced state (rule E19).
+            for name in named.jobs.into_keys() {
+                let kept = old
+                    .jobs
+                    .get(&name)
+                    .filter(|_| mutated(Mutant::ImportKeepsJobs));
+                let id = kept.copied().unwrap_or_else(|| records.node.new_id());
+                new.jobs.insert(name, id);
+            }
+            content.edit_head(|head| *head = new);
+            *writer.content = content;
+        }
+        Import::Map {
+            name,
+            is_first,
+            rows,
+        } => {
+            if is_first {
+                writer.clear(|head| head.maps.remove(&name));
+            }
+            rows.into_iter()
+                .for_each(|(item, value)| writer.put(&name, &item, Some(Ok(value))));
+        }
+        Import::Log {
+            name,
+            is_first,
+            entries,
+        } => {
+            if is_first {
+                let log = empty_log(records, entries.first().map_or(0, |(index, _)| *index))?;
+                writer.clear(|head| head.logs.insert(name.clone(), log));
+            }
+            for (index, value) in entries {
+                let next = writer
+                    .content
+                    .head()
+                    .logs
+                    .get(&name)
+                    .map_or(0, |log| log.next);
+                if index > next {
+                    return Err(Error::invalid(format!(
+                        "the log {name:?} continues at index {next}, not {index}; import its lines in order"
+                    )));
+                } else if index == next {
+                    writer.append(&name, Ok(value));
+                }
+            }
+        }
+        Import::Messages(_) => unreachable!("messages change no entity"),
+    }
+    Ok(())
+}

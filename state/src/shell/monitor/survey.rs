@@ -1,0 +1,173 @@
+//! Measures the [background work](Background) that waits or fails in a node's shards, for its conditions and gauges.
+//!
+//! It reads the store, because the schedule sees neither what is in backoff nor what lies beyond its last scan.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::ShardId;
+
+use super::{Backlogs, Monitor};
+use crate::engine::Shard;
+use crate::engine::backlog::{Ages, Background, Failure, MIN_FAILURES};
+use crate::engine::rows::ONLY;
+use crate::format::head::Collection;
+use crate::format::keys::{ARRIVAL, INBOX, JOB, successor};
+use crate::format::record::{Record, RecordKey};
+use crate::format::steps::Progress;
+use crate::lock;
+use crate::shell::gateway::SCANS_PER_REQUEST;
+use crate::shell::scheduler::running::RECOVERED_AFTER;
+use crate::store::{Pending, Scan};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// After a slow survey the next one waits so many times as long, which bounds the load on the store.
+const REST_FACTOR: u32 = 20;
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Where the count of due timers and of messages outside their inboxes stops.
+const MAX_DUE: usize = 10_000;
+/// Work that has been due for less is about to be done.
+const MIN_AGE_MS: u64 = 1_000;
+const RECORDS_PER_SCAN: usize = 1_024;
+/// Longer than the timeout of a handler, and than a failover.
+const LATE_AFTER: Duration = Duration::from_secs(60);
+
+impl Monitor {
+    /// The latest repeated failure of this work, and how late it is, if either is worth a warning.
+    pub(super) fn surveyed(&self, work: Background) -> (Option<String>, Option<String>) {
+        let backlog = lock(&self.latest)[work as usize].clone();
+        let failure = backlog.failure.map(|failure| {
+            let (record, failures) = (failure.record, failure.failures);
+            let reason = failure
+                .reason
+                .or_else(|| self.scheduler.timer_errors.last(&record, ONLY));
+            let reason = reason
+                .as_deref()
+                .unwrap_or("unknown until its next attempt");
+            format!("{record} has failed {failures} times: {reason}")
+        });
+        let late = (backlog.lateness >= LATE_AFTER).then(|| {
+            let (waiting, seconds) = (backlog.waiting, backlog.lateness.as_secs());
+            format!("{waiting} wait, some for {seconds} s")
+        });
+        (failure, late)
+    }
+
+    pub(crate) async fn survey_backlogs(self: Arc<Self>) {
+        let (node, mut ages, mut interval) = (&self.node, Ages::default(), INTERVAL);
+        loop {
+            node.environment().sleep(interval).await;
+            let begun = node.environment().now();
+            // The last figures stay while the store is unavailable, which has a condition of its own.
+            if self.custody.outage().is_none()
+                && let Some((backlogs, seen)) = self.survey(&ages).await
+            {
+                node.metrics().backlogs(&backlogs);
+                *lock(&self.latest) = backlogs;
+                ages = seen;
+            }
+            let duration = node.environment().now().since(begun);
+            interval = (duration * REST_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
+        }
+    }
+
+    /// Unlike `Gateway::request`, it leaves the store's health alone: a slow survey must not move shards.
+    async fn query<T>(&self, request: Pending<'_, T>) -> Option<T> {
+        let environment = self.node.environment();
+        environment.timeout(REQUEST_TIMEOUT, request).await?.ok()
+    }
+
+    async fn survey(&self, previous: &Ages) -> Option<(Backlogs, Ages)> {
+        let claimed = self.shards.matching(Shard::is_claimed);
+        let shards: Vec<_> = claimed.iter().map(|shard| shard.id).collect();
+        let (mut backlogs, mut ages) = (Backlogs::default(), Ages::default());
+        if !shards.is_empty() {
+            self.survey_due(&shards, &mut backlogs).await?;
+        }
+        let queues = Bytes::from_static(&[INBOX])..Bytes::from_static(&[JOB + 1]);
+        let shards = shards.into_iter().filter(|_| self.gateway.store.has_rows());
+        let mut scans: Vec<_> = shards
+            .map(|shard| Scan::new(shard, queues.clone(), RECORDS_PER_SCAN))
+            .collect();
+        while !scans.is_empty() {
+            let sent = scans.split_off(scans.len().saturating_sub(SCANS_PER_REQUEST));
+            let results = self.query(self.gateway.store.scan(&sent)).await?;
+            for (mut scan, scanned) in sent.into_iter().zip(results) {
+                if let Some((last, _)) = scanned.rows.last()
+                    && scan.is_cut_short(&scanned.rows)
+                {
+                    scan.range.start = successor(last);
+                    scans.push(scan);
+                }
+                for (key, value) in scanned.rows {
+                    let key = RecordKey(key);
+                    let (work, queue, failure) = self.read_queue(&key, &value);
+                    let age = match queue.len() {
+                        0 => Duration::ZERO,
+                        _ => ages.observe(previous, key, queue, self.node.now().lease),
+                    };
+                    backlogs[work as usize].add(queue.len(), age, failure);
+                }
+            }
+            // The log store responds without waiting.
+            tokio::task::yield_now().await;
+        }
+        Some((backlogs, ages))
+    }
+
+    async fn survey_due(&self, shards: &[ShardId], backlogs: &mut Backlogs) -> Option<()> {
+        let now_ms = self.node.now_ms();
+        let until_ms = now_ms.saturating_sub(MIN_AGE_MS);
+        for (due_ms, _, key) in self
+            .query(self.gateway.store.due(shards, until_ms, MAX_DUE))
+            .await?
+        {
+            let key = RecordKey(key).unit();
+            let work = match key.tag() {
+                Some(ARRIVAL) => Background::Messages,
+                _ if key.as_entity().is_some() => Background::Timers,
+                _ => continue,
+            };
+            let age = Duration::from_millis(now_ms.saturating_sub(due_ms));
+            backlogs[work as usize].add(1, age, None);
+        }
+        Some(())
+    }
+
+    /// What waits in the record of an inbox or a job. A job is a queue of one, which is empty while it runs.
+    fn read_queue(
+        &self,
+        key: &RecordKey,
+        value: &[u8],
+    ) -> (Background, Collection, Option<Failure>) {
+        let (content, failures, reason) = match Record::decode(value) {
+            Ok(Record { content, .. }) => {
+                let failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
+                let reason = match (key.tag(), &content.state) {
+                    (Some(INBOX), Some(text)) => Some(String::from_utf8_lossy(&text.data).into()),
+                    _ => Progress::of(&content).error,
+                };
+                (content, failures, reason)
+            }
+            Err(reason) => (Default::default(), MIN_FAILURES, Some(reason)),
+        };
+        let failure = Failure {
+            record: key.clone(),
+            failures,
+            reason,
+        };
+        if key.tag() == Some(INBOX) {
+            return (Background::Messages, content.messages(), Some(failure));
+        }
+        let since = self.scheduler.running.running_since(key);
+        let running_for = since.map(|since| self.node.now().lease.since(since));
+        let queue = Collection {
+            next: u64::from(running_for.is_none()),
+            ..Collection::default()
+        };
+        let is_failing = running_for.is_none_or(|duration| duration < RECOVERED_AFTER);
+        (Background::Jobs, queue, is_failing.then_some(failure))
+    }
+}

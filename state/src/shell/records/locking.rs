@@ -1,0 +1,282 @@
+//! The engine's waits as futures: for a record, for an earlier attempt's reply, and for a commit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use funk::mutants::{Mutant, mutated};
+
+use super::Records;
+use crate::engine::health::OUTAGE_TIMEOUT;
+use crate::engine::inbox::Duty;
+use crate::engine::{Access, Denied, Hold, NewReceipt, Reset, View, Wait, Write};
+use crate::format::record::{RecordKey, Subject};
+use crate::shell::shards::{SharedShard, State, Woken};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_DEADLINE;
+
+/// How far the wall clocks of two nodes may differ before a receipt expires too early.
+const CLOCK_MARGIN: Duration = Duration::from_secs(30);
+
+/// A hold that ends when it is dropped.
+pub(crate) struct Held {
+    pub(crate) shard: Arc<SharedShard>,
+    pub(crate) hold: Hold,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.step(|shard, hold| shard.unlock(hold));
+    }
+}
+
+impl Held {
+    pub(crate) fn step<T>(&self, inputs: impl FnOnce(&mut State, &Hold) -> T) -> T {
+        self.shard.step(|shard| inputs(shard, &self.hold))
+    }
+
+    pub(crate) fn read(&self, records: &Records) -> Result<Result<View, Error>, Reset> {
+        self.step(|shard, hold| shard.read(hold, || (records.capacity(), records.node.now())))
+    }
+
+    /// Whether a transaction for this duty could still commit.
+    #[cfg(feature = "http")]
+    pub(crate) fn allows(&self, duty: &Duty) -> bool {
+        self.step(|shard, _| shard.check_duty(duty).is_ok())
+    }
+
+    /// The version of an index that the shard's changes conform to.
+    #[cfg(feature = "http")]
+    pub(crate) fn index_version(&self, kind: &str, name: &str) -> Option<u32> {
+        self.step(|shard, _| shard.catalog().version(kind, name))
+    }
+
+    /// Makes the entity's expiry wait for this lock (rule E15a).
+    #[cfg(feature = "http")]
+    pub(crate) fn delay_expiry(&self) {
+        self.step(|shard, hold| shard.delay_expiry(hold));
+    }
+
+    /// Whether the entity was deleted under this lock nevertheless.
+    #[cfg(feature = "http")]
+    pub(crate) fn has_expired(&self) -> bool {
+        self.step(|shard, hold| shard.has_expired_under(hold))
+    }
+
+    /// Waits until all changes that its shard has accepted are durable.
+    pub(crate) fn sync_shard(&self) -> impl Future<Output = Result<(), Reset>> + use<> {
+        let woken =
+            self.step(|shard, hold| Ok(shard.sync_all(hold)?.map(|ticket| shard.wait(ticket))));
+        async { durable(woken?).await }
+    }
+
+    /// Waits until the record is durable as it is now. The hold may end meanwhile.
+    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), Reset>> + use<> {
+        let woken =
+            self.step(|shard, hold| Ok(shard.sync([hold])?.map(|ticket| shard.wait(ticket))));
+        async { durable(woken?).await }
+    }
+}
+
+async fn durable(woken: Option<Woken>) -> Result<(), Reset> {
+    let Some(woken) = woken else { return Ok(()) };
+    match woken.await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(Denied::Reset(reset))) => Err(reset),
+        _ => Err(Reset { is_in_doubt: true }),
+    }
+}
+
+/// The result of a request, or of the lock that it starts with.
+pub(crate) enum Outcome<T> {
+    New(T),
+    /// The recorded reply of an earlier attempt.
+    Replayed(Bytes),
+}
+
+impl Records {
+    /// Waits for access to a record, through resets of its shard. Cancel safe.
+    pub(crate) async fn hold(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+        access: Access,
+    ) -> Result<Held, Error> {
+        let shard = self.shards.get(owned.shard)?;
+        loop {
+            let now = self.node.now();
+            let (hold, wait) = shard.step(|shard| {
+                let (hold, wait) = shard.lock(owned.epoch, key, access, now)?;
+                let wait = wait.map(|wait| (wait, shard.is_claimed(), shard.wait(hold.ticket)));
+                Ok((hold, wait))
+            })?;
+            let held = Held {
+                shard: shard.clone(),
+                hold,
+            };
+            let woken = match wait {
+                None => return Ok(held),
+                Some((Wait::Turn, _, woken)) => woken.await.ok(),
+                // A load is worth trying even so, but not for a request that may use no state.
+                Some((Wait::Store, is_claimed, _))
+                    if (!is_claimed || access == Access::AfterTimers)
+                        && self.custody.outage().is_some() =>
+                {
+                    None
+                }
+                // Boxed, to keep the future of a loaded entity small.
+                Some((Wait::Store, _, woken)) => Box::pin(self.await_store(&held, woken)).await,
+            };
+            match woken {
+                Some(Ok(())) => return Ok(held),
+                Some(Err(Denied::Reset(_))) => {}
+                Some(Err(Denied::Moving)) => {
+                    return Err(self.custody.obstacle().unwrap_or_else(Error::moving));
+                }
+                Some(Err(Denied::Unavailable | Denied::Cancelled)) | None => {
+                    return Err(self.custody.unavailable());
+                }
+            }
+        }
+    }
+
+    async fn await_store(&self, held: &Held, mut woken: Woken) -> Option<Result<(), Denied>> {
+        if let Some(result) = self
+            .node
+            .environment()
+            .timeout(OUTAGE_TIMEOUT, &mut woken)
+            .await
+        {
+            return result.ok();
+        }
+        held.step(|shard, hold| shard.store_timed_out(hold));
+        woken.await.ok()
+    }
+
+    /// Rule E6: locks a record, unless it has a durable receipt for the request. Cancel safe.
+    pub(crate) async fn hold_once(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+        access: Access,
+        subject: Option<Subject>,
+    ) -> Result<Outcome<Held>, Error> {
+        let mut is_in_doubt = false;
+        loop {
+            let held = self.hold(owned, key, access).await;
+            let held = held.map_err(|error| {
+                if is_in_doubt {
+                    error.after_doubt()
+                } else {
+                    error
+                }
+            })?;
+            let Some(subject) = subject else {
+                return Ok(Outcome::New(held));
+            };
+            let recorded = match self.recorded_reply(&held, subject).map(Result::transpose) {
+                Ok(None) => return Ok(Outcome::New(held)),
+                Ok(Some(recorded)) => recorded,
+                Err(_) => continue,
+            };
+            let durable = held.sync();
+            drop(held);
+            if durable.await.is_err() {
+                is_in_doubt = true;
+                continue;
+            }
+            let (lost, call) = match (recorded, subject) {
+                (Err(error), Subject::Call(call)) if error.kind() == ErrorKind::ReplyLost => {
+                    (error, call)
+                }
+                (recorded, _) => return recorded.map(Outcome::Replayed),
+            };
+            let apart = self
+                .hold(owned, &key.with_reply_to(call), Access::Lock)
+                .await;
+            match self.recorded_reply(&apart.map_err(Error::after_doubt)?, subject) {
+                Ok(recorded) => return recorded.ok().flatten().map(Outcome::Replayed).ok_or(lost),
+                Err(_) => is_in_doubt = true,
+            }
+        }
+    }
+
+    fn recorded_reply(
+        &self,
+        held: &Held,
+        subject: Subject,
+    ) -> Result<Result<Option<Bytes>, Error>, Reset> {
+        let now_ms = self.node.now_ms();
+        held.step(|shard, hold| shard.recorded_reply(hold, &subject, now_ms))
+    }
+
+    /// `time_left` is how long the caller may still repeat the request.
+    pub(crate) fn receipt<'a>(
+        &self,
+        held: &'a Held,
+        subject: Subject,
+        time_left: Duration,
+        is_success: bool,
+        reply: Option<Bytes>,
+    ) -> NewReceipt<'a> {
+        let mut retention = time_left.min(MAX_DEADLINE) + CLOCK_MARGIN;
+        if let Subject::Request(_) = subject {
+            retention = retention.max(self.node.settings.keep_idempotency_keys);
+        }
+        NewReceipt {
+            hold: &held.hold,
+            subject,
+            retention,
+            is_success,
+            reply,
+        }
+    }
+
+    /// Queues a write at once. The future waits until that and the record of `seen` are durable: release the locks before awaiting it.
+    pub(crate) fn commit(
+        &self,
+        seen: &Held,
+        write: Write<'_>,
+    ) -> impl Future<Output = Result<Result<(), Error>, Reset>> + use<> {
+        let (capacity, now) = (self.capacity(), self.node.now());
+        let queued = seen.step(|shard, seen| {
+            let receipt = write.receipt.as_ref().map(|receipt| receipt.hold);
+            let is_message = matches!(write.duty, Some(Duty::Message(..)));
+            // A receipt must not outlive a reset that has discarded what its request saw.
+            shard.check(seen)?;
+            let written = shard.write(write, capacity, now)?;
+            // A message has no response that could leave early.
+            if is_message {
+                return Ok((written, None));
+            }
+            let ticket = shard.sync(
+                receipt
+                    .filter(|_| written == Ok(true))
+                    .into_iter()
+                    .chain([seen]),
+            )?;
+            Ok((written, ticket.map(|ticket| shard.wait(ticket))))
+        });
+        async {
+            let (written, woken): (Result<bool, Error>, _) = queued?;
+            let has_written = written == Ok(true);
+            if !mutated(if has_written {
+                Mutant::RespondsBeforeCommit
+            } else {
+                Mutant::ReadsUncommitted
+            }) {
+                durable(woken).await.map_err(|reset| Reset {
+                    is_in_doubt: has_written && reset.is_in_doubt,
+                })?;
+            }
+            Ok(written.map(drop))
+        }
+    }
+
+    /// Waits for the shard's claim. No kind has the empty name.
+    pub(crate) async fn await_claim(&self, owned: OwnedShard) -> Result<Held, Error> {
+        self.hold(owned, &RecordKey::checked("", b"")?, Access::Read)
+            .await
+    }
+}

@@ -1,0 +1,52 @@
+//! [`Records`]: locks and reads of the records and rows in the node's shards.
+
+mod backlogs;
+pub(crate) mod cycles;
+pub(crate) mod locking;
+pub(super) mod reads;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use super::custody::Custody;
+use super::gateway::Gateway;
+use super::node::Node;
+use super::shards::Shards;
+use crate::engine::Capacity;
+use crate::format::record::RecordKey;
+
+pub(crate) struct Records {
+    pub(super) node: Arc<Node>,
+    pub(super) gateway: Arc<Gateway>,
+    shards: Arc<Shards>,
+    pub(super) custody: Arc<Custody>,
+    /// The receivers whose backlog was last found near its limit.
+    full_inboxes: Mutex<BTreeSet<RecordKey>>,
+}
+
+impl Records {
+    pub(super) fn new(
+        node: &Arc<Node>,
+        gateway: &Arc<Gateway>,
+        shards: &Arc<Shards>,
+        custody: &Arc<Custody>,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            gateway: gateway.clone(),
+            shards: shards.clone(),
+            custody: custody.clone(),
+            full_inboxes: Mutex::default(),
+        }
+    }
+
+    pub(super) fn capacity(&self) -> Capacity {
+        let is_store_full = self.gateway.store.is_full();
+        Capacity {
+            is_suspended: self.custody.is_suspended(),
+            is_store_full,
+            is_memory_exhausted: self.shards.tasks.memory.is_exhausted(),
+            replies: self.gateway.reply_budget(is_store_full),
+        }
+    }
+}

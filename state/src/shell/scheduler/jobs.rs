@@ -1,0 +1,306 @@
+//! Runs jobs (rules E19, W3 and W4). A job is a name and an id in its entity's head, and a record that stays due while it runs.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::mutants::{Mutant, mutated};
+use funk::{OwnedShard, ShardGuard};
+use futures_util::FutureExt;
+
+use super::Scheduler;
+use super::running::RECOVERED_AFTER;
+use crate::engine::durable::Seen;
+use crate::engine::inbox::Duty;
+use crate::engine::jobs::{Failed, JobRecord};
+use crate::engine::rows::ONLY;
+use crate::format::keys::{WAITING, last_number};
+use crate::format::record::RecordKey;
+use crate::format::steps::Progress;
+use crate::shell::execution::Request;
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
+use crate::shell::registry::Background;
+use crate::shell::shards::owned;
+use crate::shell::transaction::access::{Reader, Writer};
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::steps::{FEATURE, JobsTransaction};
+use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_FAILURE_BYTES;
+use crate::types::retry::RetryPolicy;
+use crate::{later, lock};
+
+/// How long a job waits while too many are due on its node, or its entity cannot be read or changed.
+const DEFERRAL: Duration = Duration::from_secs(10);
+const LOST: &str = "its node crashed or was cut off during the attempt";
+
+/// The owner's work on the record of a job. `None`, from all its methods: the store or the shard was not available.
+struct Run<'a> {
+    scheduler: &'a Scheduler,
+    owned: OwnedShard,
+    entity: RecordKey,
+    record: &'a Held,
+    id: u64,
+}
+
+impl Scheduler {
+    /// Takes the next step for a job whose record is due. That is usually an attempt.
+    pub(super) async fn run_job(&self, guard: &ShardGuard, job: &Held) -> Option<()> {
+        let run = Run {
+            scheduler: self,
+            owned: owned(guard),
+            entity: job.hold.key.as_part()?.0,
+            record: job,
+            id: last_number(&job.hold.key.0),
+        };
+        // A scan can find the record before this node knows that its commit has succeeded.
+        job.sync_shard().await.ok()?;
+        match run.prepare().await {
+            Ok(Some(attempt)) => run.advance(guard, attempt).await,
+            Ok(None) => run.delete(),
+            Err(error) if error.kind() == ErrorKind::Unreadable => run.defer(),
+            Err(_) => None,
+        }
+    }
+}
+
+impl Run<'_> {
+    fn read(&self) -> Option<JobRecord> {
+        self.record.step(|shard, hold| shard.job(hold)).ok()
+    }
+
+    fn write(&self, job: Option<&JobRecord>) -> Option<()> {
+        self.record
+            .step(|shard, hold| shard.set_job(hold, job))
+            .ok()
+    }
+
+    fn delete(&self) -> Option<()> {
+        self.write(None)
+    }
+
+    fn defer(&self) -> Option<()> {
+        let mut job = self.read()?;
+        job.timer.due_ms = later(self.scheduler.node.now_ms(), DEFERRAL);
+        self.write(Some(&job))
+    }
+
+    /// Whether all nodes know the progress in a job's record.
+    fn keeps_progress(&self) -> bool {
+        self.scheduler.gateway.check_sections(FEATURE).is_ok()
+    }
+
+    /// Changes the progress, and waits until that is durable.
+    async fn note(&self, change: impl FnOnce(&mut Progress)) -> Option<()> {
+        let old = self.read()?;
+        let mut job = old.clone();
+        change(&mut job.progress);
+        if job != old && self.keeps_progress() {
+            self.write(Some(&job))?;
+            self.record.sync().await.ok()?;
+        }
+        Some(())
+    }
+
+    /// The next attempt, unless the entity has lost the job.
+    async fn prepare(&self) -> Result<Option<Attempt>, Error> {
+        let content = self
+            .scheduler
+            .records
+            .snapshot(self.owned, &self.entity)
+            .await?;
+        let Some(name) = content.head().job_name(self.id) else {
+            return Ok(None);
+        };
+        let reader = Reader::unlocked(&self.scheduler.records, self.owned, &self.entity, &content);
+        let failure = reader.failure(name).await?;
+        let job = self
+            .read()
+            .ok_or_else(|| self.scheduler.custody.unavailable())?;
+        Ok(Some(Attempt {
+            name: name.clone(),
+            number: job.attempt(),
+            failure,
+            id: self.id,
+            notes: Default::default(),
+        }))
+    }
+
+    async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
+        let progress = self.read()?.progress;
+        if self.record.hold.key.tag() == Some(WAITING) {
+            return self.replace(|job, name| job.renew_job(name, None)).await;
+        }
+        if progress.is_final {
+            let reason = progress.error.unwrap_or_default();
+            return self.replace(|job, name| job.fail_job(name, reason)).await;
+        }
+        // Under its own epoch, only a reset, a suspension or an expired lease can have cut an attempt off.
+        let epoch = self.owned.epoch.0;
+        if progress.running.is_some_and(|begun| begun != epoch)
+            && !mutated(Mutant::CrashIsNoAttempt)
+        {
+            attempt.fails(Failed::WithNode);
+            return self.failed(&attempt, LOST).await;
+        }
+        let Ok(_place) = self.scheduler.due_jobs.try_acquire() else {
+            return self.defer();
+        };
+        let attempt = Arc::new(attempt);
+        let ended = tokio::select! {
+            biased;
+            () = guard.draining() => None,
+            removed = self.removed() => return removed.and_then(|()| self.delete()),
+            result = self.attempt(&attempt) => Some(result?),
+        };
+        match ended {
+            None if mutated(Mutant::MoveIsAnAttempt) => None,
+            // A move is no failure, so the next owner must not take it for a crash.
+            None => self.note(|job| job.running = None).await.and(None),
+            Some(Ok(())) => self.succeeded().await,
+            Some(Err(reason)) => self.failed(&attempt, &reason).await,
+        }
+    }
+
+    /// The entity's lock may take long. If the shard is lost meanwhile, that must not count against a job that has succeeded.
+    async fn succeeded(&self) -> Option<()> {
+        let mut record = self.read()?;
+        if record.progress.running.take().is_some() {
+            self.write(Some(&record))?;
+        }
+        self.replace(|job, name| _ = job.end_job(name)).await
+    }
+
+    async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
+        let (scheduler, node) = (self.scheduler, &self.scheduler.node);
+        let _permit = scheduler.jobs.acquire().await;
+        let _paced = scheduler.kinds.pace(Background::Job).await;
+        // An import may have begun while it waited (rule O7).
+        if scheduler.custody.standing.borrow().pause().is_some() {
+            return None;
+        }
+        self.note(|job| job.running = Some(self.owned.epoch.0))
+            .await?;
+        node.counters().count(Count::JobStarted);
+        let (key, now) = (&self.record.hold.key, scheduler.node.now().lease);
+        let _running = scheduler.running.run(key, now, attempt.clone());
+        let has_crashed = self.read()?.progress.crashes > 0;
+        let recovery = async {
+            if has_crashed {
+                node.environment().sleep(RECOVERED_AFTER).await;
+                self.note(|job| job.crashes = 0).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = self.call_handler(attempt) => Some(result),
+            never = recovery => never,
+        }
+    }
+
+    async fn call_handler(&self, attempt: &Arc<Attempt>) -> Result<(), String> {
+        let kinds = &self.scheduler.kinds;
+        let (kind, key) = self.entity.as_entity().ok_or("its key is corrupt")?;
+        let Some(run) = kinds.jobs.get(kinds.registered_as(kind)) else {
+            attempt.fails(Failed::Excusably);
+            return Err("its kind has no `on_job` handler".to_owned());
+        };
+        let duty = Duty::Job(self.record.hold.clone());
+        let request = Request::background(self.owned, key, None, Some(duty));
+        AssertUnwindSafe(async {
+            run(self.scheduler.shell.clone(), request, attempt.clone()).await
+        })
+        .catch_unwind()
+        .await
+        .map_err(|_| "the job panicked")?
+    }
+
+    /// Rule W3: records a failure, unless the attempt had ended already.
+    async fn failed(&self, attempt: &Attempt, reason: &str) -> Option<()> {
+        let (scheduler, node) = (self.scheduler, &self.scheduler.node);
+        self.record.sync_shard().await.ok()?;
+        let content = scheduler
+            .records
+            .snapshot(self.owned, &self.entity)
+            .await
+            .ok()?;
+        if content.head().job_name(self.id).is_none() {
+            return self.delete();
+        }
+        let (mut how, step) = {
+            let notes = lock(&attempt.notes);
+            (notes.failed, notes.step.clone())
+        };
+        let mut policy = RetryPolicy::default();
+        // The handler of a failure must succeed in the end (rule W4).
+        if attempt.failure.is_none() && self.keeps_progress() {
+            let reader = Reader::unlocked(&scheduler.records, self.owned, &self.entity, &content);
+            policy = reader.retry_policy(&attempt.name).await.ok()?;
+        } else if how == Failed::ForGood {
+            how = Failed::Retryably;
+        }
+        let reason = &reason[..reason.floor_char_boundary(MAX_FAILURE_BYTES)];
+        let mut job = self.read()?;
+        job.fail(
+            how,
+            policy,
+            node.environment().next_seed(),
+            scheduler.node.now_ms(),
+        );
+        (job.progress.step, job.progress.error) = (step, Some(reason.to_owned()));
+        if !self.keeps_progress() {
+            job.progress = Progress::default();
+            scheduler
+                .timer_errors
+                .record(&self.record.hold.key, ONLY, reason);
+        }
+        self.write(Some(&job))?;
+        node.counters().count(Count::JobFailed);
+        if matches!(how, Failed::WithNode | Failed::WithProgram) {
+            node.counters().count(Count::JobCrashed);
+        }
+        let (entity, name, failures) = (&self.entity, &attempt.name, job.timer.failures);
+        if job.progress.is_final {
+            node.counters().count(Count::JobGivenUp);
+            tracing::warn!(node = %node.name(), %entity, job = name, failures, reason, "a job has failed for good");
+        } else if failures.is_power_of_two() && (how != Failed::WithNode || failures > 1) {
+            tracing::warn!(node = %node.name(), %entity, job = name, failures, reason, "a job failed and will be retried");
+        }
+        Some(())
+    }
+
+    /// Completes once the entity has durably lost the job's id, or with `None` after a reset.
+    async fn removed(&self) -> Option<()> {
+        let mut seen = Seen::default();
+        loop {
+            let topics = self.record.shard.await_news(&mut seen).await;
+            self.record.step(|shard, hold| shard.check(hold)).ok()?;
+            if topics.is_none_or(|topics| topics.contains(&self.entity.topic())) {
+                let content = self
+                    .scheduler
+                    .records
+                    .snapshot(self.owned, &self.entity)
+                    .await
+                    .ok()?;
+                if content.head().job_name(self.id).is_none() {
+                    return Some(());
+                }
+            }
+        }
+    }
+
+    /// Commits a change that takes this id from the job, unless it has lost it meanwhile.
+    async fn replace(&self, change: impl FnOnce(&mut Writer<'_>, &str)) -> Option<()> {
+        let opened = JobsTransaction::open(&self.scheduler.records, self.owned, &self.entity, None);
+        let mut transaction = opened.await.ok()?;
+        if let Some(name) = transaction.view.content.head().job_name(self.id).cloned() {
+            change(&mut transaction.steps().writer, &name);
+        }
+        match transaction.commit().await {
+            Ok(()) => self.delete(),
+            Err(error) if error.kind() == ErrorKind::Full => self.defer(),
+            Err(_) => None,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Takes durable messages into their inboxes, and runs their handlers (rule E17).
+
+use std::time::Duration;
+
+use funk::{OwnedShard, ShardGuard};
+use futures_util::FutureExt;
+
+use super::Scheduler;
+use crate::engine::Access;
+use crate::engine::inbox::Duty;
+use crate::engine::rows::ONLY;
+use crate::engine::schedule::Input;
+use crate::format::head::StoredMessage;
+use crate::format::keys::{INBOX, Owner, last_number};
+use crate::format::record::RecordKey;
+use crate::shell::execution::Request;
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
+use crate::shell::records::reads::Layers;
+use crate::shell::shards::owned;
+use crate::store::Scan;
+use crate::types::position::Position;
+
+const MESSAGES_PER_STEP: usize = 256;
+/// After this time an inbox gives up its place in the schedule.
+const TURN: Duration = Duration::from_secs(1);
+
+impl Scheduler {
+    /// Moves an entity's first arrivals into its inbox. That needs no handler, so a blocked inbox has only one due record.
+    pub(super) async fn take_in(&self, owned: OwnedShard, arrivals: &RecordKey) -> Option<()> {
+        let entity = arrivals.as_part()?.0;
+        let inbox = entity.part(INBOX, b"");
+        let held = self.records.hold(owned, &inbox, Access::Lock).await.ok()?;
+        let mut scan = Scan::new(
+            owned.shard,
+            entity.arrivals(self.node.now_ms()),
+            MESSAGES_PER_STEP,
+        );
+        // One step only: a second could find a message whose predecessor has meanwhile arrived in the range of the first.
+        let rows = self
+            .records
+            .read_step(owned, &mut scan, Layers::under(&held))
+            .await
+            .ok()?;
+        if !rows.is_empty() {
+            let (id, now) = (self.node.new_id(), self.node.now());
+            held.step(|shard, hold| shard.take_in(hold, rows, id, now))
+                .ok()?;
+            self.shards.schedule(Input::Hint((owned.shard, inbox)));
+        }
+        held.sync().await.ok()?;
+        if !scan.range.is_empty() {
+            self.shards.schedule(Input::DueAt(0));
+        }
+        Some(())
+    }
+
+    /// Handles the first messages of an inbox. None waits for the commit of the one before, so they share commits.
+    pub(super) async fn deliver(&self, guard: &ShardGuard, inbox: &Held) -> Option<()> {
+        let (node, owned, begun) = (&self.node, owned(guard), self.node.now().lease);
+        let entity = inbox.hold.key.as_part()?.0;
+        let content = inbox.read(&self.records).ok()?.ok()?.content;
+        let log = content.messages();
+        // They are those of the first message.
+        let mut failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
+        let count = log.len().min(MESSAGES_PER_STEP as u64);
+        let range = Owner::of(&inbox.hold.key).entries(log.id, log.first..log.first + count);
+        let layers = Layers {
+            is_dense: true,
+            ..Layers::under(inbox)
+        };
+        let rows = self
+            .records
+            .read_rows(
+                owned,
+                Scan::new(owned.shard, range, count as usize),
+                layers,
+                1,
+            )
+            .await
+            .ok()?;
+        for (at, index) in (0..rows.len().max(1)).zip(log.first..) {
+            // An entry that the store has lost fails like a corrupt one, so that the operator sees it.
+            let row = rows.get(at).filter(|(key, _)| last_number(key) == index);
+            let position = Position::new(log.id, index);
+            // An operator may have discarded the inbox, and a program behind the proxy would still see the message.
+            if inbox.step(|shard, hold| shard.is_first(hold, position)) != Ok(true) {
+                break;
+            }
+            let row: &[u8] = row.map_or(&[], |(_, value)| value);
+            let attempt = std::mem::take(&mut failures).saturating_add(1);
+            let duty = Duty::Message(inbox.hold.clone(), position, row.len(), attempt);
+            let handled = self.handle(owned, &entity, duty, row).await;
+            // A move is no failure of the message.
+            if guard.draining().now_or_never().is_some() {
+                return None;
+            }
+            let reason = handled
+                .as_ref()
+                .err()
+                .map_or("its handler did not commit", String::as_str);
+            let (random, now) = (node.environment().next_seed(), self.node.now());
+            if let Some(failures) = inbox
+                .step(|shard, hold| shard.handled(hold, position, reason, random, now))
+                .ok()?
+            {
+                node.counters().count(Count::MessageFailed);
+                if failures.is_power_of_two() {
+                    tracing::warn!(node = %node.name(), %entity, %position, failures, reason, "a message failed and blocks its inbox; it will be retried");
+                }
+                break;
+            }
+            node.counters().count(Count::MessageHandled);
+            if now.lease.since(begun) >= TURN {
+                break;
+            }
+        }
+        Some(())
+    }
+
+    async fn handle(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        duty: Duty,
+        row: &[u8],
+    ) -> Result<(), String> {
+        let StoredMessage { name, body } =
+            StoredMessage::decode(row).map_err(|error| error.to_string())?;
+        let (kind, key) = entity.as_entity().ok_or("its key is corrupt")?;
+        let handler = self
+            .kinds
+            .handler(&name)
+            .map_err(|error| error.to_string())?;
+        if handler.kind != self.kinds.registered_as(kind) {
+            return Err(format!(
+                "{name} was sent to the kind {kind:?}, but {:?} handles it",
+                handler.kind
+            ));
+        }
+        let request = Request::background(owned, key, None, Some(duty));
+        self.run_once(request, handler.handle.deliver(&handler.schema, body))
+            .await
+    }
+}

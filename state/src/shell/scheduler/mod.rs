@@ -1,0 +1,85 @@
+//! [`Scheduler`]: runs the work that no client waits for: timers, messages, jobs and sweeps.
+
+mod jobs;
+mod messages;
+pub(super) mod running;
+mod timer_errors;
+mod timers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use super::Shell;
+use super::custody::Custody;
+use super::execution::Request;
+use super::gateway::Gateway;
+use super::node::Node;
+use super::records::Records;
+use super::records::locking::Outcome;
+use super::registry::Registry;
+use super::shards::Shards;
+use crate::types::error::Error;
+use running::RunningJobs;
+use timer_errors::TimerErrors;
+
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Further jobs are deferred in the store, because each scan must read past all that wait.
+const MAX_WAITING_JOBS: usize = 1_024;
+
+pub(crate) struct Scheduler {
+    node: Arc<Node>,
+    gateway: Arc<Gateway>,
+    shards: Arc<Shards>,
+    custody: Arc<Custody>,
+    records: Arc<Records>,
+    kinds: Arc<Registry>,
+    shell: Arc<Shell>,
+    /// Permits for the jobs that run.
+    jobs: Semaphore,
+    /// Permits for the jobs that run or wait for that.
+    due_jobs: Semaphore,
+    pub(super) running: RunningJobs,
+    pub(super) timer_errors: TimerErrors,
+}
+
+impl Scheduler {
+    pub(super) fn new(shell: &Arc<Shell>) -> Self {
+        let settings = &shell.node.settings;
+        Self {
+            node: shell.node.clone(),
+            gateway: shell.gateway.clone(),
+            shards: shell.shards.clone(),
+            custody: shell.custody.clone(),
+            records: shell.records.clone(),
+            kinds: shell.kinds.clone(),
+            shell: shell.clone(),
+            jobs: Semaphore::new(settings.job_concurrency),
+            due_jobs: Semaphore::new(settings.job_concurrency + MAX_WAITING_JOBS),
+            running: RunningJobs::default(),
+            timer_errors: TimerErrors::default(),
+        }
+    }
+
+    /// One attempt: after a reset the timer or message is found again, under a new hold.
+    async fn run_once(
+        &self,
+        request: Request,
+        handler: impl Future<Output = Result<Result<Bytes, Bytes>, Error>>,
+    ) -> Result<(), String> {
+        let mut handler = Some(handler);
+        let fired = self.shell.execute(request, move || handler.take());
+        let fired = self
+            .node
+            .environment()
+            .timeout(HANDLER_TIMEOUT, fired)
+            .await;
+        match fired.ok_or("the handler timed out")? {
+            Ok(Outcome::New(Err(reason))) => Err(String::from_utf8_lossy(&reason).into_owned()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Drives the node's [`Schedule`], and runs the handlers of timers (rules E7, E10 and E11).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::internal::extension::Worked;
+use funk::{OwnedShard, ShardGuard, ShardId};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::{HANDLER_TIMEOUT, Scheduler};
+use crate::engine::schedule::{Ended, Id, Input, Output, Step};
+use crate::engine::{Access, Due, MIN_BACKOFF, Now, Schedule, Shard};
+use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB, WAITING};
+use crate::format::record::RecordKey;
+use crate::shell::custody::Standing;
+use crate::shell::execution::Request;
+use crate::shell::node::MAX_HOLD;
+use crate::shell::records::locking::Held;
+use crate::shell::registry::Background;
+use crate::shell::shards::{TimerEvent, owned};
+
+/// Stands for no timeout.
+const JOB_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+/// How long a timer may delay a hand-over, which waits for all of the node's shards together. It then fires on the next owner.
+const DRAIN_GRACE: Duration = Duration::from_millis(250);
+
+/// Held by the one retry that waits for a worker, so that first attempts do not queue behind all retries (rule Q6).
+type RetryTurn = Arc<tokio::sync::Mutex<()>>;
+
+/// What to do for a record under its shard's guard.
+enum Work<'a> {
+    Scheduled(&'a RecordKey, Step),
+    Awaited(&'a Held),
+}
+
+impl Scheduler {
+    pub(crate) async fn fire_timers(self: Arc<Self>, mut events: UnboundedReceiver<TimerEvent>) {
+        let environment = self.node.environment();
+        let mut schedule = Schedule::new(self.node.settings.timer_concurrency);
+        let (mut scans, retries) = (FuturesUnordered::new(), RetryTurn::default());
+        loop {
+            let now = self.node.now();
+            while let Some(output) = schedule.poll_output(now) {
+                match output {
+                    Output::Scan { until_ms, limit } => scans.push(self.scan(until_ms, limit)),
+                    Output::Process(id, step) => {
+                        let turn = schedule.is_retry(&id).then(|| retries.clone());
+                        drop(environment.spawn(self.clone().process(id, step, turn)))
+                    }
+                }
+            }
+            self.node.metrics().overdue(schedule.overdue());
+            let event = tokio::select! {
+                biased;
+                Some(found) = scans.next() => TimerEvent::Schedule(Input::Scanned(found)),
+                Some(event) = events.recv() => event,
+                () = environment.sleep_until(schedule.poll_timeout(now)) => continue,
+            };
+            match event {
+                TimerEvent::Schedule(input) => schedule.handle_input(input, self.node.now()),
+                TimerEvent::Awaited(shard, hold) => {
+                    drop(environment.spawn(self.clone().fire_awaited(Held { shard, hold })))
+                }
+            }
+        }
+    }
+
+    async fn scan(&self, until_ms: u64, limit: usize) -> Option<Vec<(u64, Id)>> {
+        let shards: Vec<_> = self
+            .shards
+            .matching(Shard::is_claimed)
+            .iter()
+            .map(|shard| shard.id)
+            .collect();
+        if shards.is_empty() || self.custody.standing.borrow().halts_all() {
+            return Some(Vec::new());
+        }
+        if self.custody.standing.borrow().pause().is_some() {
+            return self.gateway.find_garbage(&shards, limit).await;
+        }
+        let found = self
+            .gateway
+            .request(self.gateway.store.due(&shards, until_ms, limit))
+            .await
+            .ok()?;
+        Some(
+            found
+                .into_iter()
+                .map(|(due_ms, shard, key)| (due_ms, (shard, RecordKey(key).unit())))
+                .collect(),
+        )
+    }
+
+    async fn process(self: Arc<Self>, id: Id, step: Step, turn: Option<RetryTurn>) {
+        // Before the record is held, so that a request can still fire the timer at once (rule E10).
+        let paced = match step {
+            Step::Fire => {
+                let _turn = match &turn {
+                    Some(turn) => Some(turn.lock().await),
+                    None => None,
+                };
+                self.kinds.pace(Background::Timer).await
+            }
+            _ => None,
+        };
+        let ended = self.guarded(id.0, Work::Scheduled(&id.1, step)).await;
+        drop(paced);
+        if ended.is_none() {
+            // Or scans would return to it at once.
+            self.node.environment().sleep(MIN_BACKOFF).await;
+        }
+        self.shards
+            .schedule(Input::Ended(id, ended.unwrap_or(Ended::Failed)));
+    }
+
+    async fn fire_awaited(self: Arc<Self>, held: Held) {
+        if self
+            .guarded(held.shard.id, Work::Awaited(&held))
+            .await
+            .is_none()
+        {
+            held.step(|shard, hold| shard.cannot_fire(hold));
+        }
+    }
+
+    /// `None`, here and below: the store or the shard was not available.
+    async fn guarded(&self, shard: ShardId, work: Work<'_>) -> Option<Ended> {
+        let cluster = self.node.cluster().ok()?;
+        let timeout = match work {
+            Work::Scheduled(key, _) if key.tag() == Some(JOB) => JOB_TIMEOUT,
+            _ => 2 * HANDLER_TIMEOUT,
+        };
+        let tag = match work {
+            Work::Scheduled(key, _) => key.tag(),
+            Work::Awaited(_) => None,
+        };
+        // Rule O7: during an import no job starts, but running ones continue, and so do sweeps.
+        let (running, is_halted): (_, fn(&Standing) -> bool) = match tag {
+            Some(JOB) if self.custody.standing.borrow().pause().is_some() => return None,
+            Some(JOB | GARBAGE) => (&self.custody.working, Standing::halts_all),
+            _ => (&self.custody.firing, |standing| standing.pause().is_some()),
+        };
+        let begin = |guard: ShardGuard| async move {
+            let _running = running.read().await;
+            let grace = guard
+                .draining()
+                .then(|()| self.node.environment().sleep(DRAIN_GRACE));
+            tokio::select! {
+                biased;
+                () = self.custody.until(is_halted) => None,
+                ended = self.work(&guard, work) => ended,
+                () = grace => None,
+            }
+        };
+        let guard = cluster.resumable_guard(shard, MAX_HOLD)?;
+        match cluster.work(guard, timeout, begin).await {
+            Worked::Done(ended) => ended,
+            _ => None,
+        }
+    }
+
+    async fn work(&self, guard: &ShardGuard, work: Work<'_>) -> Option<Ended> {
+        let taken;
+        let (held, step) = match work {
+            Work::Awaited(held) => (held, Step::Fire),
+            Work::Scheduled(key, _) if key.tag() == Some(ARRIVAL) => {
+                return Box::pin(self.take_in(owned(guard), key))
+                    .await
+                    .map(|()| Ended::Done);
+            }
+            Work::Scheduled(key, step) => {
+                taken = self
+                    .records
+                    .hold(owned(guard), key, Access::Timers)
+                    .await
+                    .ok()?;
+                (&taken, step)
+            }
+        };
+        let (node, tag) = (&self.node, held.hold.key.tag());
+        let (due, now) = self.due_timer(owned(guard), held).await?;
+        match (due, step) {
+            // These two take no place of a timer.
+            (Some(_), _) if matches!(tag, Some(JOB | WAITING)) => {
+                Box::pin(self.run_job(guard, held)).await?
+            }
+            (Some(_), _) if tag == Some(GARBAGE) => {
+                Box::pin(self.records.sweep_rows(owned(guard), held)).await?
+            }
+            (Some(_), Step::Fire) if tag == Some(INBOX) => {
+                Box::pin(self.deliver(guard, held)).await?
+            }
+            (Some(Due { is_retry, .. }), Step::Inspect) => return Some(Ended::Ready { is_retry }),
+            (Some(due), Step::Fire) => return Box::pin(self.fire(guard, held, due)).await,
+            (Some(_), Step::Defer) => {
+                let random = node.environment().next_seed();
+                held.step(|shard, hold| shard.defer(hold, random, now))
+                    .ok()?;
+            }
+            (None, _) => {
+                let budget = self.records.capacity().replies;
+                if let Some(reason) = held
+                    .step(|shard, hold| shard.sweep(hold, budget, now))
+                    .ok()?
+                {
+                    tracing::warn!(
+                        node = %node.name(),
+                        shard = %guard.shard(),
+                        record = %held.hold.key,
+                        reason,
+                        "the timers of an entity cannot be read"
+                    );
+                }
+            }
+        }
+        held.sync().await.ok().map(|()| Ended::Done)
+    }
+
+    /// Deletes the entity first if it has expired, but not under a program that has its lock (rule E15a).
+    async fn due_timer(&self, owned: OwnedShard, held: &Held) -> Option<(Option<Due>, Now)> {
+        loop {
+            let now = self.node.now();
+            let due = held.step(|shard, hold| {
+                (!shard.is_expiry_delayed(&hold.key, now)).then(|| shard.due_timer(hold, now))
+            });
+            if let Some(due) = due {
+                return Some((due.ok()?, now));
+            }
+            let lock = Box::pin(self.records.hold(owned, &held.hold.key, Access::Lock));
+            drop(lock.await.ok()?);
+        }
+    }
+
+    async fn fire(&self, guard: &ShardGuard, held: &Held, due: Due) -> Option<Ended> {
+        // The request that has set the timer may still fail.
+        held.sync().await.ok()?;
+        let (node, key, begun) = (&self.node, &held.hold.key, self.node.now().lease);
+        let Err(reason) = self.run_handler(owned(guard), key, &due).await else {
+            held.step(|shard, hold| shard.fired(hold, &due.name));
+            return Some(Ended::Done);
+        };
+        let duration = self.node.now().lease.since(begun);
+        // A move or a failed commit is no failure of the timer, which must still precede requests.
+        if guard.draining().now_or_never().is_some() {
+            return None;
+        }
+        self.timer_errors.record(key, &due.name, &reason);
+        let lock = self
+            .records
+            .hold(owned(guard), key, Access::Lock)
+            .await
+            .ok()?;
+        let (random, now) = (node.environment().next_seed(), self.node.now());
+        let failures = lock.step(|shard, lock| {
+            shard.check(&held.hold)?;
+            shard.postpone(lock, &due, duration, random, now)
+        });
+        drop(lock);
+        if let Ok(Some(failures)) = failures {
+            node.metrics()
+                .timer_failed(key, &due.name, failures, &reason, now.lease);
+        }
+        if let Some(failures) = failures.ok()?.filter(|failures| failures.is_power_of_two()) {
+            tracing::warn!(
+                node = %node.name(),
+                shard = %guard.shard(),
+                entity = %key,
+                timer = due.name,
+                failures,
+                reason,
+                "a timer failed and will be retried"
+            );
+        }
+        held.step(|shard, hold| shard.fired(hold, &due.name));
+        held.sync().await.ok().map(|()| Ended::Done)
+    }
+
+    async fn run_handler(
+        &self,
+        owned: OwnedShard,
+        key: &RecordKey,
+        due: &Due,
+    ) -> Result<(), String> {
+        let (kind, key) = key.as_entity().ok_or("its record is corrupt")?;
+        let registered = self
+            .kinds
+            .by_name(kind)
+            .map_err(|error| error.to_string())?;
+        let request = Request::background(owned, key, Some(due.clone()), None);
+        self.run_once(request, (registered.fire)(kind, due.clone()))
+            .await
+    }
+}
