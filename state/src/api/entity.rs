@@ -16,12 +16,12 @@ use crate::api::collections::{Readable, Writable, to_json};
 use crate::api::index::Derivations;
 use crate::api::kind::EntityState;
 use crate::api::repeat::Repeat;
-use crate::engine::{Due, Hold, View};
+use crate::engine::Due;
 use crate::format::json;
-use crate::format::record::{Content, State};
-use crate::shell::execution::{Draft, Execution};
+use crate::format::record::State;
+use crate::shell::execution::{Encode, Execution};
 use crate::shell::transaction::access::{Read, Reader, Write, Writer};
-use crate::shell::transaction::changes::Changes;
+use crate::shell::transaction::draft::Draft;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
@@ -35,16 +35,11 @@ use crate::types::retry::RetryPolicy;
 /// Only changes through `&mut` count: one through a `Cell` or `Mutex` inside `T` is not stored.
 pub struct Entity<T: EntityState> {
     value: T,
-    /// The state as it is stored, and the timers as the handler has left them.
-    content: Content,
+    /// The state as it is stored, and all else as the handler has left it.
+    draft: Draft,
     version: u32,
-    is_own: bool,
     is_state_changed: bool,
     is_changed: bool,
-    /// Whether it had collections, whose deletion makes room in a full store.
-    had_head: bool,
-    lock: Hold,
-    changes: Changes,
     execution: Arc<Execution>,
 }
 
@@ -76,28 +71,18 @@ impl<T: EntityState> Entity<T> {
             .kinds
             .schema::<T>()
             .map_err(|error| execution.fail(error))?;
-        let opened = execution.open(&schema.name, |lock, view| {
-            let View {
-                content, is_own, ..
-            } = view;
-            let value = content
-                .state
-                .as_ref()
-                .map(|state| schema.decode(&lock.key, state))
-                .transpose()?;
-            Ok((value.unwrap_or_default(), content, is_own, lock.clone()))
+        let opened = execution.open(&schema.name, |draft| {
+            let state = draft.content.state.as_ref();
+            let value = state.map(|state| schema.decode(draft.key(), state));
+            Ok((value.transpose()?.unwrap_or_default(), draft))
         });
-        let (value, content, is_own, lock) = opened.await?;
+        let (value, draft) = opened.await?;
         Ok(Self {
             value,
-            had_head: content.head.is_some(),
-            content,
+            draft,
             version: schema.version,
-            is_own,
             is_state_changed: false,
             is_changed: false,
-            lock,
-            changes: Changes::default(),
             execution,
         })
     }
@@ -109,14 +94,14 @@ impl<T: EntityState> Entity<T> {
 
     /// Whether the entity has a state: it was changed before or by this handler, and not deleted since.
     pub fn exists(&self) -> bool {
-        self.is_state_changed || self.content.state.is_some()
+        self.is_state_changed || self.draft.content.state.is_some()
     }
 
     /// Deletes the state, timers, collections, jobs and expiry, in constant time. The entity then holds the default, and a further change
     /// creates it again. Messages from it and to it are still delivered.
     pub fn delete(&mut self) {
-        (self.value, self.content) = Default::default();
-        self.changes.discard_rows();
+        self.value = T::default();
+        self.draft.delete();
         (self.is_state_changed, self.is_changed) = (false, true);
     }
 
@@ -142,7 +127,7 @@ impl<T: EntityState> Entity<T> {
     }
 
     fn insert_timer(&mut self, name: &str, due_ms: u64) {
-        self.content.set_timer(name, due_ms);
+        self.draft.content.set_timer(name, due_ms);
         self.is_changed = true;
     }
 
@@ -158,12 +143,14 @@ impl<T: EntityState> Entity<T> {
     /// Cancels a timer. Returns whether it was set.
     pub fn cancel_timer(&mut self, name: &str) -> bool {
         self.is_changed = true;
-        self.content.cancel_timer(name)
+        self.draft.content.cancel_timer(name)
     }
 
     /// When a timer is due, if it is set. In its own handler, a repeating timer is already set for its next time.
     pub fn timer(&self, name: &str) -> Option<SystemTime> {
-        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.timers.get(name)?.due_ms))
+        UNIX_EPOCH.checked_add(Duration::from_millis(
+            self.draft.content.timers.get(name)?.due_ms,
+        ))
     }
 
     /// In the handler of a timer or a durable message: one more than the number of times that it has failed. Elsewhere it is 1.
@@ -180,7 +167,7 @@ impl<T: EntityState> Entity<T> {
     /// Removes the timer that is firing, or sets it for its next time. Returns whether it was still set.
     pub(crate) fn take_timer(&mut self, due: &Due) -> Result<bool, Error> {
         self.is_changed = true;
-        due.take_from(&mut self.content, self.execution.shell.node.now_ms())
+        due.take_from(&mut self.draft.content, self.execution.shell.node.now_ms())
     }
 
     /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still
@@ -226,9 +213,10 @@ impl<T: EntityState> Entity<T> {
 
     /// Sends a message as [`send`](Self::send) does, but it joins the receiver's inbox only after `delay`. It cannot be cancelled.
     pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
-        let kinds = self.execution.shell.kinds.clone();
-        self.writer().send(
-            kinds.address(None, M::name()),
+        self.is_changed = true;
+        let shell = &self.execution.shell;
+        self.draft.writer(&shell.records).send(
+            shell.kinds.address(None, M::name()),
             key.as_ref(),
             delay,
             |version| to_json(&message, version),
@@ -271,21 +259,14 @@ impl<T: EntityState> Entity<T> {
     pub(super) fn steps(&mut self) -> Steps<'_> {
         self.is_changed = true;
         Steps {
-            writer: Writer {
-                records: &self.execution.shell.records,
-                key: &self.lock.key,
-                content: &mut self.content,
-                changes: &mut self.changes,
-            },
-            owned: self.execution.request.owned,
-            lock: &self.lock,
             observer: Some(&*self.execution),
+            ..self.draft.steps(&self.execution.shell.records)
         }
     }
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
-        self.content.head().jobs.contains_key(name)
+        self.draft.content.head().jobs.contains_key(name)
     }
 
     /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.
@@ -305,7 +286,7 @@ impl<T: EntityState> Entity<T> {
 
     /// When the entity expires, if it does.
     pub fn expiry_time(&self) -> Option<SystemTime> {
-        UNIX_EPOCH.checked_add(Duration::from_millis(self.content.head().expires_ms?))
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.draft.content.head().expires_ms?))
     }
 }
 
@@ -313,11 +294,9 @@ impl<T: EntityState> Readable for Entity<T> {}
 
 impl<T: EntityState> Read for Entity<T> {
     fn reader(&self) -> Reader<'_> {
-        let Execution { shell, request, .. } = &*self.execution;
         Reader {
-            locked: Some((&self.lock, &self.changes)),
             observer: Some(&*self.execution),
-            ..Reader::unlocked(&shell.records, request.owned, &self.lock.key, &self.content)
+            ..self.draft.reader(&self.execution.shell.records)
         }
     }
 }
@@ -327,12 +306,7 @@ impl<T: EntityState> Writable for Entity<T> {}
 impl<T: EntityState> Write for Entity<T> {
     fn writer(&mut self) -> Writer<'_> {
         self.is_changed = true;
-        Writer {
-            records: &self.execution.shell.records,
-            key: &self.lock.key,
-            content: &mut self.content,
-            changes: &mut self.changes,
-        }
+        self.draft.writer(&self.execution.shell.records)
     }
 }
 
@@ -356,42 +330,40 @@ impl<T: EntityState> Drop for Entity<T> {
         let panicked = || Err(Error::new(ErrorKind::Panicked, "the handler panicked"));
         // Something between here and the transaction may catch the panic and report success.
         if std::thread::panicking() {
-            return self.execution.give_back(Some(Box::new(panicked)), None);
+            return self.execution.give_back(Some(Box::new(panicked)));
         }
-        let has_more = self.had_head || self.content.head.is_some() || !self.changes.is_empty();
-        let changes = has_more.then(|| Box::new(std::mem::take(&mut self.changes)));
-        let draft = self.is_changed.then(|| -> Draft {
+        let encode = self.is_changed.then(|| -> Encode {
             let value = self
                 .is_state_changed
                 .then(|| std::mem::take(&mut self.value));
-            let (content, version, is_own) =
-                (std::mem::take(&mut self.content), self.version, self.is_own);
+            let draft = self.draft.take();
+            let version = self.version;
             let indexes = self.execution.shell.kinds.derivations::<T>();
             Box::new(move || match value {
-                None => Ok((content, is_own)),
+                None => Ok(draft),
                 Some(value) => {
                     let encoded = catch_unwind(AssertUnwindSafe(|| {
-                        encode(&value, content, version, is_own, indexes.as_deref())
+                        encode(&value, draft, version, indexes.as_deref())
                     }));
                     encoded.unwrap_or_else(|_| panicked())
                 }
             })
         });
-        self.execution.give_back(draft, changes);
+        self.execution.give_back(encode);
     }
 }
 
 fn encode<T: EntityState>(
     value: &T,
-    mut content: Content,
+    mut draft: Draft,
     version: u32,
-    is_own: bool,
     indexes: Option<&Derivations<T>>,
-) -> Result<(Content, bool), Error> {
-    let foreign = content
+) -> Result<Draft, Error> {
+    let foreign = draft
+        .content
         .state
         .as_ref()
-        .filter(|stored| !is_own && stored.version == version);
+        .filter(|stored| !draft.is_own && stored.version == version);
     let encoded = json::encode(value, foreign.map(|stored| &*stored.data));
     let (data, is_own) = encoded.map_err(|problem| {
         tracing::warn!(
@@ -402,8 +374,9 @@ fn encode<T: EntityState>(
     })?;
     // Without the spare capacity, which the memory budget would not see.
     let data = data.into_boxed_slice().into();
-    content.state = Some(State { version, data });
+    draft.is_own = is_own;
+    draft.content.state = Some(State { version, data });
     let derived = indexes.map(|indexes| indexes.derive(value)).transpose()?;
-    content.set_derived(derived.unwrap_or_default());
-    Ok((content, is_own))
+    draft.content.set_derived(derived.unwrap_or_default());
+    Ok(draft)
 }

@@ -23,7 +23,8 @@ use crate::shell::execution::Request;
 use crate::shell::registry::RunJob;
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
-use crate::shell::transaction::steps::{JobsTransaction, Step, Waited};
+use crate::shell::transaction::steps::{Step, Steps, Waited};
+use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use crate::types::retry::GiveUp;
 
@@ -177,10 +178,10 @@ impl<T: EntityState> Job<T> {
         RecordKey::entity(&self.shell.kinds.schema::<T>()?.name, self.key())
     }
 
-    async fn open(&self) -> Result<JobsTransaction<'_>, Error> {
+    async fn open(&self) -> Result<Transaction, Error> {
         self.check_unlocked()?;
         let (entity, request) = (self.entity()?, &self.request);
-        JobsTransaction::open(
+        Transaction::open(
             &self.shell.records,
             request.owned,
             &entity,
@@ -189,11 +190,23 @@ impl<T: EntityState> Job<T> {
         .await
     }
 
+    fn steps<'a>(&'a self, transaction: &'a mut Transaction) -> Steps<'a> {
+        transaction.draft_mut().steps(&self.shell.records)
+    }
+
+    async fn commit(&self, transaction: Transaction) -> Result<(), Error> {
+        let commit = Commit::for_duty(self.request.duty.as_deref());
+        transaction.commit(&self.shell.records, commit).await
+    }
+
     async fn begin(&self, name: &str) -> Result<Step<State>, Error> {
         let begun = async {
             let mut transaction = self.open().await?;
-            let step = transaction.steps().begin(&self.attempt, name).await?;
-            transaction.commit().await.map(|()| step)
+            let step = self
+                .steps(&mut transaction)
+                .begin(&self.attempt, name)
+                .await?;
+            self.commit(transaction).await.map(|()| step)
         };
         let begun = Box::pin(begun).await;
         begun.map_err(|error| self.attempt.excuse(error))
@@ -202,11 +215,10 @@ impl<T: EntityState> Job<T> {
     async fn finish(&self, name: &str, result: State) -> Result<(), Error> {
         let finished = async {
             let mut transaction = self.open().await?;
-            transaction
-                .steps()
+            self.steps(&mut transaction)
                 .finish(&self.attempt, name, result)
                 .await?;
-            let committed = transaction.commit().await;
+            let committed = self.commit(transaction).await;
             committed.inspect_err(|_| self.attempt.unmark(name))
         };
         let finished = Box::pin(finished).await;
@@ -226,8 +238,11 @@ impl<T: EntityState> Job<T> {
         };
         let waited = async {
             let mut transaction = self.open().await?;
-            let waited = transaction.steps().wait(&self.attempt, wait).await?;
-            transaction.commit().await.map(|()| waited)
+            let waited = self
+                .steps(&mut transaction)
+                .wait(&self.attempt, wait)
+                .await?;
+            self.commit(transaction).await.map(|()| waited)
         };
         let waited = Box::pin(waited).await;
         match waited.map_err(|error| self.attempt.excuse(error))? {

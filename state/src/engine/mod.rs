@@ -55,10 +55,11 @@ use funk::time::Time;
 
 use crate::format::record::RecordKey;
 use crate::store::batch::Fence;
+use crate::types::error::Error;
 pub(crate) use schedule::Schedule;
 pub(crate) use shard::{Shard, View};
 pub(crate) use timers::{Due, MIN_BACKOFF};
-pub(crate) use write::{Capacity, NewReceipt, ReplyBudget, Write};
+pub(crate) use write::{Capacity, NewContent, NewReceipt, ReplyBudget, Write, Written};
 
 /// A node's two clocks.
 #[derive(Clone, Copy, Default, Debug)]
@@ -111,6 +112,27 @@ pub(crate) enum Wait {
 pub(crate) struct Reset {
     /// Whether the batch that the caller waited for may have been applied.
     pub(crate) is_in_doubt: bool,
+}
+
+/// Why a read or a write under a hold has failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Abort {
+    /// The request fails with this error, and has changed nothing.
+    Rejected(Error),
+    /// The hold has ended. The request may run again under a new one.
+    Reset(Reset),
+}
+
+impl From<Error> for Abort {
+    fn from(error: Error) -> Self {
+        Self::Rejected(error)
+    }
+}
+
+impl From<Reset> for Abort {
+    fn from(reset: Reset) -> Self {
+        Self::Reset(reset)
+    }
 }
 
 /// Why a wait has failed.

@@ -9,7 +9,9 @@ use super::batches::Batches;
 use super::durable::{News, Unsaved};
 use super::invariants::Sampler;
 use super::slot::{Outputs, Slot};
-use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
+use super::{
+    Abort, Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait,
+};
 use crate::format::index::SharedCatalog;
 use crate::format::keys::{ARRIVAL, ROW};
 use crate::format::record::{Content, Record, RecordKey};
@@ -333,23 +335,21 @@ impl Shard {
         &mut self,
         hold: &Hold,
         conditions: impl FnOnce() -> (Capacity, Now),
-    ) -> Result<Result<View, Error>, Reset> {
+    ) -> Result<View, Abort> {
         let mut slot = self.held(hold)?;
         if slot.record.content.head().expires_ms.is_some() {
             let (capacity, now) = conditions();
-            if let Err(error) = self.expire_for_read(hold, capacity, now) {
-                return Ok(Err(error));
-            }
+            self.expire_for_read(hold, capacity, now)?;
             slot = self.held(hold)?;
         }
-        let content = slot.record(&hold.key).map(|record| record.content.clone());
+        let content = slot.record(&hold.key)?.content.clone();
         let (is_own, batch) = (slot.is_own, slot.batch);
         let is_durable = self.batches.is_durable(batch);
-        Ok(content.map(|content| View {
+        Ok(View {
             content,
             is_own,
             is_durable,
-        }))
+        })
     }
 
     /// Rule E2: starts a wait until these records are durable as they are now. `None` if they already are.

@@ -8,7 +8,7 @@ use funk::mutants::{Mutant, mutated};
 use super::durable::Notice;
 use super::inbox::Duty;
 use super::rows::{Edits, check_commit_size, consequences};
-use super::{Hold, Now, Reset, Shard};
+use super::{Abort, Hold, Now, Shard};
 use crate::format::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::later;
 use crate::store::batch::Change;
@@ -70,11 +70,26 @@ pub(crate) struct NewReceipt<'a> {
     pub(crate) reply: Option<Bytes>,
 }
 
+pub(crate) struct NewContent<'a> {
+    /// The entity's lock.
+    pub(crate) hold: &'a Hold,
+    pub(crate) content: Content,
+    /// Whether the state has only fields that this program knows.
+    pub(crate) is_own: bool,
+}
+
+/// What an accepted [`Write`] has done.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Written {
+    Queued,
+    /// There was nothing to store.
+    Unchanged,
+}
+
 /// The effects of one transaction. All are committed or none.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
-    /// The entity's lock, its content, and whether the state has only fields that this program knows.
-    pub(crate) content: Option<(&'a Hold, Content, bool)>,
+    pub(crate) content: Option<NewContent<'a>>,
     pub(crate) receipt: Option<NewReceipt<'a>>,
     /// Only with `content`.
     pub(crate) edits: Edits,
@@ -92,29 +107,35 @@ impl Shard {
         hold: &Hold,
         subject: &Subject,
         now_ms: u64,
-    ) -> Result<Result<Option<Bytes>, Error>, Reset> {
+    ) -> Result<Option<Bytes>, Abort> {
         let record = self.held(hold)?.record(&hold.key);
         if mutated(Mutant::ReceiptsIgnored) {
-            return Ok(Ok(None));
+            return Ok(None);
         }
-        Ok(record.and_then(|record| record.reply_for(subject, now_ms)))
+        Ok(record?.reply_for(subject, now_ms)?)
     }
 
-    /// Queues a transaction for a commit. Returns whether there was anything to store. After an error nothing has changed.
+    /// Queues a transaction for a commit. After an error nothing has changed.
     pub(crate) fn write(
         &mut self,
         mut write: Write<'_>,
         capacity: Capacity,
         now: Now,
-    ) -> Result<Result<bool, Error>, Reset> {
-        if let Some(Err(error)) = write.duty.map(|duty| self.check_duty(duty)) {
-            return Ok(Err(error));
+    ) -> Result<Written, Abort> {
+        if let Some(duty) = write.duty {
+            self.check_duty(duty)?;
         }
-        if let Some((hold, new, _)) = &mut write.content {
+        if let Some(NewContent {
+            hold, content: new, ..
+        }) = &mut write.content
+        {
             self.index(hold, new, &mut write.edits);
         }
         let mut growth = std::cmp::Ordering::Equal;
-        if let Some((hold, new, _)) = &write.content {
+        if let Some(NewContent {
+            hold, content: new, ..
+        }) = &write.content
+        {
             let balance = self.balance(hold, new, &write.edits, write.duty)?;
             let slot = self.held(hold)?;
             growth = balance.added.cmp(&balance.freed);
@@ -144,12 +165,13 @@ impl Shard {
             grows |= growth.is_eq() && !has_committed;
         }
         if !is_needed && !matches!(write.duty, Some(Duty::Message(..))) {
-            return Ok(Ok(false));
+            return Ok(Written::Unchanged);
         }
         if let Some(receipt) = &write.receipt {
             self.check(receipt.hold)?;
         }
-        Ok(self.apply(write, grows, capacity, now).map(|()| true))
+        self.apply(write, grows, capacity, now)?;
+        Ok(Written::Queued)
     }
 
     fn apply(
@@ -176,7 +198,12 @@ impl Shard {
         if let Some(Duty::Message(inbox, ..)) = write.duty {
             changes.extend(self.consume(inbox, now));
         }
-        let Some((hold, content, is_own)) = write.content else {
+        let Some(NewContent {
+            hold,
+            content,
+            is_own,
+        }) = write.content
+        else {
             self.append(changes);
             return Ok(());
         };
@@ -211,7 +238,7 @@ impl Shard {
 
     /// Checks the limits, and returns the consequences of the new head. A transaction that no commit can hold would block its shard.
     fn prepare(&mut self, write: &Write<'_>, now: Now) -> Result<Vec<Change>, Error> {
-        let Some((hold, content, _)) = &write.content else {
+        let Some(NewContent { hold, content, .. }) = &write.content else {
             return Ok(Vec::new());
         };
         content.check_limits()?;

@@ -1,4 +1,4 @@
-//! One request on its owner: it locks its entity, runs its handler, queues the change and waits for the commit (rules E2, E3, E6).
+//! One request on its owner: it runs its handler in a [`Transaction`], and again after a reset (rules E2, E3, E6).
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -18,10 +18,11 @@ use super::node::MAX_HOLD;
 use super::records::cycles::Calling;
 use super::records::locking::{Held, Outcome};
 use super::transaction::access::ReadObserver;
-use super::transaction::changes::Changes;
+use super::transaction::draft::Draft;
+use super::transaction::{Commit, Receipt, Transaction};
 use crate::engine::inbox::Duty;
-use crate::engine::{Access, Due, Hold, Reset, View, Write};
-use crate::format::record::{Content, RecordKey};
+use crate::engine::{Abort, Access, Due};
+use crate::format::record::RecordKey;
 use crate::lock;
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
@@ -88,8 +89,8 @@ impl Reply for Result<Bytes, Bytes> {
     }
 }
 
-/// An entity's new content, and whether its state has only fields that this program knows. Computed only if it is to be stored.
-pub(crate) type Draft = Box<dyn FnOnce() -> Result<(Content, bool), Error> + Send>;
+/// Encodes a handler's state into its draft. Called only if that is to be stored.
+pub(crate) type Encode = Box<dyn FnOnce() -> Result<Draft, Error> + Send>;
 
 /// One attempt of a request. The handler's task finds it in a task-local variable.
 pub(crate) struct Execution {
@@ -108,17 +109,14 @@ struct State {
     /// Whether the handler still has its `Entity`.
     is_lent: bool,
     keeps_changes: bool,
-    draft: Option<Draft>,
-    changes: Option<Box<Changes>>,
+    encode: Option<Encode>,
     /// Why the handler did not get its entity. It overrides whatever the handler returns.
     verdict: Option<Result<Bytes, Error>>,
 }
 
 struct Locks {
-    entity: Held,
+    entity: Transaction,
     idempotency_key: Option<Held>,
-    /// Whether what the handler sees was durable when it got the lock.
-    is_durable: bool,
 }
 
 impl Shell {
@@ -145,12 +143,12 @@ impl Shell {
                 .unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, "the handler panicked")));
             has_called |= running.0.has_called.load(Relaxed);
             match running.finish(handled, is_in_doubt).await {
-                Ok(Ok(outcome)) => return Ok(outcome),
-                Ok(Err(error)) => {
+                Ok(outcome) => return Ok(outcome),
+                Err(Abort::Rejected(error)) => {
                     failure = Some(error);
                     break;
                 }
-                Err(reset) => is_in_doubt |= reset.is_in_doubt,
+                Err(Abort::Reset(reset)) => is_in_doubt |= reset.is_in_doubt,
             }
             request = running.0.request.clone();
         }
@@ -197,62 +195,42 @@ impl Running {
         &self,
         handled: Result<R, Error>,
         is_in_doubt: bool,
-    ) -> Result<Result<Outcome<R>, Error>, Reset> {
+    ) -> Result<Outcome<R>, Abort> {
         let mut state = self.end();
         let mut handled = match state.verdict.take() {
-            Some(Ok(recorded)) => return Ok(Ok(Outcome::Replayed(recorded))),
+            Some(Ok(recorded)) => return Ok(Outcome::Replayed(recorded)),
             Some(Err(error)) => Err(error),
             None => handled,
         };
-        let Some(locks) = state.locks.take() else {
+        let Some(mut locks) = state.locks.take() else {
             // The handler has not read the receipts, so its reply says nothing about the earlier attempt.
             if is_in_doubt && handled.is_ok() {
                 handled = Err(Error::invalid(
                     "the handler returned before it got its entity",
                 ));
             }
-            return Ok(handled.map(Outcome::New));
+            return Ok(Outcome::New(handled?));
         };
         // A read of rows has failed because of a reset.
         if handled.as_ref().is_err_and(Error::is_retryable) {
-            locks.entity.step(|shard, hold| shard.check(hold))?;
+            locks.entity.held.check()?;
         }
-        let (mut write, changes) = (Write::default(), state.changes.take());
-        let mut handled = handled.and_then(|reply| {
-            write = self.0.effects(state, &locks, &reply)?;
-            Ok(Outcome::New(reply))
+        let mut commit = Commit::default();
+        let handled = handled.and_then(|reply| {
+            commit = self.0.effects(state, &mut locks, &reply)?;
+            Ok(reply)
         });
-        if let (Some((lock, content, _)), Some(changes)) = (&mut write.content, changes) {
-            let settled = changes.settle(
-                &self.0.shell.records,
-                self.0.request.owned,
-                lock,
-                content,
-                write.duty,
-            );
-            match Box::pin(settled).await {
-                Ok(edits) => write.edits = edits,
-                Err(error) => {
-                    locks.entity.step(|shard, hold| shard.check(hold))?;
-                    (write, handled) = (Write::default(), Err(error));
-                }
-            }
-        }
-        if write.content.is_none()
-            && write.receipt.is_none()
-            && write.duty.is_none()
-            && locks.is_durable
-        {
-            return Ok(handled);
-        }
-        let committed = self.0.shell.records.commit(&locks.entity, write);
-        drop(locks);
-        Ok(committed.await?.and(handled))
+        commit.idempotency_key = locks.idempotency_key.map(Arc::new);
+        locks
+            .entity
+            .try_commit(&self.0.shell.records, commit)
+            .await?;
+        Ok(Outcome::New(handled?))
     }
 }
 
 impl Execution {
-    /// The transaction of the running handler.
+    /// The execution of the running handler.
     pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
     }
@@ -262,7 +240,7 @@ impl Execution {
         Self::current().ok_or_else(|| Error::invalid(outside))
     }
 
-    /// The transaction that a call from this task belongs to.
+    /// The execution that a call from this task belongs to.
     ///
     /// A response body is polled once before the commit, in case it is complete. A call in it waits for the next poll, when the
     /// transaction is durable and holds no lock.
@@ -287,14 +265,14 @@ impl Execution {
     pub(crate) async fn open<T>(
         &self,
         kind: &str,
-        read: impl FnOnce(&Hold, View) -> Result<T, Error>,
+        read: impl FnOnce(Draft) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if std::mem::replace(&mut lock(&self.state).is_opened, true) {
             return Err(self.fail(Error::invalid(
                 "a request gets one entity, once; reach others with `Entity::ask`",
             )));
         }
-        let (locks, view) = match self.lock(kind).await.map_err(|error| self.fail(error))? {
+        let mut locks = match self.lock(kind).await.map_err(|error| self.fail(error))? {
             Outcome::New(locked) => locked,
             Outcome::Replayed(recorded) => {
                 lock(&self.state).verdict = Some(Ok(recorded));
@@ -304,7 +282,7 @@ impl Execution {
                 ));
             }
         };
-        let opened = read(&locks.entity.hold, view).map_err(|error| self.fail(error));
+        let opened = read(locks.entity.lend()).map_err(|error| self.fail(error));
         let mut state = lock(&self.state);
         (state.locks, state.is_lent) = (Some(locks), opened.is_ok());
         opened
@@ -316,7 +294,7 @@ impl Execution {
         error
     }
 
-    async fn lock(&self, kind: &str) -> Result<Outcome<(Locks, View)>, Error> {
+    async fn lock(&self, kind: &str) -> Result<Outcome<Locks>, Error> {
         let (key, chain) = (
             RecordKey::entity(kind, &self.request.key)?,
             &self.request.chain,
@@ -332,7 +310,7 @@ impl Execution {
         }
     }
 
-    async fn take_locks(&self, key: &RecordKey) -> Result<Outcome<(Locks, View)>, Error> {
+    async fn take_locks(&self, key: &RecordKey) -> Result<Outcome<Locks>, Error> {
         let Request {
             owned,
             identity,
@@ -370,37 +348,26 @@ impl Execution {
             {
                 continue;
             }
-            let entity = match locked? {
-                Outcome::New(held) => held,
+            let mut entity = match locked? {
+                Outcome::New(held) => Transaction::under(*owned, held),
                 Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
             };
             if matches!(self.request.duty.as_deref(), Some(Duty::Job(_))) {
                 Box::pin(self.shell.await_lease(*owned)).await?;
             }
             // A reset in between has ended the first lock (rule E5).
-            let view = entity.step(|shard, hold| {
-                idempotency_key
-                    .iter()
-                    .try_for_each(|held| shard.check(&held.hold))?;
-                let view = shard.read(hold, || {
-                    (self.shell.records.capacity(), self.shell.node.now())
-                })?;
-                Ok::<_, Reset>(
-                    self.request
-                        .duty
-                        .iter()
-                        .try_for_each(|duty| shard.check_duty(duty))
-                        .and(view),
-                )
-            });
-            if let Ok(view) = view {
-                let view = view?;
-                let locks = Locks {
-                    entity,
-                    idempotency_key,
-                    is_durable: view.is_durable,
-                };
-                return Ok(Outcome::New((locks, view)));
+            if idempotency_key.iter().any(|held| held.check().is_err()) {
+                continue;
+            }
+            match entity.load(&self.shell.records, self.request.duty.as_deref()) {
+                Ok(()) => {
+                    return Ok(Outcome::New(Locks {
+                        entity,
+                        idempotency_key,
+                    }));
+                }
+                Err(Abort::Rejected(error)) => return Err(error),
+                Err(Abort::Reset(_)) => {}
             }
         }
     }
@@ -410,45 +377,47 @@ impl Execution {
     }
 
     /// The handler has dropped its `Entity`.
-    pub(crate) fn give_back(&self, draft: Option<Draft>, changes: Option<Box<Changes>>) {
+    pub(crate) fn give_back(&self, encode: Option<Encode>) {
         let mut state = lock(&self.state);
-        (state.is_lent, state.draft, state.changes) = (false, draft, changes);
+        state.is_lent = false;
+        state.encode = encode;
     }
 
-    /// Rule E3: what a handler that has returned `reply` leaves behind.
-    fn effects<'a>(
-        &'a self,
+    /// Rule E3: what a handler that has returned `reply` leaves behind. After an error, that is nothing.
+    fn effects(
+        &self,
         state: State,
-        locks: &'a Locks,
+        locks: &mut Locks,
         reply: &impl Reply,
-    ) -> Result<Write<'a>, Error> {
-        let (request, is_success, mut write) =
-            (&self.request, reply.is_success(), Write::default());
+    ) -> Result<Commit<'_>, Error> {
+        let request = &self.request;
+        let is_success = reply.is_success();
+        let mut commit = Commit::default();
+        let mut needs_receipt = locks.idempotency_key.is_some();
         if is_success || state.keeps_changes || mutated(Mutant::FailureCommits) {
             if state.is_lent {
                 return Err(Error::invalid(
                     "the handler returned while its `Entity` still existed; clone the state for a task or stream",
                 ));
             }
-            write.duty = request.duty.as_deref();
-            if let Some(draft) = state.draft {
-                let (mut content, is_own) = draft()?;
+            commit.duty = request.duty.as_deref();
+            if let Some(encode) = state.encode {
+                let mut draft = encode()?;
                 if let Some(failed) = request.timer.as_ref().filter(|_| !is_success) {
-                    failed.put_back(&mut content);
+                    failed.put_back(&mut draft.content);
                 }
-                write.content = Some((&locks.entity.hold, content, is_own));
+                locks.entity.take_back(draft);
+                needs_receipt = true;
             }
         }
-        let held = locks
-            .idempotency_key
-            .as_ref()
-            .or(write.content.as_ref().map(|_| &locks.entity));
-        write.receipt = held.zip(request.identity.subject()).map(|(held, subject)| {
-            self.shell
-                .records
-                .receipt(held, subject, request.time_left, is_success, reply.record())
+        let subject = request.identity.subject().filter(|_| needs_receipt);
+        commit.receipt = subject.map(|subject| Receipt {
+            subject,
+            time_left: request.time_left,
+            is_success,
+            reply: reply.record(),
         });
-        Ok(write)
+        Ok(commit)
     }
 
     /// From now on the request may have had an effect, even if it fails.
@@ -467,7 +436,8 @@ impl Execution {
         let held = lock(&self.state)
             .locks
             .as_ref()
-            .map(|Locks { entity, .. }| (entity.sync(), entity.shard.clone(), entity.hold.clone()));
+            .map(|locks| &locks.entity.held)
+            .map(|entity| (entity.sync(), entity.shard.clone(), entity.hold.clone()));
         let Some((durable, shard, hold)) = held else {
             return Ok((chain, None));
         };

@@ -207,10 +207,15 @@ impl World {
                 self.late.pop().map(|batch| self.store.commit(batch));
                 if let Some(hold) = self.stale.pop() {
                     let write = Write {
-                        content: Some((&hold, Content::default(), false)),
+                        content: Some(NewContent {
+                            hold: &hold,
+                            content: Content::default(),
+                            is_own: false,
+                        }),
                         ..Write::default()
                     };
-                    assert!(shard.write(write, Capacity::default(), now).is_err(), "E5");
+                    let written = shard.write(write, Capacity::default(), now);
+                    assert!(matches!(written, Err(Abort::Reset(_))), "E5");
                     shard.unlock(&hold);
                 }
             }
@@ -332,7 +337,7 @@ impl World {
         let (lock, now) = (&caller.lock, at(self.now_ms));
         let content = self.model.contents.get_mut(&lock.key).unwrap();
         assert_eq!(
-            shard.read(lock, Default::default).unwrap().unwrap().content,
+            shard.read(lock, Default::default).unwrap().content,
             *content
         );
         let (mut receipt, mut written) = (None, None);
@@ -344,10 +349,7 @@ impl World {
                     number: 1,
                 });
                 let reply = Some(Bytes::from(vec![number]));
-                let recorded = shard
-                    .recorded_reply(lock, &subject, now.wall_ms)
-                    .unwrap()
-                    .unwrap();
+                let recorded = shard.recorded_reply(lock, &subject, now.wall_ms).unwrap();
                 assert_eq!(
                     recorded,
                     reply.clone().filter(|_| calls(content).contains(&number)),
@@ -403,14 +405,15 @@ impl World {
         }
         let content = content.clone();
         let write = Write {
-            content: Some((lock, content.clone(), true)),
+            content: Some(NewContent {
+                hold: lock,
+                content: content.clone(),
+                is_own: true,
+            }),
             receipt,
             ..Write::default()
         };
-        shard
-            .write(write, Capacity::default(), now)
-            .unwrap()
-            .unwrap();
+        shard.write(write, Capacity::default(), now).unwrap();
         match shard.sync([lock]).unwrap() {
             Some(ticket) => drop(
                 self.model

@@ -1,5 +1,6 @@
 //! A request on its way through the program: its idempotency key, its wait for timers, its locks and its commits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,12 +12,12 @@ use http::request::Parts;
 use super::{Attempt, Blob, BlobRef, Gathered, Upload, check};
 use crate::api::entities::Entities;
 use crate::engine::inbox::Duty;
-use crate::engine::{Access, Due, Write};
+use crate::engine::{Abort, Access, Due};
 use crate::format::record::Subject;
 use crate::http::fingerprint::idempotency_key;
 use crate::http::replay::{Caller, record, replay};
 use crate::shell::records::locking::{Held, Outcome};
-use crate::shell::transaction::changes::Changes;
+use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::wire::Identity;
 
@@ -71,7 +72,7 @@ impl BlobRef {
                 .hold_once(self.owned, &record, Access::Lock, identity.subject())
                 .await?
             {
-                Outcome::New(held) => receipt = Some(held).zip(identity.subject()),
+                Outcome::New(held) => receipt = Some(Arc::new(held)).zip(identity.subject()),
                 Outcome::Replayed(recorded) => {
                     return replay(&recorded, Some(caller)).map(Admitted::Replayed);
                 }
@@ -124,7 +125,7 @@ pub struct Admission {
     /// The attempt, if it is a job.
     pub job: Option<Arc<Attempt>>,
     /// The lock of its idempotency key, until it [finishes](Self::finish).
-    pub(super) receipt: Option<(Held, Subject)>,
+    pub(super) receipt: Option<(Arc<Held>, Subject)>,
     pub(super) arrival: Option<Arrival>,
     pub(super) timer: Option<Due>,
     pub(super) duty: Option<Box<Duty>>,
@@ -162,42 +163,47 @@ impl Admission {
     /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
         let (shell, key) = (&self.entity.shell, self.entity.record_key()?);
-        let (held, view) = loop {
-            let held = shell
-                .records
-                .hold(self.entity.owned, &key, Access::Lock)
-                .await;
-            let held = held.map_err(|error| self.excuse(error))?;
-            held.delay_expiry();
+        let records = &shell.records;
+        let mut transaction = loop {
+            let locked = Transaction::lock(records, self.entity.owned, &key).await;
+            let mut transaction = locked.map_err(|error| self.excuse(error))?;
+            transaction.held.delay_expiry();
+            let loaded = transaction.load(records, None);
             // What another process reads has left the node, so it must be durable (rule E2).
-            if let Ok(view) = held.read(&shell.records)
-                && (is_early || held.sync().await.is_ok())
+            if !matches!(loaded, Err(Abort::Reset(_)))
+                && (is_early || transaction.held.sync().await.is_ok())
             {
-                break (held, view.map_err(|error| self.excuse(error))?);
+                loaded.map_err(|abort| self.excuse(records.error_of(abort)))?;
+                break transaction;
             }
         };
-        let (stored, is_pending) = (view.content, is_early && !view.is_durable);
+        let stored = transaction.draft().content.clone();
+        let is_pending = is_early && !transaction.is_durable();
         check(&key, &stored).map_err(|error| self.excuse(error))?;
         // The store has failed since the request arrived. It cannot wait for a timer now, since it has a worker.
         if let Some(Arrival { at_ms, generation }) = self.arrival
-            && generation != Some(held.hold.generation)
+            && generation != Some(transaction.held.hold.generation)
             && stored.timers.values().any(|timer| timer.precedes(at_ms))
         {
             return Err(shell.custody.unavailable());
         }
         self.arrival = None;
-        let mut content = stored.clone();
+        let draft = transaction.draft_mut();
+        draft.is_own = false;
         let is_set = match &self.timer {
-            Some(due) => due.take_from(&mut content, shell.node.now_ms())?,
+            Some(due) => due.take_from(&mut draft.content, shell.node.now_ms())?,
             None => true,
         };
-        let is_current = is_set && self.duty.as_ref().is_none_or(|duty| held.allows(duty));
+        let is_current = is_set
+            && self
+                .duty
+                .as_ref()
+                .is_none_or(|duty| transaction.held.allows(duty));
         Ok(is_current.then_some(Blob {
             entity: self.entity.clone(),
-            changes: Changes::default(),
-            held,
+            transaction,
             stored,
-            content,
+            derived: BTreeSet::new(),
             is_pending,
         }))
     }
@@ -239,53 +245,26 @@ impl Admission {
         is_success: bool,
         response: Option<Bytes>,
     ) -> Result<(), Error> {
-        let (shell, receipt) = (&self.entity.shell, self.receipt.as_ref());
+        let records = &self.entity.shell.records;
         let duty = self.duty.as_deref();
-        let changed = blob.filter(|blob| {
-            blob.content != blob.stored || !blob.changes.is_empty() || duty.is_some()
-        });
-        let (mut entity, mut content, mut edits) = (None, None, Default::default());
-        if let Some(mut blob) = changed {
-            blob.check_expiry()?;
-            blob.discard_outdated_terms();
-            if blob.stored.head.is_some() || blob.content.head.is_some() || !blob.changes.is_empty()
-            {
-                edits = Box::pin(blob.changes.settle(
-                    &shell.records,
-                    self.entity.owned,
-                    &blob.held.hold,
-                    &mut blob.content,
-                    duty,
-                ))
-                .await?;
-            }
-            (entity, content) = (Some(blob.held), Some(blob.content));
-        }
-        let Some(seen) = entity.as_ref().or(receipt.map(|(held, _)| held)) else {
-            return Ok(());
-        };
-        let write = Write {
-            edits,
-            duty,
-            content: content.map(|content| (&seen.hold, content, false)),
-            receipt: receipt.map(|(held, subject)| {
-                shell
-                    .records
-                    .receipt(held, *subject, Duration::ZERO, is_success, response)
+        let (idempotency_key, subject) = self.receipt.clone().unzip();
+        let commit = Commit {
+            idempotency_key,
+            receipt: subject.map(|subject| Receipt {
+                subject,
+                time_left: Duration::ZERO,
+                is_success,
+                reply: response,
             }),
+            // The program learns of the outcome, also for a message.
+            awaits_shard: duty.is_some(),
+            ..Commit::for_duty(duty)
         };
-        let committed = shell.records.commit(seen, write);
-        // The commit of a message does not wait by itself, but the program learns of its outcome.
-        let consumed = duty.map(|_| seen.sync_shard());
-        drop(entity);
-        committed
-            .await
-            .map_err(|reset| shell.custody.after_reset(reset))??;
-        match consumed {
-            Some(consumed) => consumed
-                .await
-                .map_err(|_| shell.custody.unavailable().after_doubt()),
-            None => Ok(()),
-        }
+        let Some(mut blob) = blob.filter(|blob| blob.is_changed() || duty.is_some()) else {
+            return commit.without_entity(records).await;
+        };
+        blob.check_expiry()?;
+        blob.discard_outdated_terms();
+        blob.transaction.commit(records, commit).await
     }
 }

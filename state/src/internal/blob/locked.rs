@@ -1,5 +1,6 @@
 //! [`Blob`]: what a transaction can read and change.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,30 +13,41 @@ use super::{BlobRef, Calling, KindName};
 use crate::api::collections::{Readable, Writable};
 use crate::api::repeat::Repeat;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
-use crate::shell::records::locking::Held;
+use crate::shell::transaction::Transaction;
 use crate::shell::transaction::access::{self, Reader, Write as _, Writer};
-use crate::shell::transaction::changes::Changes;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
 
 /// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
 pub struct Blob {
     pub(super) entity: BlobRef,
-    pub(super) changes: Changes,
-    pub(super) held: Held,
+    pub(super) transaction: Transaction,
     pub(super) stored: Content,
-    pub(super) content: Content,
+    /// The declared indexes whose terms the program has set (rule X4).
+    pub(super) derived: BTreeSet<String>,
     /// Whether `stored` was not durable when it was read.
     pub(super) is_pending: bool,
 }
 
 impl Blob {
+    pub(super) fn content(&self) -> &Content {
+        &self.transaction.draft().content
+    }
+
+    pub(super) fn content_mut(&mut self) -> &mut Content {
+        &mut self.transaction.draft_mut().content
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        *self.content() != self.stored || !self.transaction.draft().changes.is_empty()
+    }
+
     /// Waits until what was loaded is durable, also after the lock is released. `None` if there is nothing to wait for.
     pub fn pending(&self) -> Option<BoxFuture<'static, Result<(), Error>>> {
         if !self.is_pending || mutated(Mutant::ReadsUncommitted) {
             return None;
         }
-        let (durable, shell) = (self.held.sync(), self.entity.shell.clone());
+        let (durable, shell) = (self.transaction.held.sync(), self.entity.shell.clone());
         Some(Box::pin(async move {
             durable.await.map_err(|_| shell.custody.unavailable())
         }))
@@ -43,7 +55,7 @@ impl Blob {
 
     /// Fails if the entity has expired under this lock, and a snapshot has seen that (rule E15a).
     pub fn check_expiry(&self) -> Result<(), Error> {
-        if !self.held.has_expired() {
+        if !self.transaction.held.has_expired() {
             return Ok(());
         }
         let message = "the key's state expired during the transaction, and the changes were discarded; run it again";
@@ -52,7 +64,10 @@ impl Blob {
 
     /// The value, with this transaction's changes.
     pub fn value(&self) -> Option<Bytes> {
-        self.content.state.as_ref().map(|state| state.data.clone())
+        self.content()
+            .state
+            .as_ref()
+            .map(|state| state.data.clone())
     }
 
     /// The entity's kind.
@@ -62,42 +77,41 @@ impl Blob {
 
     /// Whether a map may have rows.
     pub fn has_map(&self, name: &str) -> bool {
-        self.content.head().maps.contains_key(name)
+        self.content().head().maps.contains_key(name)
     }
 
     /// Shows, until the result is dropped, that the holder of this lock waits for another entity (rule E8).
     pub fn begin_call(&self, kind: &KindName, key: &[u8]) -> Result<Calling, Error> {
         let target = RecordKey::entity(kind.as_str(), key).ok();
-        let calling = self.held.begin_call(target);
+        let calling = self.transaction.held.begin_call(target);
         calling.map_err(|_| self.entity.shell.custody.unavailable())
     }
 
     /// A hash of [`value`](Self::value), to detect a change without keeping a copy.
     pub fn value_hash(&self) -> Option<u128> {
-        Some(xxh3_128(&self.content.state.as_ref()?.data))
+        Some(xxh3_128(&self.content().state.as_ref()?.data))
     }
 
     /// Replaces the value. After an error the transaction cannot be committed.
     pub fn put(&mut self, value: Vec<u8>) -> Result<(), Error> {
-        self.content.state = Some(State {
+        self.content_mut().state = Some(State {
             version: BYTES_VERSION,
             // Without the spare capacity, which the memory budget would not see.
             data: value.into_boxed_slice().into(),
         });
-        self.content.check_limits()
+        self.content().check_limits()
     }
 
     /// Deletes the value, timers, collections and expiry.
     pub fn delete(&mut self) {
-        self.content = Content::default();
-        self.changes.discard_rows();
+        self.transaction.draft_mut().delete();
     }
 
     /// Sends a durable message to another entity.
     pub fn send(&mut self, kind: &KindName, key: &[u8], data: Bytes, delay: Duration) {
-        let kinds = self.entity.shell.kinds.clone();
-        self.writer().send(
-            kinds.address(Some(kind.as_str()), MESSAGE),
+        let shell = &self.entity.shell;
+        self.transaction.draft_mut().writer(&shell.records).send(
+            shell.kinds.address(Some(kind.as_str()), MESSAGE),
             key,
             delay,
             |_| {
@@ -116,7 +130,7 @@ impl Blob {
 
     /// Whether a job of this name has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
-        self.content.head().jobs.contains_key(name)
+        self.content().head().jobs.contains_key(name)
     }
 
     /// Cancels a job, if there is one.
@@ -126,37 +140,41 @@ impl Blob {
 
     /// Whether this transaction has cancelled a job, started it anew, or made it wait.
     pub fn has_changed_job(&self, name: &str) -> bool {
-        self.content.head().jobs.get(name) != self.stored.head().jobs.get(name)
+        self.content().head().jobs.get(name) != self.stored.head().jobs.get(name)
     }
 
     /// When the entity expires, as the time since 1970.
     pub fn expiry(&self) -> Option<Duration> {
-        self.content.head().expires_ms.map(Duration::from_millis)
+        self.content().head().expires_ms.map(Duration::from_millis)
     }
 
     /// Sets or removes the [`expiry`](Self::expiry).
     pub fn set_expiry(&mut self, at: Option<Duration>) {
-        self.content
+        self.content_mut()
             .edit_head(|head| head.expires_ms = at.map(|at| crate::later(0, at)));
     }
 
     /// Fails if a change of a collection, a message or the expiry has made the transaction impossible to commit.
     pub fn check(&self) -> Result<(), Error> {
         self.entity.shell.gateway.check_rows()?;
-        self.changes
+        self.transaction
+            .draft()
+            .changes
             .check()
-            .and_then(|()| self.content.check_limits())
+            .and_then(|()| self.content().check_limits())
     }
 
     /// When a timer is due, as the time since 1970.
     pub fn timer(&self, name: &str) -> Option<Duration> {
-        Some(Duration::from_millis(self.content.timers.get(name)?.due_ms))
+        Some(Duration::from_millis(
+            self.content().timers.get(name)?.due_ms,
+        ))
     }
 
     /// Sets a timer for a time since 1970. After an error the transaction cannot be committed.
     pub fn set_timer(&mut self, name: &str, due: Duration) -> Result<(), Error> {
-        self.content.set_timer(name, crate::later(0, due));
-        self.content.check_limits()
+        self.content_mut().set_timer(name, crate::later(0, due));
+        self.content().check_limits()
     }
 
     /// Sets a repeating timer, and returns whether that has changed it. After an error the transaction cannot be committed.
@@ -167,7 +185,7 @@ impl Blob {
 
     /// Cancels a timer, if it is set.
     pub fn cancel_timer(&mut self, name: &str) {
-        self.content.cancel_timer(name);
+        self.content_mut().cancel_timer(name);
     }
 }
 
@@ -175,11 +193,7 @@ impl Readable for Blob {}
 
 impl access::Read for Blob {
     fn reader(&self) -> Reader<'_> {
-        let (BlobRef { shell, owned, .. }, lock) = (&self.entity, &self.held.hold);
-        Reader {
-            locked: Some((lock, &self.changes)),
-            ..Reader::unlocked(&shell.records, *owned, &lock.key, &self.content)
-        }
+        self.transaction.draft().reader(&self.entity.shell.records)
     }
 }
 
@@ -187,11 +201,8 @@ impl Writable for Blob {}
 
 impl access::Write for Blob {
     fn writer(&mut self) -> Writer<'_> {
-        Writer {
-            records: &self.entity.shell.records,
-            key: &self.held.hold.key,
-            content: &mut self.content,
-            changes: &mut self.changes,
-        }
+        self.transaction
+            .draft_mut()
+            .writer(&self.entity.shell.records)
     }
 }

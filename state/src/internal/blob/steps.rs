@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Attempt, Blob, Step, Waited};
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{Wait, step_row};
-use crate::shell::transaction::access::{Read, Writer};
+use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
 
@@ -20,17 +20,9 @@ fn stored(data: Bytes) -> State {
 
 impl Blob {
     fn steps(&mut self) -> Steps<'_> {
-        Steps {
-            writer: Writer {
-                records: &self.entity.shell.records,
-                key: &self.held.hold.key,
-                content: &mut self.content,
-                changes: &mut self.changes,
-            },
-            owned: self.entity.owned,
-            lock: &self.held.hold,
-            observer: None,
-        }
+        self.transaction
+            .draft_mut()
+            .steps(&self.entity.shell.records)
     }
 
     /// The result of a step, if it has one.

@@ -20,7 +20,7 @@ pub type OnIndex = dyn Fn(Admission) -> BoxFuture<'static, Result<(), String>> +
 impl Blob {
     /// The entity's terms in an index, with this transaction's changes.
     pub fn terms(&self, index: &str) -> BTreeSet<Bytes> {
-        let own = self.content.head().indexes.get(index);
+        let own = self.content().head().indexes.get(index);
         own.map(|own| own.terms.clone()).unwrap_or_default()
     }
 
@@ -31,7 +31,7 @@ impl Blob {
             .entity
             .shell
             .declarations
-            .takes_explicit_terms(&self.held, &id)
+            .takes_explicit_terms(&self.transaction.held, &id)
             .await?
         {
             true => Ok(()),
@@ -45,14 +45,14 @@ impl Blob {
     pub async fn declare_index(&self, index: &str, version: u32) -> Result<(), Error> {
         check_version(version)?;
         let kind = self.entity.kind.as_str();
-        if self.held.index_version(kind, index) >= Some(version) {
+        if self.transaction.held.index_version(kind, index) >= Some(version) {
             return Ok(());
         }
         let id = IndexId::new(kind, index);
         self.entity
             .shell
             .declarations
-            .declare_for(&self.held, id, version)
+            .declare_for(&self.transaction.held, id, version)
             .await
     }
 
@@ -60,13 +60,13 @@ impl Blob {
     pub fn set_terms(&mut self, index: &str, terms: BTreeSet<Bytes>) -> Result<(), Error> {
         self.entity.shell.gateway.check_indexes()?;
         let version = EXPLICIT;
-        self.content.edit_head(|head| match terms.is_empty() {
+        self.content_mut().edit_head(|head| match terms.is_empty() {
             true => head.indexes.remove(index),
             false => head
                 .indexes
                 .insert(index.to_owned(), Terms { version, terms }),
         });
-        self.content.check_limits()
+        self.content().check_limits()
     }
 
     /// Sets the terms that this version of a [declared](Self::declare_index) index derives from the transaction's value.
@@ -79,23 +79,25 @@ impl Blob {
         terms: BTreeSet<Bytes>,
     ) -> Result<(), Error> {
         check_version(version)?;
-        self.content.edit_head(|head| {
+        self.content_mut().edit_head(|head| {
             head.indexes
                 .insert(index.to_owned(), Terms { version, terms })
         });
-        self.changes.derived.insert(index.to_owned());
-        self.content.check_limits()
+        self.derived.insert(index.to_owned());
+        self.content().check_limits()
     }
 
     /// Rule X4: if the value has changed, only those derived terms stay that this transaction has set.
     pub(super) fn discard_outdated_terms(&mut self) {
-        let derived = &self.changes.derived;
+        let derived = &self.derived;
         let is_current =
             |name: &String, own: &Terms| own.version == EXPLICIT || derived.contains(name);
-        let mut indexes = self.content.head().indexes.iter();
+        let mut indexes = self.content().head().indexes.iter();
         let has_others = indexes.any(|(name, own)| !is_current(name, own));
-        if has_others && self.content.state != self.stored.state {
-            self.content
+        if has_others && self.content().state != self.stored.state {
+            self.transaction
+                .draft_mut()
+                .content
                 .edit_head(|head| head.indexes.retain(|name, own| is_current(name, own)));
         }
     }

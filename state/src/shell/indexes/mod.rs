@@ -96,7 +96,12 @@ impl Indexes {
         }
         let failed = |_: Reset| self.custody.unavailable();
         let held = self.records.hold(owned, &CATALOG_KEY, Access::Lock).await?;
-        let old = Catalog::of(&held.read(&self.records).map_err(failed)??.content)?;
+        let old = Catalog::of(
+            &held
+                .read(&self.records)
+                .map_err(|abort| self.records.error_of(abort))?
+                .content,
+        )?;
         let mut catalog = old.clone();
         let result = amend(&mut catalog, &held)?;
         if catalog != old {

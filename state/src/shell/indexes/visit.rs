@@ -5,7 +5,7 @@ use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
 use super::Indexes;
-use crate::engine::{Access, Reset, Write};
+use crate::engine::{Abort, Access, Reset};
 use crate::format::index::{Derived, IndexId, STALE};
 use crate::format::keys::prefixed;
 use crate::format::record::{Content, RecordKey};
@@ -13,12 +13,20 @@ use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::shell::records::reads::Layers;
 use crate::shell::registry::Background;
+use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 
 const RECORDS_PER_PAGE: usize = 256;
 /// So many of the largest records fit in memory easily.
 const RECORDS_IN_FLIGHT: usize = 64;
+
+/// How an entity was made to conform to the catalog.
+enum Refreshed {
+    Done,
+    /// Its terms could not be derived, for this reason, so it has a mark.
+    Marked(Error),
+}
 
 impl Indexes {
     /// Returns the number of records, and where the next page starts, if there is one.
@@ -108,7 +116,9 @@ impl Indexes {
         // A drop must not add the terms of other indexes, which a full store would reject.
         let is_build = held.step(|shard, _| shard.catalog().version(&id.kind, &id.name).is_some());
         // An entity whose terms cannot be derived gets a mark, and does not hold up the pass.
-        self.refresh(held, is_build).await.map(drop)
+        self.refresh(Transaction::under(owned, held), is_build)
+            .await
+            .map(drop)
     }
 
     /// Locks an entity once its shard has room for a change that no client waits for.
@@ -124,11 +134,21 @@ impl Indexes {
         }
     }
 
-    /// Writes an entity so that it conforms, and `derives` the terms that this program can. The inner error says why it could not.
-    async fn refresh(&self, held: Held, derives: bool) -> Result<Result<(), Error>, Error> {
-        let failed = |_| self.custody.unavailable();
-        let view = held.read(&self.records).map_err(failed)??;
-        let (entity, mut content) = (&held.hold.key, view.content.clone());
+    /// Writes an entity so that it conforms, and `derives` the terms that this program can.
+    async fn refresh(
+        &self,
+        mut transaction: Transaction,
+        derives: bool,
+    ) -> Result<Refreshed, Error> {
+        // A visit can be repeated, so an unknown outcome needs no error of its own.
+        let failed = |abort| match abort {
+            Abort::Rejected(error) => error,
+            Abort::Reset(_) => self.custody.unavailable(),
+        };
+        transaction.load(&self.records, None).map_err(failed)?;
+        let held = &transaction.held;
+        let entity = &held.hold.key;
+        let mut content = transaction.draft().content.clone();
         let kind = entity.as_entity().unwrap_or_default().0;
         let catalog = held.step(|shard, _| shard.catalog().clone());
         let derived = match derives {
@@ -145,16 +165,12 @@ impl Indexes {
             let checked = content.check_limits();
             checked.map_err(|error| error.map_message(|text| format!("{entity}: {text}")))
         });
-        if derived.is_err() {
-            content = view.content;
+        if derived.is_ok() {
+            transaction.draft_mut().content = content;
         }
-        let write = Write {
-            content: Some((&held.hold, content, view.is_own)),
-            ..Write::default()
-        };
-        let committed = self.records.commit(&held, write);
-        drop(held);
-        committed.await.map_err(failed)?.map(|()| derived)
+        let committed = transaction.try_commit(&self.records, Commit::verbatim());
+        committed.await.map_err(failed)?;
+        Ok(derived.map_or_else(Refreshed::Marked, |()| Refreshed::Done))
     }
 
     /// Succeeds if the entity's mark is gone afterwards.
@@ -172,7 +188,8 @@ impl Indexes {
             return Err(Error::invalid("the key is not in this shard"));
         }
         let held = self.lock_with_room(owned, &entity).await?;
-        held.read(&self.records).map_err(failed)??;
+        held.read(&self.records)
+            .map_err(|abort| self.records.error_of(abort))?;
         self.custody.check_not_suspended()?;
         if !held
             .step(|shard, hold| shard.confirm_mark(hold, id))
@@ -180,7 +197,11 @@ impl Indexes {
         {
             return self.sync_accepted(&held).await;
         }
-        self.refresh(held, true).await??;
+        if let Refreshed::Marked(error) =
+            self.refresh(Transaction::under(owned, held), true).await?
+        {
+            return Err(error);
+        }
         let is_marked = |content: Content| {
             let own = content.head().indexes.get(&id.name);
             own.is_some_and(|own| own.version == STALE)

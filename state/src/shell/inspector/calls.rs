@@ -7,16 +7,16 @@ use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
 use super::Inspector;
+use crate::engine::Access;
 use crate::engine::jobs::JobRecord;
 use crate::engine::rows::{ONLY, Row};
-use crate::engine::{Access, Write};
 use crate::format::head::Head;
 use crate::format::keys::{ARRIVAL, INBOX, JOB, WAITING, last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
 use crate::shell::records::reads::Layers;
 use crate::shell::transaction::access::Reader;
-use crate::shell::transaction::steps::JobsTransaction;
+use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
@@ -163,19 +163,19 @@ impl Inspector {
         job: &str,
         cancels: bool,
     ) -> Result<Bytes, Error> {
-        let mut transaction = JobsTransaction::open(&self.records, owned, entity, None).await?;
-        if !transaction.view.content.head().jobs.contains_key(job) {
+        let mut transaction = Transaction::open(&self.records, owned, entity, None).await?;
+        if !transaction.draft().content.head().jobs.contains_key(job) {
             return Ok(encode(&false));
         }
+        let mut writer = transaction.draft_mut().writer(&self.records);
         match cancels {
-            true => _ = transaction.steps().writer.end_job(job),
-            false => transaction.steps().writer.renew_job(job, None),
+            true => _ = writer.end_job(job),
+            false => writer.renew_job(job, None),
         }
-        if cancels && transaction.view.content.head().maps.contains_key(TRACES) {
-            let row = format!("jobs/{job}");
-            transaction.steps().writer.put(TRACES, row.as_bytes(), None);
+        if cancels && writer.content.head().maps.contains_key(TRACES) {
+            writer.put(TRACES, format!("jobs/{job}").as_bytes(), None);
         }
-        transaction.commit().await?;
+        transaction.commit(&self.records, Commit::default()).await?;
         if cancels {
             tracing::warn!(node = %self.node.name(), %entity, job, "an operator has cancelled a job");
         }
@@ -200,7 +200,7 @@ impl Inspector {
         let failed = |reset| self.custody.after_reset(reset);
         let first = inbox
             .read(&self.records)
-            .map_err(failed)??
+            .map_err(|abort| self.records.error_of(abort))?
             .content
             .first_message();
         let is_found = inbox.step(|shard, hold| match (first, discarded) {
@@ -227,28 +227,20 @@ impl Inspector {
         self.records.barrier().await?;
         // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
         let inbox = entity.part(INBOX, b"");
-        let inbox = self.records.hold(owned, &inbox, Access::Lock).await?;
+        let mut inbox = Transaction::lock(&self.records, owned, &inbox).await?;
         let arrivals = prefixed(entity.part(ARRIVAL, b"").0);
         let mut scan = Scan::new(owned.shard, arrivals, DISCARDS_PER_COMMIT).keys_only();
-        let mut write = Write::default();
-        for (key, _) in self
+        let arrived = self
             .records
-            .read_step(owned, &mut scan, Layers::under(&inbox))
-            .await?
-        {
-            write.edits.set(key, None)?;
+            .read_step(owned, &mut scan, Layers::under(&inbox.held))
+            .await?;
+        inbox.load_or_clear(&self.records)?;
+        let messages = inbox.draft().content.messages().len() + arrived.len() as u64;
+        inbox.replace(Content::default());
+        for (key, _) in arrived {
+            inbox.draft_mut().changes.edits.set(key, None)?;
         }
-        let view = inbox
-            .read(&self.records)
-            .map_err(|reset| self.custody.after_reset(reset))?;
-        let taken_in = view.map_or(0, |view| view.content.messages().len());
-        let messages = taken_in + write.edits.rows.len() as u64;
-        write.content = Some((&inbox.hold, Content::default(), false));
-        let committed = self.records.commit(&inbox, write);
-        drop(inbox);
-        committed
-            .await
-            .map_err(|reset| self.custody.after_reset(reset))??;
+        inbox.commit(&self.records, Commit::verbatim()).await?;
         if messages > 0 {
             tracing::warn!(node = %self.node.name(), %entity, messages, "an operator has discarded messages");
         }

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use funk::OwnedShard;
 
 use super::Inspector;
-use crate::engine::{Access, Write};
+use crate::engine::Access;
 use crate::format::keys::REST;
 use crate::format::record::{Content, Record, RecordKey};
+use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use crate::wire::Page;
 
@@ -31,30 +32,24 @@ impl Inspector {
             self.kinds.derive_imported(&key, content);
         }
         // Operators see an entity as it is, so they do not wait for its timers.
-        let held = self.records.hold(owned, &key, Access::Lock).await?;
-        let old = held
-            .read(&self.records)
-            .map_err(|reset| self.custody.after_reset(reset))?;
-        // What a removed kind has left behind can be read and deleted. Otherwise its name is likely a typo.
-        if new.is_none() && old.as_ref().is_ok_and(|old| old.content.is_empty()) {
-            kind?;
+        let mut transaction = Transaction::lock(&self.records, owned, &key).await?;
+        let mut response = Content::default();
+        if let Some(content) = new {
+            transaction.load_or_clear(&self.records)?;
+            transaction.replace(content);
+        } else {
+            transaction
+                .load(&self.records, None)
+                .map_err(|abort| self.records.error_of(abort))?;
+            response = transaction.lend().content;
+            // What a removed kind has left behind can be read and deleted. Otherwise its name is likely a typo.
+            if response.is_empty() {
+                kind?;
+            }
         }
-        let response = match new {
-            None => old?.content,
-            Some(_) => Content::default(),
-        };
-        let content = new.map(|content| (&held.hold, content, false));
-        let committed = self.records.commit(
-            &held,
-            Write {
-                content,
-                ..Write::default()
-            },
-        );
-        drop(held);
-        committed
-            .await
-            .map_err(|reset| self.custody.after_reset(reset))??;
+        transaction
+            .commit(&self.records, Commit::verbatim())
+            .await?;
         Ok(response)
     }
 

@@ -8,8 +8,8 @@ use funk::mutants::{Mutant, mutated};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Inspector;
+use crate::engine::Access;
 use crate::engine::rows::Outgoing;
-use crate::engine::{Access, Write};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::index::{EXPLICIT, IndexId};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
@@ -18,8 +18,8 @@ use crate::later;
 use crate::shell::records::Records;
 use crate::shell::records::locking::Outcome;
 use crate::shell::transaction::access::Writer;
-use crate::shell::transaction::changes::Changes;
 use crate::shell::transaction::steps::FEATURE;
+use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::Error;
 use crate::wire::{Import, MAX_IMPORTED_INDEX, encode};
 
@@ -61,12 +61,16 @@ impl Inspector {
             Import::Entity(ref content, _) => (kind.check)(key, content)?,
             _ => {}
         }
-        let failed = |reset| self.custody.after_reset(reset);
-        let held = self.records.hold(owned, key, Access::Lock).await?;
-        let mut content = match held.read(&self.records).map_err(failed)? {
-            Err(_) if matches!(import, Import::Entity(..)) => Content::default(),
-            view => view?.content,
-        };
+        let records = &*self.records;
+        let is_entity = matches!(import, Import::Entity(..));
+        let mut transaction = Transaction::lock(records, owned, key).await?;
+        match is_entity {
+            true => transaction.load_or_clear(records)?,
+            false => transaction
+                .load(records, None)
+                .map_err(|abort| records.error_of(abort))?,
+        }
+        let content = &transaction.draft().content;
         if let Import::Map { name, .. } = &import
             && job_of(name).is_some()
         {
@@ -87,42 +91,24 @@ impl Inspector {
             };
             split.edit_head(|head| head.maps.insert(name.clone(), empty));
             if split.split_state().is_some() {
-                content = split.clone();
-                let write = Write {
-                    content: Some((&held.hold, split, false)),
-                    ..Write::default()
-                };
-                self.records.commit(&held, write).await.map_err(failed)??;
+                transaction.save(records, split).await?;
             }
         }
-        let (mut changes, is_entity) = (Changes::default(), matches!(import, Import::Entity(..)));
-        apply(
-            import,
-            Writer {
-                records: &self.records,
-                key,
-                content: &mut content,
-                changes: &mut changes,
-            },
-        )?;
+        let draft = transaction.draft_mut();
+        draft.is_own = false;
+        apply(import, draft.writer(records))?;
         if is_entity {
             // A drop that has ended must not take these terms. A declared index derives its own.
-            for name in content.head().indexes.keys() {
+            for name in transaction.draft().content.head().indexes.keys() {
                 let id = IndexId::new(key.as_entity().unwrap_or_default().0, name);
-                self.declarations.takes_explicit_terms(&held, &id).await?;
+                self.declarations
+                    .takes_explicit_terms(&transaction.held, &id)
+                    .await?;
             }
-            self.kinds.derive_imported(key, &mut content);
+            self.kinds
+                .derive_imported(key, &mut transaction.draft_mut().content);
         }
-        let write = Write {
-            edits: changes
-                .settle(&self.records, owned, &held.hold, &mut content, None)
-                .await?,
-            content: Some((&held.hold, content, false)),
-            ..Write::default()
-        };
-        let committed = self.records.commit(&held, write);
-        drop(held);
-        committed.await.map_err(failed)?
+        transaction.commit(records, Commit::default()).await
     }
 
     /// Adds messages, once. They have waited before, so neither the limit of the inbox nor a missing handler keeps them out.
@@ -145,21 +131,12 @@ impl Inspector {
             return Ok(());
         };
         // The record of the receipt is the sender, so the receiver's own need not be readable or fit the commit.
-        let mut write = Write {
-            content: Some((&held.hold, Content::default(), false)),
-            receipt: Some(self.records.receipt(
-                &held,
-                subject,
-                RECEIPT_RETENTION,
-                true,
-                Some(Bytes::new()),
-            )),
-            ..Write::default()
-        };
+        let mut transaction = Transaction::under(owned, held);
+        transaction.replace(Content::default());
         let now_ms = self.node.now_ms();
         for (_, due_ms, message) in messages {
             let due_ms = due_ms.map(|due_ms| later(due_ms, Duration::ZERO));
-            write.edits.send(Outgoing {
+            transaction.draft_mut().changes.edits.send(Outgoing {
                 shard: owned.shard,
                 receiver: receiver.clone(),
                 delayed_until_ms: due_ms.filter(|due_ms| *due_ms > now_ms),
@@ -167,11 +144,17 @@ impl Inspector {
                 epoch_offset: self.custody.epoch_offset(),
             })?;
         }
-        let committed = self.records.commit(&held, write);
-        drop(held);
-        committed
-            .await
-            .map_err(|reset| self.custody.after_reset(reset))?
+        let receipt = Receipt {
+            subject,
+            time_left: RECEIPT_RETENTION,
+            is_success: true,
+            reply: Some(Bytes::new()),
+        };
+        let commit = Commit {
+            receipt: Some(receipt),
+            ..Commit::verbatim()
+        };
+        transaction.commit(&self.records, commit).await
     }
 }
 

@@ -1,23 +1,17 @@
 //! The engine's waits as futures: for a record, for an earlier attempt's reply, and for a commit.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 
 use super::Records;
 use crate::engine::health::OUTAGE_TIMEOUT;
 use crate::engine::inbox::Duty;
-use crate::engine::{Access, Denied, Hold, NewReceipt, Reset, View, Wait, Write};
+use crate::engine::{Abort, Access, Denied, Hold, Reset, View, Wait};
 use crate::format::record::{RecordKey, Subject};
 use crate::shell::shards::{SharedShard, State, Woken};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::limits::MAX_DEADLINE;
-
-/// How far the wall clocks of two nodes may differ before a receipt expires too early.
-const CLOCK_MARGIN: Duration = Duration::from_secs(30);
 
 /// A hold that ends when it is dropped.
 pub(crate) struct Held {
@@ -36,7 +30,7 @@ impl Held {
         self.shard.step(|shard| inputs(shard, &self.hold))
     }
 
-    pub(crate) fn read(&self, records: &Records) -> Result<Result<View, Error>, Reset> {
+    pub(crate) fn read(&self, records: &Records) -> Result<View, Abort> {
         self.step(|shard, hold| shard.read(hold, || (records.capacity(), records.node.now())))
     }
 
@@ -77,9 +71,14 @@ impl Held {
             self.step(|shard, hold| Ok(shard.sync([hold])?.map(|ticket| shard.wait(ticket))));
         async { durable(woken?).await }
     }
+
+    /// Fails if a reset has ended the hold.
+    pub(crate) fn check(&self) -> Result<(), Reset> {
+        self.step(|shard, hold| shard.check(hold))
+    }
 }
 
-async fn durable(woken: Option<Woken>) -> Result<(), Reset> {
+pub(crate) async fn durable(woken: Option<Woken>) -> Result<(), Reset> {
     let Some(woken) = woken else { return Ok(()) };
     match woken.await {
         Ok(Ok(())) => Ok(()),
@@ -175,10 +174,11 @@ impl Records {
             let Some(subject) = subject else {
                 return Ok(Outcome::New(held));
             };
-            let recorded = match self.recorded_reply(&held, subject).map(Result::transpose) {
+            let recorded = match self.recorded_reply(&held, subject) {
                 Ok(None) => return Ok(Outcome::New(held)),
-                Ok(Some(recorded)) => recorded,
-                Err(_) => continue,
+                Ok(Some(recorded)) => Ok(recorded),
+                Err(Abort::Rejected(error)) => Err(error),
+                Err(Abort::Reset(_)) => continue,
             };
             let durable = held.sync();
             drop(held);
@@ -196,82 +196,16 @@ impl Records {
                 .hold(owned, &key.with_reply_to(call), Access::Lock)
                 .await;
             match self.recorded_reply(&apart.map_err(Error::after_doubt)?, subject) {
-                Ok(recorded) => return recorded.ok().flatten().map(Outcome::Replayed).ok_or(lost),
-                Err(_) => is_in_doubt = true,
+                Ok(Some(recorded)) => return Ok(Outcome::Replayed(recorded)),
+                Ok(None) | Err(Abort::Rejected(_)) => return Err(lost),
+                Err(Abort::Reset(_)) => is_in_doubt = true,
             }
         }
     }
 
-    fn recorded_reply(
-        &self,
-        held: &Held,
-        subject: Subject,
-    ) -> Result<Result<Option<Bytes>, Error>, Reset> {
+    fn recorded_reply(&self, held: &Held, subject: Subject) -> Result<Option<Bytes>, Abort> {
         let now_ms = self.node.now_ms();
         held.step(|shard, hold| shard.recorded_reply(hold, &subject, now_ms))
-    }
-
-    /// `time_left` is how long the caller may still repeat the request.
-    pub(crate) fn receipt<'a>(
-        &self,
-        held: &'a Held,
-        subject: Subject,
-        time_left: Duration,
-        is_success: bool,
-        reply: Option<Bytes>,
-    ) -> NewReceipt<'a> {
-        let mut retention = time_left.min(MAX_DEADLINE) + CLOCK_MARGIN;
-        if let Subject::Request(_) = subject {
-            retention = retention.max(self.node.settings.keep_idempotency_keys);
-        }
-        NewReceipt {
-            hold: &held.hold,
-            subject,
-            retention,
-            is_success,
-            reply,
-        }
-    }
-
-    /// Queues a write at once. The future waits until that and the record of `seen` are durable: release the locks before awaiting it.
-    pub(crate) fn commit(
-        &self,
-        seen: &Held,
-        write: Write<'_>,
-    ) -> impl Future<Output = Result<Result<(), Error>, Reset>> + use<> {
-        let (capacity, now) = (self.capacity(), self.node.now());
-        let queued = seen.step(|shard, seen| {
-            let receipt = write.receipt.as_ref().map(|receipt| receipt.hold);
-            let is_message = matches!(write.duty, Some(Duty::Message(..)));
-            // A receipt must not outlive a reset that has discarded what its request saw.
-            shard.check(seen)?;
-            let written = shard.write(write, capacity, now)?;
-            // A message has no response that could leave early.
-            if is_message {
-                return Ok((written, None));
-            }
-            let ticket = shard.sync(
-                receipt
-                    .filter(|_| written == Ok(true))
-                    .into_iter()
-                    .chain([seen]),
-            )?;
-            Ok((written, ticket.map(|ticket| shard.wait(ticket))))
-        });
-        async {
-            let (written, woken): (Result<bool, Error>, _) = queued?;
-            let has_written = written == Ok(true);
-            if !mutated(if has_written {
-                Mutant::RespondsBeforeCommit
-            } else {
-                Mutant::ReadsUncommitted
-            }) {
-                durable(woken).await.map_err(|reset| Reset {
-                    is_in_doubt: has_written && reset.is_in_doubt,
-                })?;
-            }
-            Ok(written.map(drop))
-        }
     }
 
     /// Waits for the shard's claim. No kind has the empty name.

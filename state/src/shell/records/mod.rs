@@ -12,8 +12,9 @@ use super::custody::Custody;
 use super::gateway::Gateway;
 use super::node::Node;
 use super::shards::Shards;
-use crate::engine::Capacity;
+use crate::engine::{Abort, Capacity};
 use crate::format::record::RecordKey;
+use crate::types::error::Error;
 
 pub(crate) struct Records {
     pub(super) node: Arc<Node>,
@@ -47,6 +48,14 @@ impl Records {
             is_store_full,
             is_memory_exhausted: self.shards.tasks.memory.is_exhausted(),
             replies: self.gateway.reply_budget(is_store_full),
+        }
+    }
+
+    /// The error for a request that does not run again after an abort.
+    pub(crate) fn error_of(&self, abort: Abort) -> Error {
+        match abort {
+            Abort::Rejected(error) => error,
+            Abort::Reset(reset) => self.custody.after_reset(reset),
         }
     }
 }

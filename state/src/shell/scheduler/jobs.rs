@@ -24,7 +24,8 @@ use crate::shell::registry::Background;
 use crate::shell::shards::owned;
 use crate::shell::transaction::access::{Reader, Writer};
 use crate::shell::transaction::attempt::Attempt;
-use crate::shell::transaction::steps::{FEATURE, JobsTransaction};
+use crate::shell::transaction::steps::FEATURE;
+use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_FAILURE_BYTES;
 use crate::types::retry::RetryPolicy;
@@ -292,12 +293,24 @@ impl Run<'_> {
 
     /// Commits a change that takes this id from the job, unless it has lost it meanwhile.
     async fn replace(&self, change: impl FnOnce(&mut Writer<'_>, &str)) -> Option<()> {
-        let opened = JobsTransaction::open(&self.scheduler.records, self.owned, &self.entity, None);
+        let opened = Transaction::open(&self.scheduler.records, self.owned, &self.entity, None);
         let mut transaction = opened.await.ok()?;
-        if let Some(name) = transaction.view.content.head().job_name(self.id).cloned() {
-            change(&mut transaction.steps().writer, &name);
+        if let Some(name) = transaction
+            .draft()
+            .content
+            .head()
+            .job_name(self.id)
+            .cloned()
+        {
+            change(
+                &mut transaction.draft_mut().writer(&self.scheduler.records),
+                &name,
+            );
         }
-        match transaction.commit().await {
+        match transaction
+            .commit(&self.scheduler.records, Commit::default())
+            .await
+        {
             Ok(()) => self.delete(),
             Err(error) if error.kind() == ErrorKind::Full => self.defer(),
             Err(_) => None,

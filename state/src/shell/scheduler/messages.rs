@@ -59,7 +59,7 @@ impl Scheduler {
     pub(super) async fn deliver(&self, guard: &ShardGuard, inbox: &Held) -> Option<()> {
         let (node, owned, begun) = (&self.node, owned(guard), self.node.now().lease);
         let entity = inbox.hold.key.as_part()?.0;
-        let content = inbox.read(&self.records).ok()?.ok()?.content;
+        let content = inbox.read(&self.records).ok()?.content;
         let log = content.messages();
         // They are those of the first message.
         let mut failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);

@@ -11,8 +11,7 @@ use futures_util::future::try_join_all;
 use super::attempt::Attempt;
 use super::changes::Changes;
 use crate::engine::Hold;
-use crate::engine::inbox::Duty;
-use crate::engine::rows::{Edits, Outgoing, Row};
+use crate::engine::rows::{Outgoing, Row};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::record::{Content, RecordKey, State};
@@ -55,45 +54,6 @@ pub(crate) trait Read {
 
 pub(crate) trait Write {
     fn writer(&mut self) -> Writer<'_>;
-}
-
-impl Changes {
-    /// Does the reads that a commit needs, under the entity's lock.
-    pub(crate) async fn settle(
-        self,
-        records: &Records,
-        owned: OwnedShard,
-        lock: &Hold,
-        content: &mut Content,
-        duty: Option<&Duty>,
-    ) -> Result<Edits, Error> {
-        self.check()?;
-        // A mere deletion needs no store with rows.
-        if !self.edits.is_empty() || content.head().needs_rows() {
-            records.gateway.check_rows()?;
-        }
-        records
-            .check_backlogs(&self.edits.sends, owned, duty)
-            .await?;
-        let reader = Reader {
-            locked: Some((lock, &self)),
-            ..Reader::unlocked(records, owned, &lock.key, content)
-        };
-        let mut maps = content.head().maps.clone();
-        for map in maps.values_mut() {
-            map.next = reader.count(*map).await?;
-        }
-        maps.retain(|_, map| map.next > 0);
-        if maps != content.head().maps {
-            content.edit_head(|head| head.maps = maps);
-        }
-        let mut edits = self.edits;
-        if records.gateway.store.is_full() {
-            edits.freed =
-                Box::pin(records.measure_freed(owned, lock, content, &edits, duty)).await?;
-        }
-        Ok(edits)
-    }
 }
 
 /// Which entries of a log to read.

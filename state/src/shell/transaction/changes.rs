@@ -8,17 +8,14 @@ use bytes::Bytes;
 use crate::engine::rows::Edits;
 use crate::types::error::Error;
 
-/// What a transaction has done beside changing its [`Content`]. Until it is [settled](Self::settle), the head has the old lengths of maps.
+/// What a transaction has done beside changing its content. Until its draft is settled, the head has the old lengths of maps.
 #[derive(Default)]
 pub(crate) struct Changes {
-    pub(super) edits: Edits,
+    pub(crate) edits: Edits,
     /// The first change that failed. The transaction fails with it.
     pub(super) error: Option<Error>,
     /// Whether rows that were read existed before the transaction, so that changing them needs no second read.
     pub(super) existed: Mutex<BTreeMap<Bytes, bool>>,
-    /// The declared indexes whose terms the proxy's program has set (rule X4).
-    #[cfg(feature = "http")]
-    pub(crate) derived: std::collections::BTreeSet<String>,
 }
 
 impl Changes {
@@ -28,11 +25,5 @@ impl Changes {
 
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.error.clone().map_or(Ok(()), Err)
-    }
-
-    /// The entity was deleted. Its messages are still sent.
-    pub(crate) fn discard_rows(&mut self) {
-        self.edits.discard(..);
-        self.edits.deletes_entity = true;
     }
 }

@@ -9,9 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::access::{ReadObserver, Reader, Writer};
 use super::attempt::{Attempt, check_name};
-use super::changes::Changes;
-use crate::engine::inbox::Duty;
-use crate::engine::{Access, Hold, View, Write};
+use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, RecordKey, State};
 use crate::format::steps::{
@@ -19,8 +17,6 @@ use crate::format::steps::{
 };
 use crate::lock;
 use crate::shell::node::counters::Count;
-use crate::shell::records::Records;
-use crate::shell::records::locking::Held;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::items::Items;
 use crate::types::limits::MAX_STEPS;
@@ -318,76 +314,6 @@ fn step_id(entity: &RecordKey, seed: &[u8], name: &str) -> String {
     let digest = Sha256::digest(encode(&(entity, seed, name)));
     let half = digest.first_chunk().expect("a digest has 32 bytes");
     format!("{:032x}", u128::from_be_bytes(*half))
-}
-
-/// A transaction that changes an entity's jobs, and leaves its state alone. It runs no handler.
-pub(crate) struct JobsTransaction<'a> {
-    records: &'a Records,
-    owned: OwnedShard,
-    duty: Option<&'a Duty>,
-    held: Held,
-    pub(crate) view: View,
-    changes: Changes,
-}
-
-impl<'a> JobsTransaction<'a> {
-    /// Locks the entity. With a duty, it fails unless that attempt is current.
-    pub(crate) async fn open(
-        records: &'a Records,
-        owned: OwnedShard,
-        entity: &RecordKey,
-        duty: Option<&'a Duty>,
-    ) -> Result<Self, Error> {
-        let held = records.hold(owned, entity, Access::Lock).await?;
-        let view = held
-            .read(records)
-            .map_err(|_| records.custody.unavailable())??;
-        if let Some(duty) = duty {
-            held.step(|shard, _| shard.check_duty(duty))?;
-        }
-        Ok(Self {
-            records,
-            owned,
-            duty,
-            held,
-            view,
-            changes: Changes::default(),
-        })
-    }
-
-    pub(crate) fn steps(&mut self) -> Steps<'_> {
-        Steps {
-            writer: Writer {
-                records: self.records,
-                key: &self.held.hold.key,
-                content: &mut self.view.content,
-                changes: &mut self.changes,
-            },
-            owned: self.owned,
-            lock: &self.held.hold,
-            observer: None,
-        }
-    }
-
-    /// Waits until its changes, and all that it has seen, are durable.
-    pub(crate) async fn commit(self) -> Result<(), Error> {
-        let (records, held, duty, mut view) = (self.records, self.held, self.duty, self.view);
-        let edits = self
-            .changes
-            .settle(records, self.owned, &held.hold, &mut view.content, duty)
-            .await?;
-        let write = Write {
-            content: Some((&held.hold, view.content, view.is_own)),
-            edits,
-            duty,
-            ..Write::default()
-        };
-        let committed = records.commit(&held, write);
-        drop(held);
-        committed
-            .await
-            .map_err(|reset| records.custody.after_reset(reset))?
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,122 @@
+//! [`Draft`]: an entity as a transaction has changed it so far, in bytes.
+
+use funk::OwnedShard;
+
+use super::access::{Reader, Writer};
+use super::changes::Changes;
+use super::steps::Steps;
+use crate::engine::inbox::Duty;
+use crate::engine::{Hold, View};
+use crate::format::record::{Content, RecordKey};
+use crate::shell::records::Records;
+use crate::types::error::Error;
+
+pub(crate) struct Draft {
+    owned: OwnedShard,
+    pub(super) lock: Hold,
+    pub(crate) content: Content,
+    /// Whether the state has only fields that this program knows.
+    pub(crate) is_own: bool,
+    /// Whether the stored entity may have collections, whose deletion makes room in a full store.
+    had_head: bool,
+    pub(crate) changes: Changes,
+}
+
+impl Draft {
+    /// A draft that knows nothing about what is stored.
+    pub(super) fn new(owned: OwnedShard, lock: Hold, content: Content) -> Self {
+        Self {
+            owned,
+            lock,
+            content,
+            is_own: false,
+            had_head: true,
+            changes: Changes::default(),
+        }
+    }
+
+    pub(super) fn loaded(owned: OwnedShard, lock: Hold, view: View) -> Self {
+        Self {
+            is_own: view.is_own,
+            had_head: view.content.head.is_some(),
+            ..Self::new(owned, lock, view.content)
+        }
+    }
+
+    pub(crate) fn key(&self) -> &RecordKey {
+        &self.lock.key
+    }
+
+    /// Moves the draft out of a value that is being dropped.
+    pub(crate) fn take(&mut self) -> Self {
+        let empty = Self::new(self.owned, self.lock.clone(), Content::default());
+        std::mem::replace(self, empty)
+    }
+
+    pub(crate) fn reader<'a>(&'a self, records: &'a Records) -> Reader<'a> {
+        Reader {
+            locked: Some((&self.lock, &self.changes)),
+            ..Reader::unlocked(records, self.owned, self.key(), &self.content)
+        }
+    }
+
+    pub(crate) fn writer<'a>(&'a mut self, records: &'a Records) -> Writer<'a> {
+        self.steps(records).writer
+    }
+
+    pub(crate) fn steps<'a>(&'a mut self, records: &'a Records) -> Steps<'a> {
+        Steps {
+            writer: Writer {
+                records,
+                key: &self.lock.key,
+                content: &mut self.content,
+                changes: &mut self.changes,
+            },
+            owned: self.owned,
+            lock: &self.lock,
+            observer: None,
+        }
+    }
+
+    /// Deletes the state, timers, collections, jobs and expiry. Messages are still sent.
+    pub(crate) fn delete(&mut self) {
+        self.content = Content::default();
+        self.changes.edits.discard(..);
+        self.changes.edits.deletes_entity = true;
+    }
+
+    /// Whether the draft concerns more than a state and timers.
+    pub(super) fn needs_settling(&self) -> bool {
+        self.had_head || self.content.head.is_some() || !self.changes.is_empty()
+    }
+
+    /// Does the reads that a commit needs: of the receivers' backlogs, the lengths of maps, and the space that is freed.
+    pub(super) async fn settle(
+        &mut self,
+        records: &Records,
+        duty: Option<&Duty>,
+    ) -> Result<(), Error> {
+        self.changes.check()?;
+        let edits = &self.changes.edits;
+        // A mere deletion needs no store with rows.
+        if !edits.is_empty() || self.content.head().needs_rows() {
+            records.gateway.check_rows()?;
+        }
+        records
+            .check_backlogs(&edits.sends, self.owned, duty)
+            .await?;
+        let mut maps = self.content.head().maps.clone();
+        for map in maps.values_mut() {
+            map.next = self.reader(records).count(*map).await?;
+        }
+        maps.retain(|_, map| map.next > 0);
+        if maps != self.content.head().maps {
+            self.content.edit_head(|head| head.maps = maps);
+        }
+        if records.gateway.store.is_full() {
+            let freed = records.measure_freed(self.owned, &self.lock, &self.content, edits, duty);
+            self.changes.edits.freed = Box::pin(freed).await?;
+        }
+        Ok(())
+    }
+}
