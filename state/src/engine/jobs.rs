@@ -6,7 +6,7 @@ use super::rows::ONLY;
 use super::write::change;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Head;
-use crate::format::keys::{JOB, WAITING};
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey, Timer};
 use crate::format::steps::Progress;
 use crate::later;
@@ -99,11 +99,13 @@ pub(super) fn records(entity: &RecordKey, old: &Head, new: &Head, now_ms: u64) -
                 continue;
             }
             let wait = head.waits.get(name);
-            let (tag, due_ms) = wait.map_or((JOB, now_ms), |wait| (WAITING, wait.until_ms));
+            let (key_type, due_ms) = wait.map_or((KeyType::Job, now_ms), |wait| {
+                (KeyType::Waiting, wait.until_ms)
+            });
             let mut record = Record::default();
             let timer = is_new.then(|| (ONLY.to_owned(), Timer::at(due_ms)));
             record.content.timers.extend(timer);
-            changes.push(change(&entity.part(tag, &id.to_be_bytes()), &record));
+            changes.push(change(&entity.part(key_type, &id.to_be_bytes()), &record));
         }
     }
     changes

@@ -13,7 +13,7 @@ use super::{
     Abort, Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait,
 };
 use crate::format::index::SharedCatalog;
-use crate::format::keys::{ARRIVAL, ROW};
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::store::batch::{Batch, Change, Fence};
 use crate::types::error::{Error, ErrorKind};
@@ -387,7 +387,10 @@ impl Shard {
         deliveries: Vec<(ShardId, Change)>,
     ) -> u64 {
         let note = |change: &Change| {
-            let is_row = matches!(change.key[..], [ROW | ARRIVAL, ..]);
+            let is_row = matches!(
+                KeyType::of(&change.key),
+                Some(KeyType::Row | KeyType::Arrival)
+            );
             (change.key.clone(), is_row.then(|| change.value.clone()))
         };
         let notes: Vec<_> = changes.iter().map(note).collect();

@@ -9,7 +9,7 @@ use funk::time::Time;
 use super::batches::Batches;
 use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
-use crate::format::keys::REST;
+use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey, State, Timer};
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
@@ -140,7 +140,7 @@ impl Slot {
     /// Where the record's timers are stored.
     pub(super) fn stored_key(&self, key: &RecordKey) -> RecordKey {
         match self.split {
-            Some(_) => key.part(REST, b""),
+            Some(_) => key.part(KeyType::Rest, b""),
             None => key.clone(),
         }
     }
@@ -151,11 +151,11 @@ impl Slot {
         let old = std::mem::replace(&mut self.split, state.map(Box::new));
         let Some(state) = &self.split else {
             let mut changes = vec![change(key, &self.record)];
-            changes.extend(old.map(|_| Change::new(key.part(REST, b"").0, None, None)));
+            changes.extend(old.map(|_| Change::new(key.part(KeyType::Rest, b"").0, None, None)));
             return changes;
         };
         let taken = self.record.content.state.take();
-        let mut changes = vec![change(&key.part(REST, b""), &self.record)];
+        let mut changes = vec![change(&key.part(KeyType::Rest, b""), &self.record)];
         self.record.content.state = taken;
         if old != self.split {
             changes.push(Change::new(

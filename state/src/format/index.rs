@@ -9,6 +9,7 @@ use funk::ShardId;
 use serde::{Deserialize, Serialize};
 
 use crate::format::head::{Head, Terms};
+use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::format::record::{BYTES_VERSION, Content, Record, RecordKey, State};
 use crate::store::batch::row_bytes;
@@ -18,14 +19,9 @@ use crate::types::limits::{
     MAX_TERMS,
 };
 
-/// Followed by an index, a term and the key of an entity.
-pub(crate) const TERM: u8 = 9;
-/// Followed by an index, and the key of an entity whose terms in it are not known.
-pub(crate) const MARK: u8 = 10;
-pub(crate) const CATALOG: u8 = 11;
 /// Holds all keys of these types. Every cluster has it, so backups and restores need no special case.
 pub(crate) const SHARD: ShardId = ShardId(0);
-pub(crate) const CATALOG_KEY: RecordKey = RecordKey(Bytes::from_static(&[CATALOG]));
+pub(crate) const CATALOG_KEY: RecordKey = RecordKey(Bytes::from_static(&[KeyType::Catalog as u8]));
 /// The name of the index that lists a kind. An entity's only term in it is its key.
 pub(crate) const LISTING: &str = "";
 /// The version of terms that the program sets one by one.
@@ -87,9 +83,15 @@ impl IndexId {
         self.name == LISTING
     }
 
-    fn prefix(&self, tag: u8) -> Vec<u8> {
+    fn prefix(&self, key_type: KeyType) -> Vec<u8> {
         let (kind, name) = (self.kind.as_bytes(), self.name.as_bytes());
-        [&[tag, kind.len() as u8], kind, &[name.len() as u8], name].concat()
+        [
+            &[key_type as u8, kind.len() as u8],
+            kind,
+            &[name.len() as u8],
+            name,
+        ]
+        .concat()
     }
 
     /// The index of a row or a mark, and the rest of its key.
@@ -99,7 +101,7 @@ impl IndexId {
             let (text, rest) = rest.split_at_checked(usize::from(*length))?;
             Some((str::from_utf8(text).ok()?, rest))
         }
-        let [TERM | MARK, rest @ ..] = key else {
+        let (Some(KeyType::Term | KeyType::Mark), [_, rest @ ..]) = (KeyType::of(key), key) else {
             return None;
         };
         let (kind, rest) = text(rest)?;
@@ -108,7 +110,7 @@ impl IndexId {
     }
 
     fn escaped(&self, term: &[u8]) -> Vec<u8> {
-        let mut key = self.prefix(TERM);
+        let mut key = self.prefix(KeyType::Term);
         for byte in term {
             key.push(*byte);
             key.extend((*byte == 0 && !self.is_listing()).then_some(ESCAPE));
@@ -156,7 +158,7 @@ impl IndexId {
     }
 
     pub(crate) fn mark(&self, key: &[u8]) -> Bytes {
-        [&self.prefix(MARK), key].concat().into()
+        [&self.prefix(KeyType::Mark), key].concat().into()
     }
 
     pub(crate) fn marks(&self) -> Range<Bytes> {

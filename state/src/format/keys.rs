@@ -9,21 +9,11 @@ use funk::{Epoch, ShardId};
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::format::record::{ENTITY, RecordKey};
+use crate::format::key_type::KeyType;
+use crate::format::record::RecordKey;
 
-// These are followed by the entity's name, with its length.
-/// All of a split record but its state.
-pub(crate) const REST: u8 = 3;
-/// A message that its receiver's owner has not taken in yet.
-pub(crate) const ARRIVAL: u8 = 4;
-pub(crate) const INBOX: u8 = 5;
-pub(crate) const JOB: u8 = 6;
-/// A job that sleeps or waits for a signal. Kept apart, so that the surveys of the backlog do not read it.
-pub(crate) const WAITING: u8 = 13;
-// These are followed by an `Owner`, and the id of a collection.
-pub(crate) const ROW: u8 = 7;
-/// Names a range of rows that is to be deleted.
-pub(crate) const GARBAGE: u8 = 8;
+/// The only type that stores tell apart, to wake the receivers of messages.
+pub(crate) const ARRIVAL: u8 = KeyType::Arrival as u8;
 
 const DIGEST_BYTES: usize = 16;
 const OWNER_BYTES: usize = 8 + DIGEST_BYTES;
@@ -44,14 +34,19 @@ impl Owner {
         Self(owner)
     }
 
-    fn key(self, tag: u8, collection: u64, item: &[u8]) -> Bytes {
-        [&[tag], &self.0[..], &collection.to_be_bytes(), item]
-            .concat()
-            .into()
+    fn key(self, key_type: KeyType, collection: u64, item: &[u8]) -> Bytes {
+        [
+            &[key_type as u8],
+            &self.0[..],
+            &collection.to_be_bytes(),
+            item,
+        ]
+        .concat()
+        .into()
     }
 
     pub(crate) fn row(self, collection: u64, item: &[u8]) -> Bytes {
-        self.key(ROW, collection, item)
+        self.key(KeyType::Row, collection, item)
     }
 
     pub(crate) fn entry(self, log: u64, index: u64) -> Bytes {
@@ -65,7 +60,7 @@ impl Owner {
     /// The record that has these entries of a log deleted, or else the whole collection.
     pub(crate) fn garbage(self, collection: u64, indexes: Option<Range<u64>>) -> RecordKey {
         let bounds = indexes.map(|range| [range.start, range.end].map(u64::to_be_bytes).concat());
-        RecordKey(self.key(GARBAGE, collection, &bounds.unwrap_or_default()))
+        RecordKey(self.key(KeyType::Garbage, collection, &bounds.unwrap_or_default()))
     }
 }
 
@@ -92,8 +87,8 @@ pub(crate) fn last_number(key: &[u8]) -> u64 {
 
 /// The shard of a key of these types.
 pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<ShardId> {
-    if let [ROW | GARBAGE, owner @ ..] = key {
-        let hash = u64::from_be_bytes(*owner.first_chunk()?);
+    if let Some(KeyType::Row | KeyType::Garbage) = KeyType::of(key) {
+        let hash = u64::from_be_bytes(*key[1..].first_chunk()?);
         return Some(ShardId(
             ((u128::from(hash) * u128::from(shards)) >> 64) as u32,
         ));
@@ -107,35 +102,47 @@ pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<ShardId> {
 pub(crate) fn restored(key: Bytes) -> Bytes {
     let key = RecordKey(key);
     match key.as_part() {
-        Some((entity, order)) if key.tag() == Some(ARRIVAL) && key.delayed_until_ms().is_none() => {
-            entity.part(ARRIVAL, &[&[0; 8], order].concat()).0
+        Some((entity, order))
+            if key.key_type() == Some(KeyType::Arrival) && key.delayed_until_ms().is_none() =>
+        {
+            entity.part(KeyType::Arrival, &[&[0; 8], order].concat()).0
         }
         _ => key.0,
     }
 }
 
 impl RecordKey {
-    pub(crate) fn tag(&self) -> Option<u8> {
-        self.0.first().copied()
+    pub(crate) fn key_type(&self) -> Option<KeyType> {
+        KeyType::of(&self.0)
     }
 
     /// A key that belongs to this entity.
-    pub(crate) fn part(&self, tag: u8, suffix: &[u8]) -> Self {
+    pub(crate) fn part(&self, key_type: KeyType, suffix: &[u8]) -> Self {
+        debug_assert!(key_type.is_part());
         let name = &self.0[1..];
         Self(
-            [&[tag], &(name.len() as u16).to_be_bytes()[..], name, suffix]
-                .concat()
-                .into(),
+            [
+                &[key_type as u8],
+                &(name.len() as u16).to_be_bytes()[..],
+                name,
+                suffix,
+            ]
+            .concat()
+            .into(),
         )
     }
 
     /// The inverse of [`part`](Self::part): the entity and the suffix.
     pub(crate) fn as_part(&self) -> Option<(Self, &[u8])> {
-        let [REST..=JOB | WAITING, high, low, rest @ ..] = &self.0[..] else {
+        self.key_type().filter(|key_type| key_type.is_part())?;
+        let [_, high, low, rest @ ..] = &self.0[..] else {
             return None;
         };
         let (name, suffix) = rest.split_at_checked(u16::from_be_bytes([*high, *low]).into())?;
-        Some((Self([&[ENTITY], name].concat().into()), suffix))
+        Some((
+            Self([&[KeyType::Entity as u8], name].concat().into()),
+            suffix,
+        ))
     }
 
     /// The key of this entity, or of the one that this is a part of.
@@ -152,12 +159,16 @@ impl RecordKey {
         sender: Owner,
     ) -> Self {
         let numbers = [delayed_until_ms, order.0.0, order.1].map(u64::to_be_bytes);
-        self.part(ARRIVAL, &[numbers.as_flattened(), &sender.0[8..]].concat())
+        self.part(
+            KeyType::Arrival,
+            &[numbers.as_flattened(), &sender.0[8..]].concat(),
+        )
     }
 
     /// The messages to this entity that are not delayed beyond `now_ms`.
     pub(crate) fn arrivals(&self, now_ms: u64) -> Range<Bytes> {
-        self.part(ARRIVAL, b"").0..self.part(ARRIVAL, &(now_ms + 1).to_be_bytes()).0
+        self.part(KeyType::Arrival, b"").0
+            ..self.part(KeyType::Arrival, &(now_ms + 1).to_be_bytes()).0
     }
 
     /// Until when this arrival is delayed.
@@ -167,9 +178,9 @@ impl RecordKey {
 
     /// The key under which this one is loaded and scheduled. Both halves of a record share one, and so do all arrivals of an entity.
     pub(crate) fn unit(self) -> Self {
-        match (self.tag(), self.as_part()) {
-            (Some(REST), Some((entity, _))) => entity,
-            (Some(ARRIVAL), Some((entity, _))) => entity.part(ARRIVAL, b""),
+        match (self.key_type(), self.as_part()) {
+            (Some(KeyType::Rest), Some((entity, _))) => entity,
+            (Some(KeyType::Arrival), Some((entity, _))) => entity.part(KeyType::Arrival, b""),
             _ => self,
         }
     }
@@ -178,9 +189,9 @@ impl RecordKey {
     pub(crate) fn as_garbage(&self) -> Option<Range<Bytes>> {
         let (collection, bounds) = self
             .0
-            .strip_prefix(&[GARBAGE])?
+            .strip_prefix(&[KeyType::Garbage as u8])?
             .split_at_checked(ROW_PREFIX_BYTES - 1)?;
-        let row = |item: &[u8]| Bytes::from([&[ROW], collection, item].concat());
+        let row = |item: &[u8]| Bytes::from([&[KeyType::Row as u8], collection, item].concat());
         match bounds.as_chunks::<8>() {
             ([], []) => Some(prefixed(row(b""))),
             ([start, end], []) => Some(row(start)..row(end)),
@@ -222,20 +233,20 @@ mod tests {
         let (name, hash) = (b"\0\x06\x04rooma", b"\xe6\xc6\x32\xb6\x1e\x96\x4e\x1f");
         let digest = b"\xb8\xe6\x12\xff\x4f\x00\x8b\x0f\xc8\xa7\x63\x8a\x5d\x52\x24\x19";
         let keys: [(_, &[&[u8]]); _] = [
-            (entity.part(REST, b"").0, &[&[3], name]),
+            (entity.part(KeyType::Rest, b"").0, &[&[3], name]),
             (
                 entity.arrival(1, (Epoch(2), 3), owner).0,
                 &[&[4], name, &one, &two, &three, digest],
             ),
-            (entity.part(INBOX, b"").0, &[&[5], name]),
-            (entity.part(JOB, &one).0, &[&[6], name, &one]),
+            (entity.part(KeyType::Inbox, b"").0, &[&[5], name]),
+            (entity.part(KeyType::Job, &one).0, &[&[6], name, &one]),
             (owner.entry(1, 2), &[&[7], hash, digest, &one, &two]),
             (
                 owner.garbage(1, Some(2..3)).0,
                 &[&[8], hash, digest, &one, &two, &three],
             ),
         ];
-        let in_inbox = Owner::of(&entity.part(INBOX, b"")).entry(1, 2);
+        let in_inbox = Owner::of(&entity.part(KeyType::Inbox, b"")).entry(1, 2);
         for (key, golden) in keys {
             assert_eq!(key, golden.concat());
             for (key, shards) in [(&key, 7), (&key, 1 << 20), (&in_inbox, 1_024)] {

@@ -3,6 +3,7 @@
 pub(crate) mod head;
 pub(crate) mod index;
 pub(crate) mod json;
+pub(crate) mod key_type;
 pub(crate) mod keys;
 pub(crate) mod record;
 pub(crate) mod repeat;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::head::Head;
 use crate::format::index;
-use crate::format::keys::{GARBAGE, INBOX, JOB, WAITING};
+use crate::format::key_type::KeyType;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
     MAX_KEY_BYTES, MAX_KIND_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES,
@@ -37,15 +38,12 @@ const WITH_HEAD: u8 = 1;
 const SPLIT: u8 = 2;
 /// A record with a head and a larger state is split, so that changes of its rows do not write the state again.
 const MAX_UNSPLIT_BYTES: usize = 1 << 10;
-pub(crate) const ENTITY: u8 = 0;
-const IDEMPOTENCY_KEY: u8 = 1;
-const REPLY: u8 = 2;
 
 /// How much of a stored value counts against the budget for replies (rule E12).
 pub(crate) fn budgeted_bytes(key: &[u8], value: &[u8]) -> usize {
-    match key {
-        [REPLY, ..] => value.len(),
-        [IDEMPOTENCY_KEY, ..] if value.len() > RECEIPT_BYTES + TINY_REPLY_BYTES => {
+    match KeyType::of(key) {
+        Some(KeyType::Reply) => value.len(),
+        Some(KeyType::IdempotencyKey) if value.len() > RECEIPT_BYTES + TINY_REPLY_BYTES => {
             value.len() - RECEIPT_BYTES
         }
         _ => 0,
@@ -54,12 +52,15 @@ pub(crate) fn budgeted_bytes(key: &[u8], value: &[u8]) -> usize {
 
 /// The shard of a stored key in a cluster with so many shards, for a restore. `None` if the key is malformed.
 pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
-    let suffix = match key {
-        [ENTITY, ..] => 0,
-        [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
-        [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
-        [index::TERM..=index::CATALOG, ..] => return Some(index::SHARD),
-        _ => return crate::format::keys::shard_of(key, shards),
+    use KeyType::*;
+    let suffix = match KeyType::of(key)? {
+        Entity => 0,
+        IdempotencyKey => usize::from(*key.last()?) + 1,
+        Reply => size_of::<u64>() + size_of::<u32>(),
+        Term | Mark | Catalog => return Some(index::SHARD),
+        Rest | Arrival | Inbox | Job | Waiting | Row | Garbage => {
+            return crate::format::keys::shard_of(key, shards);
+        }
     };
     let key = key.get(2 + usize::from(*key.get(1)?)..key.len().checked_sub(suffix)?)?;
     Some(funk::key::shard_of(key, shards))
@@ -74,9 +75,13 @@ impl RecordKey {
     pub(crate) fn entity(kind: &str, key: &[u8]) -> Result<Self, Error> {
         Error::check_size("the key's length in bytes", key.len(), MAX_KEY_BYTES)?;
         Ok(Self(
-            [&[ENTITY, kind.len() as u8], kind.as_bytes(), key]
-                .concat()
-                .into(),
+            [
+                &[KeyType::Entity as u8, kind.len() as u8],
+                kind.as_bytes(),
+                key,
+            ]
+            .concat()
+            .into(),
         ))
     }
 
@@ -90,32 +95,41 @@ impl RecordKey {
     /// The record that holds the receipt for an idempotency key of this entity.
     pub(crate) fn with_idempotency_key(&self, key: &[u8]) -> Self {
         Self(
-            [&[IDEMPOTENCY_KEY], &self.0[1..], key, &[key.len() as u8]]
-                .concat()
-                .into(),
+            [
+                &[KeyType::IdempotencyKey as u8],
+                &self.0[1..],
+                key,
+                &[key.len() as u8],
+            ]
+            .concat()
+            .into(),
         )
     }
 
     /// The record that holds a large reply of this entity to the latest call of a caller's slot.
     pub(crate) fn with_reply_to(&self, call: CallId) -> Self {
         let (caller, slot) = (call.caller.to_be_bytes(), call.slot.to_be_bytes());
-        Self([&[REPLY], &self.0[1..], &caller, &slot].concat().into())
+        Self(
+            [&[KeyType::Reply as u8], &self.0[1..], &caller, &slot]
+                .concat()
+                .into(),
+        )
     }
 
     /// The entity whose receipt or reply this record holds.
     pub(crate) fn receipt_owner(&self) -> Option<Self> {
-        let suffix = match &self.0[..] {
-            [IDEMPOTENCY_KEY, .., length] => usize::from(*length) + 1,
-            [REPLY, ..] => size_of::<u64>() + size_of::<u32>(),
+        let suffix = match self.key_type()? {
+            KeyType::IdempotencyKey => usize::from(*self.0.last()?) + 1,
+            KeyType::Reply => size_of::<u64>() + size_of::<u32>(),
             _ => return None,
         };
         let name = self.0.get(1..self.0.len().checked_sub(suffix)?)?;
-        Some(Self([&[ENTITY], name].concat().into()))
+        Some(Self([&[KeyType::Entity as u8], name].concat().into()))
     }
 
     /// Kind and key, if this is an entity.
     pub(crate) fn as_entity(&self) -> Option<(&str, Bytes)> {
-        let [ENTITY, length, rest @ ..] = &self.0[..] else {
+        let (Some(KeyType::Entity), [_, length, rest @ ..]) = (self.key_type(), &self.0[..]) else {
             return None;
         };
         let (kind, key) = rest.split_at_checked(usize::from(*length))?;
@@ -127,11 +141,13 @@ impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.as_entity() {
             Some((kind, key)) => write!(f, "{kind} {}", shown_key(&key)),
-            None => match (self.tag(), self.as_part()) {
-                (Some(INBOX), Some((entity, _))) => write!(f, "the inbox of {entity}"),
-                (Some(JOB | WAITING), Some((entity, _))) => write!(f, "a job of {entity}"),
-                (Some(GARBAGE), _) => f.write_str("a deleted collection"),
-                (Some(index::CATALOG), _) => f.write_str("the catalog of indexes"),
+            None => match (self.key_type(), self.as_part()) {
+                (Some(KeyType::Inbox), Some((entity, _))) => write!(f, "the inbox of {entity}"),
+                (Some(KeyType::Job | KeyType::Waiting), Some((entity, _))) => {
+                    write!(f, "a job of {entity}")
+                }
+                (Some(KeyType::Garbage), _) => f.write_str("a deleted collection"),
+                (Some(KeyType::Catalog), _) => f.write_str("the catalog of indexes"),
                 _ => f.write_str("a receipt"),
             },
         }

@@ -109,7 +109,8 @@ impl Head {
 mod tests {
     use super::*;
     use crate::RetryPolicy;
-    use crate::format::keys::{WAITING, shard_of};
+    use crate::format::key_type::KeyType;
+    use crate::format::keys::shard_of;
     use crate::format::record::{Record, RecordKey};
 
     #[test]
@@ -142,7 +143,7 @@ mod tests {
         assert_eq!(Progress::default().encode(), None);
 
         let entity = RecordKey::entity("room", b"a").unwrap();
-        let key = entity.part(WAITING, &1_u64.to_be_bytes()).0;
+        let key = entity.part(KeyType::Waiting, &1_u64.to_be_bytes()).0;
         assert_eq!(key, &b"\x0d\0\x06\x04rooma\0\0\0\0\0\0\0\x01"[..]);
         assert_eq!(shard_of(&key, 7), Some(funk::key::shard_of(b"a", 7)));
     }

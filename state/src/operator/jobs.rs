@@ -7,7 +7,8 @@ use serde::Serialize;
 use super::export::Exported;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
-use crate::format::keys::{JOB, WAITING, prefixed};
+use crate::format::key_type::KeyType;
+use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
 use crate::wire::{Inspect, JobReport};
@@ -72,7 +73,7 @@ impl EntityClient {
     ///
     /// If the store is unavailable, or the owner runs a release before 0.1.2.
     pub async fn jobs(&self, shard: ShardId) -> Result<Vec<JobStatus>, Error> {
-        let prefixes = [JOB, WAITING].map(|tag| vec![tag].into());
+        let prefixes = [KeyType::Job, KeyType::Waiting].map(|key_type| vec![key_type as u8].into());
         self.list_jobs(Address::Shard(shard), prefixes).await
     }
 
@@ -88,7 +89,8 @@ impl EntityClient {
     ) -> Result<Vec<JobStatus>, Error> {
         let key = key.into();
         let entity = RecordKey::checked(kind, &key)?;
-        let prefixes = [JOB, WAITING].map(|tag| entity.part(tag, b"").0);
+        let prefixes =
+            [KeyType::Job, KeyType::Waiting].map(|key_type| entity.part(key_type, b"").0);
         self.list_jobs(Address::Key(key), prefixes).await
     }
 

@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::api::client::EntityClient;
 use crate::engine::rows::{ONLY, Row};
 use crate::format::head::{Collection, StoredMessage};
-use crate::format::keys::{ARRIVAL, INBOX, Owner, ROW_PREFIX_BYTES, last_number, prefixed};
+use crate::format::key_type::KeyType;
+use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey, State};
 use crate::operator::export::{Exported, TIMEOUT, decode};
 use crate::types::error::{Error, ErrorKind};
@@ -319,13 +320,13 @@ impl EntityClient {
                 .boxed()
                 .try_collect::<Vec<Row>>()
         };
-        let (inbox, mut ranges) = (entity.part(INBOX, b""), Vec::new());
+        let (inbox, mut ranges) = (entity.part(KeyType::Inbox, b""), Vec::new());
         for (_, value) in read(prefixed(inbox.0.clone())).await? {
             let record =
                 Record::decode(&value).map_err(|why| Error::new(ErrorKind::Unreadable, why))?;
             ranges.push((None, None, entries(&inbox, record.content.messages())));
         }
-        ranges.push((None, None, prefixed(entity.part(ARRIVAL, b"").0)));
+        ranges.push((None, None, prefixed(entity.part(KeyType::Arrival, b"").0)));
         for (name, map) in &content.head().maps {
             let rows = prefixed(Owner::of(&entity).row(map.id, b""));
             ranges.push((Some(name.clone()), None, rows));
@@ -358,7 +359,10 @@ impl EntityClient {
     ///
     /// If the store is unavailable.
     pub async fn failing_messages(&self, shard: ShardId) -> Result<Vec<FailingMessage>, Error> {
-        let inboxes = self.inboxes(Address::Shard(shard), prefixed(vec![INBOX].into()));
+        let inboxes = self.inboxes(
+            Address::Shard(shard),
+            prefixed(vec![KeyType::Inbox as u8].into()),
+        );
         let (mut inboxes, mut failing) = (inboxes.boxed(), Vec::new());
         while let Some((key, inbox)) = inboxes.try_next().await? {
             let timer = inbox.timers.get(ONLY).filter(|timer| timer.failures > 0);

@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::export::Exported;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
-use crate::format::index::{CATALOG, TERM};
-use crate::format::keys::{ARRIVAL, INBOX, Owner, ROW_PREFIX_BYTES};
+use crate::format::key_type::KeyType;
+use crate::format::keys::{Owner, ROW_PREFIX_BYTES};
 use crate::format::record::{Record, RecordKey};
 use crate::store::batch::row_bytes;
 use crate::types::error::Error;
@@ -84,38 +84,50 @@ struct Tally {
 
 impl Tally {
     fn add(&mut self, key: RecordKey, value: &[u8]) {
+        use KeyType::*;
         let bytes = row_bytes(&key.0, value) as u64;
-        let part_of = key.as_part().map(|(entity, _)| entity);
-        if matches!(key.tag(), Some(TERM..=CATALOG)) {
-            self.index_bytes += bytes;
-        } else if let Some(entity) = key.receipt_owner() {
-            self.keys.entry(entity).or_default().receipt_bytes += bytes;
-        } else if let Some(entity) = part_of.or_else(|| key.as_entity().map(|_| key.clone())) {
-            self.add_record(entity, key, value, bytes);
-        } else {
-            let prefix = key.0.get(..ROW_PREFIX_BYTES).unwrap_or_default();
-            let Some((entity, is_inbox)) = self.collections.get(prefix) else {
-                self.deleted_bytes += bytes;
-                return;
-            };
-            let space = self.keys.entry(entity.clone()).or_default();
-            match is_inbox {
-                true => space.message_bytes += bytes,
-                false => space.row_bytes += bytes,
+        // A key that is malformed or unknown counts as deleted.
+        match key.key_type() {
+            Some(Term | Mark | Catalog) => self.index_bytes += bytes,
+            Some(IdempotencyKey | Reply) => match key.receipt_owner() {
+                Some(entity) => self.keys.entry(entity).or_default().receipt_bytes += bytes,
+                None => self.deleted_bytes += bytes,
+            },
+            Some(Entity) if key.as_entity().is_some() => {
+                self.add_record(key.clone(), key, value, bytes)
             }
+            Some(Rest | Arrival | Inbox | Job | Waiting) => match key.as_part() {
+                Some((entity, _)) => self.add_record(entity, key, value, bytes),
+                None => self.deleted_bytes += bytes,
+            },
+            Some(Row) => self.add_row(&key, bytes),
+            Some(Entity | Garbage) | None => self.deleted_bytes += bytes,
+        }
+    }
+
+    fn add_row(&mut self, key: &RecordKey, bytes: u64) {
+        let prefix = key.0.get(..ROW_PREFIX_BYTES).unwrap_or_default();
+        let Some((entity, is_inbox)) = self.collections.get(prefix) else {
+            self.deleted_bytes += bytes;
+            return;
+        };
+        let space = self.keys.entry(entity.clone()).or_default();
+        match is_inbox {
+            true => space.message_bytes += bytes,
+            false => space.row_bytes += bytes,
         }
     }
 
     fn add_record(&mut self, entity: RecordKey, key: RecordKey, value: &[u8], bytes: u64) {
         let space = self.keys.entry(entity.clone()).or_default();
-        if key.tag() == Some(ARRIVAL) {
+        if key.key_type() == Some(KeyType::Arrival) {
             space.message_bytes += bytes;
             return;
         }
         // The first half of a split record has nothing but its state, and a corrupt record counts as one.
         let (record, is_inbox) = (
             Record::decode(value).unwrap_or_default(),
-            key.tag() == Some(INBOX),
+            key.key_type() == Some(KeyType::Inbox),
         );
         let receipts = match (record.receipts.is_empty(), record.content.is_empty()) {
             (true, _) => 0,

@@ -12,7 +12,8 @@ use super::export::Exported;
 use super::parts::{Address, entries, line, message_line};
 use crate::api::client::EntityClient;
 use crate::engine::rows::Row;
-use crate::format::keys::{ARRIVAL, INBOX, prefixed};
+use crate::format::key_type::KeyType;
+use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
 use crate::wire::Inspect;
@@ -33,8 +34,10 @@ pub struct WaitingMessages {
 }
 
 /// The keys of this type, of one receiver or of all.
-fn keys(tag: u8, receiver: Option<&RecordKey>) -> Range<Bytes> {
-    prefixed(receiver.map_or(vec![tag].into(), |receiver| receiver.part(tag, b"").0))
+fn keys(key_type: KeyType, receiver: Option<&RecordKey>) -> Range<Bytes> {
+    prefixed(receiver.map_or(vec![key_type as u8].into(), |receiver| {
+        receiver.part(key_type, b"").0
+    }))
 }
 
 /// These need an operator's certificate too.
@@ -109,11 +112,15 @@ impl EntityClient {
             found.delayed += u64::from(due_ms.is_some());
             found.next_due_ms = found.next_due_ms.or(due_ms);
         };
-        let mut inboxes = self.inboxes(address.clone(), keys(INBOX, receiver)).boxed();
+        let mut inboxes = self
+            .inboxes(address.clone(), keys(KeyType::Inbox, receiver))
+            .boxed();
         while let Some((key, inbox)) = inboxes.try_next().await? {
             add(key, inbox.messages().len(), None);
         }
-        let mut arrivals = self.pages(address, keys(ARRIVAL, receiver)).boxed();
+        let mut arrivals = self
+            .pages(address, keys(KeyType::Arrival, receiver))
+            .boxed();
         while let Some(rows) = arrivals.try_next().await? {
             for key in rows.into_iter().map(|(key, _)| RecordKey(key)) {
                 let due_ms = key.delayed_until_ms();
@@ -134,14 +141,14 @@ impl EntityClient {
         receiver: Option<&RecordKey>,
     ) -> impl Stream<Item = Result<Exported, Error>> + Send + use<'_> {
         let arrived = self
-            .pages(address.clone(), keys(ARRIVAL, receiver))
+            .pages(address.clone(), keys(KeyType::Arrival, receiver))
             .map_ok(|rows| {
                 let receiver = |row: &Row| RecordKey(row.0.clone()).unit();
                 let groups = rows.chunk_by(|a, b| receiver(a) == receiver(b));
                 let lines = groups.map(|rows| Ok(message_line(&receiver(&rows[0]), rows)));
                 stream::iter(lines.collect::<Vec<_>>())
             });
-        let inboxes = self.inboxes(address.clone(), keys(INBOX, receiver));
+        let inboxes = self.inboxes(address.clone(), keys(KeyType::Inbox, receiver));
         let taken_in = inboxes.map_ok(move |(key, inbox)| {
             self.pages(address.clone(), entries(&key, inbox.messages()))
                 .map_ok(move |rows| message_line(&key, &rows))

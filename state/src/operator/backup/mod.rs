@@ -13,8 +13,7 @@ use funk::ShardId;
 use funk::runtime::Environment;
 
 use crate::api::client::EntityClient;
-use crate::format::index::{CATALOG, MARK, TERM};
-use crate::format::keys::{JOB, ROW, WAITING};
+use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey};
 use crate::operator::export::decode;
 use crate::store::Change;
@@ -134,15 +133,18 @@ fn check(input: impl Read, mut visit: impl FnMut(&Change, u64)) -> Result<Summar
 
 /// Whether only nodes with protocol version 6 understand a row.
 fn needs_sections(row: &Change) -> bool {
+    use KeyType::*;
     let content = || Some(Record::decode(row.value.as_ref()?).ok()?.content);
-    match row.key.first().copied() {
-        Some(TERM | MARK | CATALOG | WAITING) => true,
-        Some(ROW) => false,
-        Some(JOB) => content().is_some_and(|job| job.state.is_some()),
-        _ => content().is_some_and(|content| {
-            let head = content.head();
-            head.has_sections() || head.maps.keys().any(|map| head.is_steps(map))
-        }),
+    match KeyType::of(&row.key) {
+        Some(Term | Mark | Catalog | Waiting) => true,
+        Some(Row) => false,
+        Some(Job) => content().is_some_and(|job| job.state.is_some()),
+        Some(Entity | IdempotencyKey | Reply | Rest | Arrival | Inbox | Garbage) | None => {
+            content().is_some_and(|content| {
+                let head = content.head();
+                head.has_sections() || head.maps.keys().any(|map| head.is_steps(map))
+            })
+        }
     }
 }
 

@@ -2,7 +2,8 @@
 
 use funk::mutants::{Mutant, mutated};
 
-use crate::format::keys::{ARRIVAL, GARBAGE, ROW, ROW_PREFIX_BYTES};
+use crate::format::key_type::KeyType;
+use crate::format::keys::ROW_PREFIX_BYTES;
 use crate::format::record::Record;
 use crate::store::Change;
 
@@ -11,11 +12,14 @@ const ID: std::ops::Range<usize> = ROW_PREFIX_BYTES - 8..ROW_PREFIX_BYTES;
 
 /// Changes all ids in the same way, since a row's key does not tell whether it belongs to a log. Each restore needs its own `random`.
 pub(super) fn renumber(mut row: Change, random: u64) -> Change {
+    use KeyType::*;
+    if mutated(Mutant::RestoreKeepsPositions) {
+        return row;
+    }
     // The first byte stays, because it decides the length of the encoded id.
     let mask = (random >> 8).max(1);
-    match row.key[..] {
-        _ if mutated(Mutant::RestoreKeepsPositions) => {}
-        [ROW | GARBAGE, ..] => {
+    match KeyType::of(&row.key) {
+        Some(Row | Garbage) => {
             let mut key = row.key.to_vec();
             let id = key.get_mut(ID).unwrap_or_default();
             for (byte, mask) in id.iter_mut().zip(mask.to_be_bytes()) {
@@ -23,9 +27,12 @@ pub(super) fn renumber(mut row: Change, random: u64) -> Change {
             }
             row.key = key.into();
         }
-        [ARRIVAL, ..] => {}
+        Some(Arrival) => {}
         // The first half of a split record has no head, and does not decode.
-        _ => {
+        Some(
+            Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Term | Mark | Catalog,
+        )
+        | None => {
             let record = row.value.as_deref().map(Record::decode);
             if let Some(Ok(mut record)) = record
                 && record.content.head.is_some()

@@ -5,7 +5,8 @@ use funk::ShardId;
 use super::Gateway;
 use crate::engine::ReplyBudget;
 use crate::engine::schedule::Id;
-use crate::format::keys::{GARBAGE, prefixed};
+use crate::format::key_type::KeyType;
+use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::shell::node::metrics::LogUsage;
 use crate::store::log::LogStore;
@@ -72,7 +73,7 @@ impl Gateway {
         let Some(log) = &self.log else {
             return Some(Vec::new());
         };
-        let garbage = prefixed(vec![GARBAGE].into());
+        let garbage = prefixed(vec![KeyType::Garbage as u8].into());
         let scans: Vec<_> = shards
             .iter()
             .map(|shard| Scan::new(*shard, garbage.clone(), limit).keys_only())

@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 
 use super::Indexes;
-use crate::format::index::{Catalog, Declared, IndexId, MARK, Pass, SHARD};
+use crate::format::index::{Catalog, Declared, IndexId, Pass, SHARD};
+use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::lock;
 use crate::shell::custody::MIN_BACKOFF;
@@ -158,7 +159,10 @@ impl Indexes {
     }
 
     pub(super) async fn resolve_marks(&self) {
-        let (node, all) = (&self.node, prefixed(Bytes::from_static(&[MARK])));
+        let (node, all) = (
+            &self.node,
+            prefixed(Bytes::from_static(&[KeyType::Mark as u8])),
+        );
         loop {
             self.has_marks.notified().await;
             let (mut rest, mut backoff) = (all.clone(), SCAN_INTERVAL);

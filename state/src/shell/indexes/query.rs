@@ -8,8 +8,9 @@ use funk::OwnedShard;
 use funk::mutants::{Mutant, mutated};
 
 use super::Indexes;
-use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE, TERM};
-use crate::format::keys::{REST, prefixed};
+use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE};
+use crate::format::key_type::KeyType;
+use crate::format::keys::prefixed;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
 use crate::shell::gateway::{catalog_of, each, one_row};
@@ -225,7 +226,10 @@ impl Indexes {
         for entity in entities {
             let shard = entity.routing_key().and_then(|key| cluster.shard_of(&key));
             let shard = shard.ok_or_else(Error::moving)?;
-            keys.extend([(shard, entity.0.clone()), (shard, entity.part(REST, b"").0)]);
+            keys.extend([
+                (shard, entity.0.clone()),
+                (shard, entity.part(KeyType::Rest, b"").0),
+            ]);
         }
         let values = self
             .read_in_turn(keys.len(), || self.gateway.store.load(&keys))
@@ -285,7 +289,7 @@ impl Indexes {
         self.records.barrier().await?;
         let mut found: BTreeMap<_, _> = catalog.iter().map(|(id, own)| (id, Some(own))).collect();
         // The catalog lacks the indexes whose terms are set one by one, so skip from one to the next.
-        let mut rest = prefixed(Bytes::from_static(&[TERM]));
+        let mut rest = prefixed(Bytes::from_static(&[KeyType::Term as u8]));
         while found.len() < 2 * MAX_DECLARED_INDEXES {
             let first = self
                 .records

@@ -11,7 +11,8 @@ use crate::engine::Access;
 use crate::engine::jobs::JobRecord;
 use crate::engine::rows::{ONLY, Row};
 use crate::format::head::Head;
-use crate::format::keys::{ARRIVAL, INBOX, JOB, WAITING, last_number, prefixed};
+use crate::format::key_type::KeyType;
+use crate::format::keys::{last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
 use crate::shell::records::reads::Layers;
@@ -29,6 +30,18 @@ const DISCARDS_PER_COMMIT: usize = 512;
 
 /// The map in which the proxy keeps the trace context of each job (`proxy/src/state/trace.rs`).
 const TRACES: &str = "funk.traces";
+
+/// Whether an operator's scan of these keys must wait for what other shards have written to them.
+fn needs_barrier(key_type: KeyType) -> bool {
+    use KeyType::*;
+    match key_type {
+        Arrival => true,
+        // Other shards write these too, but operators only measure them.
+        Term | Mark => false,
+        Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Row | Garbage
+        | Catalog => false,
+    }
+}
 
 impl Inspector {
     pub(crate) async fn inspect(
@@ -96,7 +109,7 @@ impl Inspector {
         self.records
             .hold(owned, &RecordKey::checked("", b"")?, Access::Read)
             .await?;
-        if range.start.first() == Some(&ARRIVAL) {
+        if KeyType::of(&range.start).is_some_and(needs_barrier) {
             self.records.barrier().await?;
         }
         let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
@@ -114,7 +127,7 @@ impl Inspector {
         (key, value): Row,
     ) -> Result<Option<JobReport>, Error> {
         let job = RecordKey(key);
-        let is_job = matches!(job.tag(), Some(JOB | WAITING));
+        let is_job = matches!(job.key_type(), Some(KeyType::Job | KeyType::Waiting));
         let Some((entity, _)) = job.as_part().filter(|_| is_job) else {
             return Ok(None);
         };
@@ -193,7 +206,7 @@ impl Inspector {
         }
         let (inbox, now) = (
             self.records
-                .hold(owned, &entity.part(INBOX, b""), Access::Lock)
+                .hold(owned, &entity.part(KeyType::Inbox, b""), Access::Lock)
                 .await?,
             self.node.now(),
         );
@@ -226,9 +239,9 @@ impl Inspector {
         }
         self.records.barrier().await?;
         // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
-        let inbox = entity.part(INBOX, b"");
+        let inbox = entity.part(KeyType::Inbox, b"");
         let mut inbox = Transaction::lock(&self.records, owned, &inbox).await?;
-        let arrivals = prefixed(entity.part(ARRIVAL, b"").0);
+        let arrivals = prefixed(entity.part(KeyType::Arrival, b"").0);
         let mut scan = Scan::new(owned.shard, arrivals, DISCARDS_PER_COMMIT).keys_only();
         let arrived = self
             .records

@@ -5,7 +5,7 @@ use funk::OwnedShard;
 
 use super::Inspector;
 use crate::engine::Access;
-use crate::format::keys::REST;
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
@@ -15,6 +15,20 @@ use crate::wire::Page;
 const KEYS_PER_PAGE: usize = 64;
 /// Half of what a response may have.
 const PAGE_BYTES: usize = 4 << 20;
+
+/// Whether an export lists this key as an entity.
+fn starts_exported_entity(key: &RecordKey) -> bool {
+    use KeyType::*;
+    match key.key_type() {
+        Some(Entity) => key.as_entity().is_some(),
+        // Exported with their entity, or as its messages.
+        Some(Rest | Row | Inbox | Arrival) => false,
+        // An import derives these from the entity's head.
+        Some(Job | Waiting | Term | Mark) => false,
+        // Only a backup has these.
+        Some(IdempotencyKey | Reply | Garbage | Catalog) | None => false,
+    }
+}
 
 impl Inspector {
     /// Returns an entity's content, after replacing it by `new` if that is given. Replacing repairs an unreadable record.
@@ -69,7 +83,7 @@ impl Inspector {
             .into_iter()
             .map(RecordKey);
         let keys: Vec<_> = keys
-            .take_while(|key| key.as_entity().is_some())
+            .take_while(starts_exported_entity)
             .map(|key| (owned.shard, key.0))
             .collect();
         let (mut page, mut bytes) = (Page::default(), 0);
@@ -114,7 +128,7 @@ impl Inspector {
             return Ok(Record::decode(value).map(|record| record.content));
         }
         // Both halves at once, since the record may have changed.
-        let keys = [key.clone(), key.part(REST, b"")].map(|key| (owned.shard, key.0));
+        let keys = [key.clone(), key.part(KeyType::Rest, b"")].map(|key| (owned.shard, key.0));
         let halves = self
             .gateway
             .request(self.gateway.store.load(&keys))

@@ -13,7 +13,8 @@ use crate::engine::Shard;
 use crate::engine::backlog::{Ages, Background, Failure, MIN_FAILURES};
 use crate::engine::rows::ONLY;
 use crate::format::head::Collection;
-use crate::format::keys::{ARRIVAL, INBOX, JOB, successor};
+use crate::format::key_type::KeyType;
+use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
 use crate::format::steps::Progress;
 use crate::lock;
@@ -86,7 +87,8 @@ impl Monitor {
         if !shards.is_empty() {
             self.survey_due(&shards, &mut backlogs).await?;
         }
-        let queues = Bytes::from_static(&[INBOX])..Bytes::from_static(&[JOB + 1]);
+        let queues = Bytes::from_static(&[KeyType::Inbox as u8])
+            ..Bytes::from_static(&[KeyType::Job as u8 + 1]);
         let shards = shards.into_iter().filter(|_| self.gateway.store.has_rows());
         let mut scans: Vec<_> = shards
             .map(|shard| Scan::new(shard, queues.clone(), RECORDS_PER_SCAN))
@@ -125,8 +127,8 @@ impl Monitor {
             .await?
         {
             let key = RecordKey(key).unit();
-            let work = match key.tag() {
-                Some(ARRIVAL) => Background::Messages,
+            let work = match key.key_type() {
+                Some(KeyType::Arrival) => Background::Messages,
                 _ if key.as_entity().is_some() => Background::Timers,
                 _ => continue,
             };
@@ -145,8 +147,10 @@ impl Monitor {
         let (content, failures, reason) = match Record::decode(value) {
             Ok(Record { content, .. }) => {
                 let failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
-                let reason = match (key.tag(), &content.state) {
-                    (Some(INBOX), Some(text)) => Some(String::from_utf8_lossy(&text.data).into()),
+                let reason = match (key.key_type(), &content.state) {
+                    (Some(KeyType::Inbox), Some(text)) => {
+                        Some(String::from_utf8_lossy(&text.data).into())
+                    }
                     _ => Progress::of(&content).error,
                 };
                 (content, failures, reason)
@@ -158,7 +162,7 @@ impl Monitor {
             failures,
             reason,
         };
-        if key.tag() == Some(INBOX) {
+        if key.key_type() == Some(KeyType::Inbox) {
             return (Background::Messages, content.messages(), Some(failure));
         }
         let since = self.scheduler.running.running_since(key);

@@ -8,7 +8,8 @@ use futures_util::future::{try_join, try_join_all};
 use super::Records;
 use crate::engine::inbox::{Duty, admits};
 use crate::engine::rows::Outgoing;
-use crate::format::keys::{INBOX, successor};
+use crate::format::key_type::KeyType;
+use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
 use crate::lock;
 use crate::store::Scan;
@@ -63,7 +64,10 @@ impl Records {
     }
 
     async fn backlog(&self, shard: ShardId, entity: &RecordKey) -> Result<u64, Error> {
-        let (inbox, limit) = (entity.part(INBOX, b"").0, self.node.settings.inbox_limit);
+        let (inbox, limit) = (
+            entity.part(KeyType::Inbox, b"").0,
+            self.node.settings.inbox_limit,
+        );
         let inbox = Scan::new(shard, inbox.clone()..successor(&inbox), 1);
         let mut arrivals =
             Scan::new(shard, entity.arrivals(self.node.now_ms()), limit as usize).keys_only();

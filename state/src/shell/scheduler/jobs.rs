@@ -14,7 +14,8 @@ use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
 use crate::engine::jobs::{Failed, JobRecord};
 use crate::engine::rows::ONLY;
-use crate::format::keys::{WAITING, last_number};
+use crate::format::key_type::KeyType;
+use crate::format::keys::last_number;
 use crate::format::record::RecordKey;
 use crate::format::steps::Progress;
 use crate::shell::execution::Request;
@@ -129,7 +130,7 @@ impl Run<'_> {
 
     async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
         let progress = self.read()?.progress;
-        if self.record.hold.key.tag() == Some(WAITING) {
+        if self.record.hold.key.key_type() == Some(KeyType::Waiting) {
             return self.replace(|job, name| job.renew_job(name, None)).await;
         }
         if progress.is_final {

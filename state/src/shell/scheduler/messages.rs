@@ -11,7 +11,8 @@ use crate::engine::inbox::Duty;
 use crate::engine::rows::ONLY;
 use crate::engine::schedule::Input;
 use crate::format::head::StoredMessage;
-use crate::format::keys::{INBOX, Owner, last_number};
+use crate::format::key_type::KeyType;
+use crate::format::keys::{Owner, last_number};
 use crate::format::record::RecordKey;
 use crate::shell::execution::Request;
 use crate::shell::node::counters::Count;
@@ -29,7 +30,7 @@ impl Scheduler {
     /// Moves an entity's first arrivals into its inbox. That needs no handler, so a blocked inbox has only one due record.
     pub(super) async fn take_in(&self, owned: OwnedShard, arrivals: &RecordKey) -> Option<()> {
         let entity = arrivals.as_part()?.0;
-        let inbox = entity.part(INBOX, b"");
+        let inbox = entity.part(KeyType::Inbox, b"");
         let held = self.records.hold(owned, &inbox, Access::Lock).await.ok()?;
         let mut scan = Scan::new(
             owned.shard,

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::{HANDLER_TIMEOUT, Scheduler};
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
 use crate::engine::{Access, Due, MIN_BACKOFF, Now, Schedule, Shard};
-use crate::format::keys::{ARRIVAL, GARBAGE, INBOX, JOB, WAITING};
+use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
 use crate::shell::custody::Standing;
 use crate::shell::execution::Request;
@@ -129,17 +129,17 @@ impl Scheduler {
     async fn guarded(&self, shard: ShardId, work: Work<'_>) -> Option<Ended> {
         let cluster = self.node.cluster().ok()?;
         let timeout = match work {
-            Work::Scheduled(key, _) if key.tag() == Some(JOB) => JOB_TIMEOUT,
+            Work::Scheduled(key, _) if key.key_type() == Some(KeyType::Job) => JOB_TIMEOUT,
             _ => 2 * HANDLER_TIMEOUT,
         };
-        let tag = match work {
-            Work::Scheduled(key, _) => key.tag(),
+        let key_type = match work {
+            Work::Scheduled(key, _) => key.key_type(),
             Work::Awaited(_) => None,
         };
         // Rule O7: during an import no job starts, but running ones continue, and so do sweeps.
-        let (running, is_halted): (_, fn(&Standing) -> bool) = match tag {
-            Some(JOB) if self.custody.standing.borrow().pause().is_some() => return None,
-            Some(JOB | GARBAGE) => (&self.custody.working, Standing::halts_all),
+        let (running, is_halted): (_, fn(&Standing) -> bool) = match key_type {
+            Some(KeyType::Job) if self.custody.standing.borrow().pause().is_some() => return None,
+            Some(KeyType::Job | KeyType::Garbage) => (&self.custody.working, Standing::halts_all),
             _ => (&self.custody.firing, |standing| standing.pause().is_some()),
         };
         let begin = |guard: ShardGuard| async move {
@@ -165,7 +165,7 @@ impl Scheduler {
         let taken;
         let (held, step) = match work {
             Work::Awaited(held) => (held, Step::Fire),
-            Work::Scheduled(key, _) if key.tag() == Some(ARRIVAL) => {
+            Work::Scheduled(key, _) if key.key_type() == Some(KeyType::Arrival) => {
                 return Box::pin(self.take_in(owned(guard), key))
                     .await
                     .map(|()| Ended::Done);
@@ -179,17 +179,17 @@ impl Scheduler {
                 (&taken, step)
             }
         };
-        let (node, tag) = (&self.node, held.hold.key.tag());
+        let (node, key_type) = (&self.node, held.hold.key.key_type());
         let (due, now) = self.due_timer(owned(guard), held).await?;
         match (due, step) {
             // These two take no place of a timer.
-            (Some(_), _) if matches!(tag, Some(JOB | WAITING)) => {
+            (Some(_), _) if matches!(key_type, Some(KeyType::Job | KeyType::Waiting)) => {
                 Box::pin(self.run_job(guard, held)).await?
             }
-            (Some(_), _) if tag == Some(GARBAGE) => {
+            (Some(_), _) if key_type == Some(KeyType::Garbage) => {
                 Box::pin(self.records.sweep_rows(owned(guard), held)).await?
             }
-            (Some(_), Step::Fire) if tag == Some(INBOX) => {
+            (Some(_), Step::Fire) if key_type == Some(KeyType::Inbox) => {
                 Box::pin(self.deliver(guard, held)).await?
             }
             (Some(Due { is_retry, .. }), Step::Inspect) => return Some(Ended::Ready { is_retry }),

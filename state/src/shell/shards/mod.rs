@@ -16,7 +16,7 @@ use super::node::Node;
 use crate::engine::durable::Seen;
 use crate::engine::schedule::Input;
 use crate::engine::{Denied, Hold, Load, Output, Shard, Ticket};
-use crate::format::keys::ARRIVAL;
+use crate::format::key_type::KeyType;
 use crate::lock;
 use crate::store::{Fence, Scan, Scanned};
 use crate::types::error::Error;
@@ -169,7 +169,7 @@ impl Shards {
         let hints = wake
             .arrivals
             .into_iter()
-            .filter(|(_, key)| key.tag() == Some(ARRIVAL));
+            .filter(|(_, key)| key.key_type() == Some(KeyType::Arrival));
         for input in hints.map(Input::Hint).chain(wake.due_ms.map(Input::DueAt)) {
             self.schedule(input);
         }
