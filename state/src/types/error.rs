@@ -12,7 +12,7 @@ pub struct Error {
     pub(crate) context: Context,
 }
 
-/// What only the owner knows about an error.
+/// What is known about an error beyond its kind. It is not sent between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Context {
     #[default]
@@ -25,6 +25,10 @@ pub(crate) enum Context {
     Discarded,
     /// What is invalid comes from the program's client, and is no bug of the program.
     BadRequest,
+    /// The owner's release does not have the call.
+    UnknownCall,
+    /// The snapshot of a backup is gone, and a new backup may succeed.
+    SnapshotLost,
 }
 
 /// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.

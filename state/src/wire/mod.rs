@@ -19,7 +19,7 @@ use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
 use crate::format::steps::Wait;
 use crate::store::batch::Change;
-use crate::types::error::{Error, ErrorKind};
+use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
 use crate::types::position::Position;
 
@@ -33,7 +33,7 @@ pub(crate) const UNKNOWN_CALL: &str =
     "the owner cannot read the call; do all nodes run the same release?";
 
 pub(crate) fn is_unknown_call(error: &Error) -> bool {
-    error.to_string() == UNKNOWN_CALL
+    error.context == Context::UnknownCall
 }
 
 /// By what a repeat of a request is recognised.
@@ -320,13 +320,49 @@ impl Call<'_> {
     }
 }
 
+/// Gives a type to the errors that the wire tells apart only by their text. Released peers send and compare the same texts.
+fn classify(mut error: Error) -> Error {
+    error.context = match error.to_string().as_str() {
+        UNKNOWN_CALL => Context::UnknownCall,
+        SNAPSHOT_LOST => Context::SnapshotLost,
+        _ => Context::None,
+    };
+    error
+}
+
 pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
     let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
     let response: Result<&[u8], Error> = match postcard::take_from_bytes(&bytes) {
         Ok((response, [])) => response,
         _ => Err(Error::new(ErrorKind::ReplyLost, unreadable)),
     };
-    let start = bytes.len() - response?.len();
+    let start = bytes.len() - response.map_err(classify)?.len();
     bytes.advance(start);
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_texts_of_errors_that_released_peers_compare() {
+        for (text, context) in [
+            (
+                "the owner cannot read the call; do all nodes run the same release?",
+                Context::UnknownCall,
+            ),
+            (
+                "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again",
+                Context::SnapshotLost,
+            ),
+            ("the call has no key", Context::None),
+        ] {
+            // `Err`, `ErrorKind::Invalid`, and the length of the text.
+            let response = [&[1, 10, text.len() as u8], text.as_bytes()].concat();
+            let error = decode_response(response.into()).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Invalid);
+            assert_eq!(error.context, context);
+        }
+    }
 }

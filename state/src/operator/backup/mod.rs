@@ -18,9 +18,9 @@ use crate::format::record::{Record, RecordKey};
 use crate::operator::export::decode;
 use crate::store::Change;
 use crate::store::control::{Row, START};
-use crate::types::error::{Error, ErrorKind};
+use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, is_unknown_call};
+use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, is_unknown_call};
 use file::{Reader, Writer};
 use renumber::renumber;
 
@@ -110,7 +110,7 @@ impl BackupError {
     /// Whether another attempt may succeed without any repair, as after a node has restarted.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Cluster(error)
-            if error.is_retryable() || error.kind() == ErrorKind::Ambiguous || error.to_string() == SNAPSHOT_LOST)
+            if error.is_retryable() || error.kind() == ErrorKind::Ambiguous || error.context == Context::SnapshotLost)
     }
 }
 
