@@ -20,6 +20,7 @@ use crate::api::snapshot::Snapshot;
 use crate::api::steps::Jobs;
 use crate::format::json::{self, Problem};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::shell::execution::Returned;
 use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, Schema};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
@@ -326,12 +327,9 @@ impl<T: EntityState> Kind<T> {
             Box::pin(async move {
                 let mut entity = Entity::<T>::current().await?;
                 if !entity.take_timer(&due)? {
-                    return Ok(Ok(Bytes::new()));
+                    return Ok(Returned::Success(Bytes::new()));
                 }
-                Ok(handler(entity, due.name)
-                    .await
-                    .map(|()| Bytes::new())
-                    .map_err(|error| error.to_string().into()))
+                Ok(Returned::without_reply(handler(entity, due.name).await))
             })
         }));
         self
@@ -378,7 +376,7 @@ where
     H: Fn(T, M) -> F + Send + Sync,
     F: Future<Output = M::Reply> + Send,
 {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
             let Ok((message, [])) = postcard::take_from_bytes::<M>(message) else {
                 return Err(Error::invalid(format!(
@@ -394,7 +392,11 @@ where
             )?;
             // Postcard starts an enum with the index of its variant.
             let has_failed = self.can_fail && reply.first() == Some(&1);
-            Ok(if has_failed { Err(reply) } else { Ok(reply) })
+            Ok(if has_failed {
+                Returned::Failure(reply)
+            } else {
+                Returned::Success(reply)
+            })
         })
     }
 
@@ -402,15 +404,17 @@ where
         &'a self,
         schema: &'a Schema,
         message: State,
-    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    ) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
             let message = from_json::<M>(&message, schema.version, schema.migrate.as_ref())?;
             let reply = (self.handler)(T::get().await?, message).await;
             if self.can_fail && encode_reply::<M>(&reply)?.first() == Some(&1) {
                 let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
-                return Ok(Err(format!("its handler returned {reply}").into()));
+                return Ok(Returned::Failure(
+                    format!("its handler returned {reply}").into(),
+                ));
             }
-            Ok(Ok(Bytes::new()))
+            Ok(Returned::Success(Bytes::new()))
         })
     }
 }
@@ -439,7 +443,11 @@ impl Registry {
         self.published
             .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
         let unhandled = |_: &str, _| -> Handled {
-            Box::pin(async { Ok(Err("its kind has no `on_timer` handler".into())) })
+            Box::pin(async {
+                Ok(Returned::Failure(
+                    "its kind has no `on_timer` handler".into(),
+                ))
+            })
         };
         let check = move |key: &RecordKey, content: &Content| {
             content

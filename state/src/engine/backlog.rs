@@ -7,6 +7,7 @@ use funk::time::Time;
 
 use crate::format::head::Collection;
 use crate::format::record::RecordKey;
+use crate::types::ids::CollectionId;
 
 /// Fewer failures in a row are normal after a restart.
 pub(crate) const MIN_FAILURES: u32 = 3;
@@ -93,7 +94,7 @@ impl Backlog {
 #[derive(Default)]
 pub(crate) struct Ages {
     /// By record and id: the entries below each index were there at that time.
-    queues: BTreeMap<(RecordKey, u64), VecDeque<(u64, Time)>>,
+    queues: BTreeMap<(RecordKey, CollectionId), VecDeque<(u64, Time)>>,
 }
 
 impl Ages {
@@ -136,7 +137,14 @@ mod tests {
         let mut now = Time::default();
         let found = surveys.map(|(id, first, next)| {
             now = now + Duration::from_secs(5);
-            let (previous, queue) = (std::mem::take(&mut ages), Collection { id, first, next });
+            let (previous, queue) = (
+                std::mem::take(&mut ages),
+                Collection {
+                    id: CollectionId(id),
+                    first,
+                    next,
+                },
+            );
             ages.observe(&previous, record.clone(), queue, now)
                 .as_secs()
         });

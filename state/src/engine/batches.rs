@@ -20,7 +20,17 @@ struct Unsent {
     bytes: usize,
 }
 
-/// A batch is numbered by the sequence number that the fence has after it.
+/// A batch is numbered by the sequence number that the fence has after it. The default precedes all batches.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct BatchId(pub(super) u64);
+
+impl BatchId {
+    /// The batch that is sent with this fence.
+    pub(super) fn sent_with(fence: Fence) -> Self {
+        Self(fence.next().sequence)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Batches {
     pub(super) claim: Fence,
@@ -53,8 +63,8 @@ impl Batches {
         self.durable.is_some()
     }
 
-    pub(super) fn is_durable(&self, batch: u64) -> bool {
-        batch <= self.durable.unwrap_or(0)
+    pub(super) fn is_durable(&self, batch: BatchId) -> bool {
+        batch.0 <= self.durable.unwrap_or(0)
     }
 
     pub(super) fn is_backlogged(&self) -> bool {
@@ -86,7 +96,7 @@ impl Batches {
         &mut self,
         changes: Vec<Change>,
         deliveries: Vec<(ShardId, Change)>,
-    ) -> u64 {
+    ) -> BatchId {
         let added: usize = changes
             .iter()
             .chain(deliveries.iter().map(|(_, change)| change))
@@ -113,8 +123,8 @@ impl Batches {
     }
 
     /// The number of the latest batch.
-    pub(super) fn last(&self) -> u64 {
-        self.last_sent + self.unsent.len() as u64
+    pub(super) fn last(&self) -> BatchId {
+        BatchId(self.last_sent + self.unsent.len() as u64)
     }
 
     /// Takes the next batch if it fits into `capacity`, which shrinks by its size.
@@ -138,7 +148,7 @@ impl Batches {
 /// Invariants.
 impl Batches {
     /// Whether the batch is in flight or still to be sent.
-    pub(super) fn is_outstanding(&self, batch: u64) -> bool {
+    pub(super) fn is_outstanding(&self, batch: BatchId) -> bool {
         self.is_claimed() && !self.is_durable(batch) && batch <= self.last()
     }
 
@@ -190,11 +200,11 @@ mod tests {
     fn changes_of_one_request_share_a_batch_and_batches_leave_one_at_a_time() {
         let (mut batches, half) = (Batches::default(), MAX_COMMIT_BYTES / 2);
         batches.acknowledge();
-        assert_eq!(batches.append(vec![change("a", half)], vec![]), 1);
-        assert_eq!(batches.append(vec![change("a", half)], vec![]), 1);
+        assert_eq!(batches.append(vec![change("a", half)], vec![]), BatchId(1));
+        assert_eq!(batches.append(vec![change("a", half)], vec![]), BatchId(1));
         assert_eq!(
             batches.append(vec![change("b", 1), change("c", half)], vec![]),
-            2
+            BatchId(2)
         );
         let mut take = |mut capacity| Some(batches.take(ShardId(0), &mut capacity)?.changes.len());
         assert_eq!(
@@ -202,6 +212,8 @@ mod tests {
             [None, Some(1), None]
         );
         batches.acknowledge();
-        assert!(batches.is_durable(1) && !batches.is_durable(2) && batches.can_send());
+        assert!(
+            batches.is_durable(BatchId(1)) && !batches.is_durable(BatchId(2)) && batches.can_send()
+        );
     }
 }

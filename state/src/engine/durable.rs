@@ -6,7 +6,7 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
-use super::batches::Batches;
+use super::batches::{BatchId, Batches};
 use super::grant::{Deletions, Life};
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
@@ -21,11 +21,11 @@ const MAX_NEWS: usize = 256;
 #[derive(Default)]
 pub(super) struct Unsaved {
     /// Each row with the batch of its last change.
-    pub(super) rows: BTreeMap<Bytes, (u64, Option<Bytes>)>,
+    pub(super) rows: BTreeMap<Bytes, (BatchId, Option<Bytes>)>,
     /// The size of `rows`.
     pub(super) bytes: usize,
     /// An entity's content before a batch, and what the batch means to subscribers.
-    before: BTreeMap<(RecordKey, u64), (Content, Notice)>,
+    before: BTreeMap<(RecordKey, BatchId), (Content, Notice)>,
 }
 
 /// What subscribers have to learn of a change.
@@ -42,7 +42,7 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
 }
 
 impl Unsaved {
-    pub(super) fn add_row(&mut self, batch: u64, key: Bytes, value: Option<Bytes>) {
+    pub(super) fn add_row(&mut self, batch: BatchId, key: Bytes, value: Option<Bytes>) {
         self.bytes += row_bytes(&key, value.as_ref());
         if let Some((_, old)) = self.rows.insert(key.clone(), (batch, value)) {
             self.bytes -= row_bytes(&key, old.as_ref());
@@ -51,7 +51,7 @@ impl Unsaved {
 
     pub(super) fn add_content(
         &mut self,
-        batch: u64,
+        batch: BatchId,
         key: &RecordKey,
         old: Content,
         notice: Notice,
@@ -67,7 +67,7 @@ impl Unsaved {
         for batch in rows.chain(self.before.keys().map(|(_, batch)| batch)) {
             assert!(
                 batches.is_outstanding(*batch),
-                "E14, E16: a change of batch {batch} counts as unsaved, but that is durable or does not exist"
+                "E14, E16: a change of {batch:?} counts as unsaved, but that is durable or does not exist"
             );
         }
         let rows = self.rows.iter();
@@ -101,7 +101,7 @@ pub(crate) enum Snapshot {
 
 impl Shard {
     /// A batch has become durable.
-    pub(super) fn retire(&mut self, durable: u64) {
+    pub(super) fn retire(&mut self, durable: BatchId) {
         let (unsaved, news) = (&mut self.unsaved, &mut self.news);
         for (key, (_, value)) in unsaved
             .rows
@@ -238,7 +238,7 @@ impl Shard {
         let mut unsaved = self
             .unsaved
             .before
-            .range((key.clone(), 0)..=(key.clone(), u64::MAX));
+            .range((key.clone(), BatchId(0))..=(key.clone(), BatchId(u64::MAX)));
         Ok(
             match unsaved
                 .next()

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable::Seen;
 use crate::format::record::RecordKey;
+use crate::types::ids::CollectionId;
 
 /// A stream whose log is created or cleared after more deletions in its shard has to be authorised again.
 const MAX_DELETIONS: usize = 256;
@@ -67,7 +68,7 @@ impl Life {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Grant {
     /// The id of the followed log, if that existed.
-    log: Option<u64>,
+    log: Option<CollectionId>,
     /// `None` if the owner runs an earlier release, which reports no deletions.
     seen: Option<Seen>,
     /// Whether the entity did not exist. The grant then covers the next one with its key.
@@ -75,7 +76,7 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    pub(crate) fn new(log: Option<u64>, life: Option<&Life>) -> Self {
+    pub(crate) fn new(log: Option<CollectionId>, life: Option<&Life>) -> Self {
         Self {
             log,
             seen: life.map(|life| life.now),
@@ -84,12 +85,12 @@ impl Grant {
     }
 
     /// Whether the log that it was given for has been cleared.
-    pub(crate) fn has_lost_log(&self, log: Option<u64>) -> bool {
+    pub(crate) fn has_lost_log(&self, log: Option<CollectionId>) -> bool {
         self.log.is_some() && self.log != log
     }
 
     /// Takes a later report of the owner, and returns whether the grant still holds.
-    pub(crate) fn renew(&mut self, log: Option<u64>, life: Option<&Life>) -> bool {
+    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> bool {
         let holds = match life.zip(self.seen) {
             _ if mutated(Mutant::GrantOutlivesEntity) => true,
             // The life is read after the log, so it may know of a deletion that the log does not show yet.
@@ -148,9 +149,12 @@ mod tests {
             (Some(life(2, &["a"], true)), [false, false, false]),
             (None, [true, false, true]),
         ] {
-            let holds = [(Some(7), true), (None, true), (None, false)].map(|(log, exists)| {
-                Grant::new(log, Some(&life(1, &["a"], exists))).renew(Some(7), later.as_ref())
-            });
+            let holds = [(Some(CollectionId(7)), true), (None, true), (None, false)].map(
+                |(log, exists)| {
+                    Grant::new(log, Some(&life(1, &["a"], exists)))
+                        .renew(Some(CollectionId(7)), later.as_ref())
+                },
+            );
             assert_eq!(holds, expected, "{later:?}");
         }
     }
@@ -158,7 +162,7 @@ mod tests {
     #[test]
     fn e24_the_grant_of_an_earlier_release_ends_with_its_first_log() {
         let mut grant = Grant::new(None, None);
-        assert!(grant.renew(None, None) && grant.renew(Some(7), None));
-        assert!(!grant.renew(Some(8), None) && !grant.renew(None, None));
+        assert!(grant.renew(None, None) && grant.renew(Some(CollectionId(7)), None));
+        assert!(!grant.renew(Some(CollectionId(8)), None) && !grant.renew(None, None));
     }
 }

@@ -17,6 +17,7 @@ use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::later;
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::{CollectionId, JobId};
 use crate::types::position::Position;
 
 /// Limits the backoff to about half a minute, because a whole inbox waits.
@@ -115,7 +116,7 @@ impl Shard {
             .or_insert(Timer::at(now.wall_ms));
         inbox.edit_head(|head| {
             let log = head.logs.entry(ONLY.to_owned()).or_insert(Collection {
-                id: random,
+                id: CollectionId(random),
                 first: 0,
                 next: 0,
             });
@@ -151,8 +152,12 @@ impl Shard {
                     .key
                     .as_part()
                     .and_then(|(entity, _)| self.slots.get(&entity));
-                let name = entity
-                    .and_then(|slot| slot.record.content.head().job_name(last_number(&job.key.0)));
+                let name = entity.and_then(|slot| {
+                    slot.record
+                        .content
+                        .head()
+                        .job_name(JobId(last_number(&job.key.0)))
+                });
                 let is_current = name.is_some() && self.check(job).is_ok();
                 (
                     is_current || mutated(Mutant::StaleJobCommits),

@@ -39,7 +39,7 @@ impl Shard {
         for (batch, _) in &self.syncs {
             assert!(
                 batches.is_outstanding(*batch),
-                "E2: a caller waits for batch {batch}, which is durable or does not exist"
+                "E2: a caller waits for {batch:?}, which is durable or does not exist"
             );
         }
         let mut visits = self.syncs.len() + batches.check_invariants();

@@ -105,7 +105,7 @@ pub(super) fn records(entity: &RecordKey, old: &Head, new: &Head, now_ms: u64) -
             let mut record = Record::default();
             let timer = is_new.then(|| (ONLY.to_owned(), Timer::at(due_ms)));
             record.content.timers.extend(timer);
-            changes.push(change(&entity.part(key_type, &id.to_be_bytes()), &record));
+            changes.push(change(&entity.part(key_type, &id.0.to_be_bytes()), &record));
         }
     }
     changes

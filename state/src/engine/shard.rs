@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use funk::{Epoch, ShardId};
 
-use super::batches::Batches;
+use super::batches::{BatchId, Batches};
 use super::durable::{News, Unsaved};
 use super::invariants::Sampler;
 use super::slot::{Outputs, Slot};
@@ -31,7 +31,7 @@ pub(crate) struct Shard {
     /// Whether the store rejected a commit under the previous claim.
     follows_rejection: bool,
     /// Who waits for which batch.
-    pub(super) syncs: Vec<(u64, Ticket)>,
+    pub(super) syncs: Vec<(BatchId, Ticket)>,
     pub(super) sampler: Sampler,
     /// A batch that was [set aside](Self::set_aside), and who waits for it. A claim would erase the fence that tells its outcome.
     aside: Option<(Fence, Vec<Ticket>)>,
@@ -116,7 +116,7 @@ impl Shard {
         self.end_aside(false);
         let in_doubt = self.batches.in_flight().filter(|_| may_be_applied);
         for (batch, ticket) in std::mem::take(&mut self.syncs) {
-            let is_in_doubt = in_doubt.is_some_and(|fence| fence.next().sequence == batch);
+            let is_in_doubt = in_doubt.is_some_and(|fence| BatchId::sent_with(fence) == batch);
             let denied = Denied::Reset(Reset { is_in_doubt });
             self.outputs.push(Output::Wake(ticket, Err(denied)));
         }
@@ -181,7 +181,7 @@ impl Shard {
         if self.batches.in_flight() == Some(fence) {
             let waits = self
                 .syncs
-                .extract_if(.., |(batch, _)| *batch == fence.next().sequence);
+                .extract_if(.., |(batch, _)| *batch == BatchId::sent_with(fence));
             let tickets = waits.map(|(_, ticket)| ticket).collect();
             self.reset(Some(fence.epoch), true);
             self.aside = Some((fence, tickets));
@@ -209,7 +209,7 @@ impl Shard {
             return;
         }
         self.batches.acknowledge();
-        self.retire(fence.next().sequence);
+        self.retire(BatchId::sent_with(fence));
         for (_, ticket) in self
             .syncs
             .extract_if(.., |(batch, _)| self.batches.is_durable(*batch))
@@ -357,7 +357,7 @@ impl Shard {
         &mut self,
         holds: impl IntoIterator<Item = &'a Hold>,
     ) -> Result<Option<Ticket>, Reset> {
-        let mut batch = 0;
+        let mut batch = BatchId::default();
         for hold in holds {
             batch = batch.max(self.held(hold)?.batch);
         }
@@ -370,14 +370,14 @@ impl Shard {
         self.sync([hold])
     }
 
-    pub(super) fn sync_batch(&mut self, batch: u64) -> Ticket {
+    pub(super) fn sync_batch(&mut self, batch: BatchId) -> Ticket {
         let ticket = self.outputs.ticket();
         self.syncs.push((batch, ticket));
         ticket
     }
 
     /// Queues changes for one atomic commit, and returns its batch. Each is of a row, a loaded record, or a record that is new.
-    pub(super) fn append(&mut self, changes: Vec<Change>) -> u64 {
+    pub(super) fn append(&mut self, changes: Vec<Change>) -> BatchId {
         self.append_with(changes, Vec::new())
     }
 
@@ -385,7 +385,7 @@ impl Shard {
         &mut self,
         changes: Vec<Change>,
         deliveries: Vec<(ShardId, Change)>,
-    ) -> u64 {
+    ) -> BatchId {
         let note = |change: &Change| {
             let is_row = matches!(
                 KeyType::of(&change.key),

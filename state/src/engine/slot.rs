@@ -6,7 +6,7 @@ use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
-use super::batches::Batches;
+use super::batches::{BatchId, Batches};
 use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
 use crate::format::key_type::KeyType;
@@ -81,7 +81,7 @@ pub(super) struct Slot {
     /// Whether this program wrote the state, and it has no fields that the program does not know.
     pub(super) is_own: bool,
     /// The batch with the record's last change, or 0.
-    pub(super) batch: u64,
+    pub(super) batch: BatchId,
     pub(super) last_used: Time,
     /// What the shard's total counts for this slot.
     pub(super) bytes: usize,

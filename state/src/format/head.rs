@@ -11,6 +11,7 @@ use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::{CollectionId, JobId};
 use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES, MAX_REPEATING_TIMERS};
 
 /// An upper bound of what a collection or a job takes beside its name, encoded or in memory.
@@ -20,7 +21,7 @@ const ITEM_BYTES: usize = 96;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Collection {
     /// Part of its rows' keys. Random, so a collection that is cleared and filled again finds none of its old rows.
-    pub(crate) id: u64,
+    pub(crate) id: CollectionId,
     pub(crate) first: u64,
     pub(crate) next: u64,
 }
@@ -48,7 +49,7 @@ pub(crate) struct Head {
     pub(crate) maps: BTreeMap<String, Collection>,
     pub(crate) logs: BTreeMap<String, Collection>,
     /// The id of each job, which is new for each start, and after each wait.
-    pub(crate) jobs: BTreeMap<String, u64>,
+    pub(crate) jobs: BTreeMap<String, JobId>,
     /// What jobs wait for, by their names. A job's id changes whenever its entry here does.
     #[serde(skip)]
     pub(crate) waits: BTreeMap<String, Wait>,
@@ -126,7 +127,7 @@ impl Head {
         !self.is_alike(&EMPTY) || self.indexes.values().any(|own| own.version == EXPLICIT)
     }
 
-    pub(crate) fn job_name(&self, id: u64) -> Option<&String> {
+    pub(crate) fn job_name(&self, id: JobId) -> Option<&String> {
         self.jobs
             .iter()
             .find_map(|(name, job)| (*job == id).then_some(name))
@@ -191,7 +192,7 @@ mod tests {
             head.maps.insert(
                 "m".to_owned(),
                 Collection {
-                    id: 2,
+                    id: CollectionId(2),
                     first: 0,
                     next: 3,
                 },
@@ -199,12 +200,12 @@ mod tests {
             head.logs.insert(
                 "l".to_owned(),
                 Collection {
-                    id: 4,
+                    id: CollectionId(4),
                     first: 5,
                     next: 6,
                 },
             );
-            head.jobs.insert("j".to_owned(), 7);
+            head.jobs.insert("j".to_owned(), JobId(7));
             head.expires_ms = Some(8);
         });
         let golden =

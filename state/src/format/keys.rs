@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
+use crate::types::ids::CollectionId;
 
 /// The only type that stores tell apart, to wake the receivers of messages.
 pub(crate) const ARRIVAL: u8 = KeyType::Arrival as u8;
@@ -34,31 +35,35 @@ impl Owner {
         Self(owner)
     }
 
-    fn key(self, key_type: KeyType, collection: u64, item: &[u8]) -> Bytes {
+    fn key(self, key_type: KeyType, collection: CollectionId, item: &[u8]) -> Bytes {
         [
             &[key_type as u8],
             &self.0[..],
-            &collection.to_be_bytes(),
+            &collection.0.to_be_bytes(),
             item,
         ]
         .concat()
         .into()
     }
 
-    pub(crate) fn row(self, collection: u64, item: &[u8]) -> Bytes {
+    pub(crate) fn row(self, collection: CollectionId, item: &[u8]) -> Bytes {
         self.key(KeyType::Row, collection, item)
     }
 
-    pub(crate) fn entry(self, log: u64, index: u64) -> Bytes {
+    pub(crate) fn entry(self, log: CollectionId, index: u64) -> Bytes {
         self.row(log, &index.to_be_bytes())
     }
 
-    pub(crate) fn entries(self, log: u64, indexes: Range<u64>) -> Range<Bytes> {
+    pub(crate) fn entries(self, log: CollectionId, indexes: Range<u64>) -> Range<Bytes> {
         self.entry(log, indexes.start)..self.entry(log, indexes.end)
     }
 
     /// The record that has these entries of a log deleted, or else the whole collection.
-    pub(crate) fn garbage(self, collection: u64, indexes: Option<Range<u64>>) -> RecordKey {
+    pub(crate) fn garbage(
+        self,
+        collection: CollectionId,
+        indexes: Option<Range<u64>>,
+    ) -> RecordKey {
         let bounds = indexes.map(|range| [range.start, range.end].map(u64::to_be_bytes).concat());
         RecordKey(self.key(KeyType::Garbage, collection, &bounds.unwrap_or_default()))
     }
@@ -240,13 +245,16 @@ mod tests {
             ),
             (entity.part(KeyType::Inbox, b"").0, &[&[5], name]),
             (entity.part(KeyType::Job, &one).0, &[&[6], name, &one]),
-            (owner.entry(1, 2), &[&[7], hash, digest, &one, &two]),
             (
-                owner.garbage(1, Some(2..3)).0,
+                owner.entry(CollectionId(1), 2),
+                &[&[7], hash, digest, &one, &two],
+            ),
+            (
+                owner.garbage(CollectionId(1), Some(2..3)).0,
                 &[&[8], hash, digest, &one, &two, &three],
             ),
         ];
-        let in_inbox = Owner::of(&entity.part(KeyType::Inbox, b"")).entry(1, 2);
+        let in_inbox = Owner::of(&entity.part(KeyType::Inbox, b"")).entry(CollectionId(1), 2);
         for (key, golden) in keys {
             assert_eq!(key, golden.concat());
             for (key, shards) in [(&key, 7), (&key, 1 << 20), (&in_inbox, 1_024)] {

@@ -112,6 +112,7 @@ mod tests {
     use crate::format::key_type::KeyType;
     use crate::format::keys::shard_of;
     use crate::format::record::{Record, RecordKey};
+    use crate::types::ids::JobId;
 
     #[test]
     fn golden_bytes_of_jobs() {
@@ -122,7 +123,7 @@ mod tests {
             until_ms: 9,
         };
         record.content.edit_head(|head| {
-            head.jobs.insert("j".to_owned(), 7);
+            head.jobs.insert("j".to_owned(), JobId(7));
             head.waits.insert("j".to_owned(), wait);
         });
         let golden = &b"\x01\0\0\0\x01\0\0\x01\x01j\x07\0\x0a\x07\x01\x01j\x01w\x01\x09"[..];

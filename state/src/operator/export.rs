@@ -21,6 +21,7 @@ use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
 use crate::operator::repeats::ExportedRepeat;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::{CollectionId, JobId};
 use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, WITH_SECTIONS, encode};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
@@ -268,7 +269,16 @@ impl Exported {
             due_ms: crate::later(due_ms, Duration::ZERO),
             failures: 0,
         };
-        let named = |name: &String, first, next| (name.clone(), Collection { id: 0, first, next });
+        let named = |name: &String, first, next| {
+            (
+                name.clone(),
+                Collection {
+                    id: CollectionId(0),
+                    first,
+                    next,
+                },
+            )
+        };
         let repeats = self.repeats.iter().map(|(name, repeat)| {
             let repetition = repeat.import(name, self.timers.get(name).copied());
             repetition.map(|repetition| (name.clone(), repetition))
@@ -285,7 +295,11 @@ impl Exported {
                 .iter()
                 .map(|(name, log)| named(name, log.start, log.end))
                 .collect(),
-            jobs: self.jobs.iter().map(|name| (name.clone(), 0)).collect(),
+            jobs: self
+                .jobs
+                .iter()
+                .map(|name| (name.clone(), JobId(0)))
+                .collect(),
             expires_ms: self.expires.map(|ms| crate::later(ms, Duration::ZERO)),
             repeats: repeats.collect::<Result<_, _>>()?,
             ..Head::default()

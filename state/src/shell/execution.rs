@@ -77,14 +77,29 @@ pub(crate) trait Reply {
     fn record(&self) -> Option<Bytes>;
 }
 
-/// An encoded reply, which is `Err` if the handler reported failure.
-impl Reply for Result<Bytes, Bytes> {
+/// The encoded reply of a handler. A timer or a durable message has no reply, but a reason if it fails.
+pub(crate) enum Returned {
+    Success(Bytes),
+    Failure(Bytes),
+}
+
+impl Returned {
+    /// The outcome of a handler that no caller waits for.
+    pub(crate) fn without_reply(result: Result<(), impl ToString>) -> Self {
+        match result {
+            Ok(()) => Self::Success(Bytes::new()),
+            Err(reason) => Self::Failure(reason.to_string().into()),
+        }
+    }
+}
+
+impl Reply for Returned {
     fn is_success(&self) -> bool {
-        self.is_ok()
+        matches!(self, Self::Success(_))
     }
 
     fn record(&self) -> Option<Bytes> {
-        let (Ok(reply) | Err(reply)) = self;
+        let (Self::Success(reply) | Self::Failure(reply)) = self;
         Some(reply.clone())
     }
 }

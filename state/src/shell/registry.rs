@@ -10,7 +10,7 @@ use funk::transport::BoxFuture;
 use serde_json::Value;
 
 use super::Shell;
-use super::execution::Request;
+use super::execution::{Request, Returned};
 use super::transaction::access::Address;
 use super::transaction::attempt::Attempt;
 use crate::engine::Due;
@@ -19,8 +19,8 @@ use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::types::error::Error;
 use crate::types::kind_name::KindName;
 
-/// The encoded reply, which is `Err` if the handler reported failure.
-pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
+/// A running handler of a timer.
+pub(crate) type Handled = BoxFuture<'static, Result<Returned, Error>>;
 /// Gets the name of the kind, and the timer.
 pub(crate) type Fire = dyn Fn(&str, Due) -> Handled + Send + Sync;
 /// Starts an attempt of a job.
@@ -64,14 +64,14 @@ pub(crate) struct Handler {
 
 /// A handler of messages without its types. Unlike a closure's, its future can borrow it.
 pub(crate) trait Handle: Send + Sync {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
+    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>>;
 
     /// The same for a durable message. In place of a reply there is the reason of a failure.
     fn deliver<'a>(
         &'a self,
         schema: &'a Schema,
         message: State,
-    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
+    ) -> BoxFuture<'a, Result<Returned, Error>>;
 }
 
 /// A kind without its type.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::format::keys::{Owner, prefixed, successor};
+use crate::types::ids::CollectionId;
 
 /// Selects rows of a [`Map`](crate::Map) by their keys, in byte order.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +60,7 @@ impl Items {
         }
     }
 
-    pub(crate) fn keys(&self, owner: Owner, map: u64) -> Range<Bytes> {
+    pub(crate) fn keys(&self, owner: Owner, map: CollectionId) -> Range<Bytes> {
         let Range { start, end } = prefixed(owner.row(map, &self.prefix));
         let ends = self.end.iter().map(|end| owner.row(map, end));
         start.max(owner.row(map, &self.start))..ends.fold(end, Ord::min)

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::types::error::Error;
+use crate::types::ids::CollectionId;
 
 /// Names one entry of a log. A log that is deleted and filled again, or restored from a backup, has other positions.
 ///
@@ -13,18 +14,18 @@ use crate::types::error::Error;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Position {
-    pub(crate) log: u64,
+    pub(crate) log: CollectionId,
     pub(crate) index: u64,
 }
 
 impl Position {
     /// Precedes the first entry of a log that does not exist yet. Earlier releases report a gap for it.
     pub(crate) const UNBORN: Self = Self {
-        log: 0,
+        log: CollectionId(0),
         index: u64::MAX,
     };
 
-    pub(crate) fn new(log: u64, index: u64) -> Self {
+    pub(crate) fn new(log: CollectionId, index: u64) -> Self {
         Self { log, index }
     }
 
@@ -36,7 +37,7 @@ impl Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{}", self.log, self.index)
+        write!(f, "{:x}-{}", self.log.0, self.index)
     }
 }
 
@@ -46,7 +47,7 @@ impl FromStr for Position {
     fn from_str(text: &str) -> Result<Self, Error> {
         let parse = |(log, index): (&str, &str)| {
             Some(Self::new(
-                u64::from_str_radix(log, 16).ok()?,
+                CollectionId(u64::from_str_radix(log, 16).ok()?),
                 index.parse().ok()?,
             ))
         };

@@ -17,6 +17,7 @@ use crate::engine::window::{Next, Window};
 use crate::format::record::RecordKey;
 use crate::lock;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::CollectionId;
 use crate::types::position::Position;
 use crate::wire::{Follow, Tail};
 
@@ -110,7 +111,7 @@ struct State {
     /// Whether the log may have changed since the last read began.
     is_stale: bool,
     /// The entries that subscribers wait for, as log and index.
-    wanted: BTreeSet<(u64, u64)>,
+    wanted: BTreeSet<(CollectionId, u64)>,
     failure: Option<Error>,
 }
 

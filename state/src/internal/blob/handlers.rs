@@ -10,7 +10,7 @@ use crate::api::entities::EntitiesBuilder;
 use crate::engine::Due;
 use crate::engine::inbox::Duty;
 use crate::format::record::State;
-use crate::shell::execution::Execution;
+use crate::shell::execution::{Execution, Returned};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
 use crate::types::error::Error;
 
@@ -32,7 +32,7 @@ pub(super) const MESSAGE: &str = "funk.bytes";
 struct Inbox(Arc<OnMessage>);
 
 impl Handle for Inbox {
-    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async { Err(Error::invalid("only entities can send this message")) })
     }
 
@@ -40,7 +40,7 @@ impl Handle for Inbox {
         &'a self,
         _: &'a Schema,
         message: State,
-    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    ) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
             let execution = Execution::required()?;
             let entity = BlobRef::of(&execution, kind_of(&execution.request));
@@ -48,10 +48,8 @@ impl Handle for Inbox {
                 unreachable!("there is no idempotency key");
             };
             admission.duty = execution.request.duty.clone();
-            Ok(self.0(admission, message.data)
-                .await
-                .map(|()| Bytes::new())
-                .map_err(Bytes::from))
+            let handled = self.0(admission, message.data).await;
+            Ok(Returned::without_reply(handled))
         })
     }
 }
@@ -127,7 +125,7 @@ impl EntitiesBuilder {
                     name,
                 )
                 .await;
-                Ok(handled.map(|()| Bytes::new()).map_err(Bytes::from))
+                Ok(Returned::without_reply(handled))
             })
         };
         self.kinds.is_proxy = true;

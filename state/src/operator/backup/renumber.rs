@@ -39,7 +39,7 @@ pub(super) fn renumber(mut row: Change, random: u64) -> Change {
             {
                 record.content.edit_head(|head| {
                     for collection in head.maps.values_mut().chain(head.logs.values_mut()) {
-                        collection.id ^= mask;
+                        collection.id.0 ^= mask;
                     }
                 });
                 row.value = record.encode();

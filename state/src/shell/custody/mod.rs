@@ -237,6 +237,10 @@ impl Custody {
 
     /// Only under the lock of the checker, so that no claim completes in between.
     fn publish(&self, new: Standing) {
+        debug_assert!(
+            self.checker.try_lock().is_err(),
+            "O2: the standing has changed outside a check"
+        );
         let (old, node) = (self.standing.borrow().clone(), self.node.name());
         if old == new {
             return;

@@ -30,6 +30,14 @@ const FIRST_SHARDS_PER_STEP: u32 = 8;
 const MARKS_PER_SCAN: usize = 256;
 const MARKS_IN_FLIGHT: usize = 32;
 
+/// The outcome of one step of each pass.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Stepped {
+    NoPass,
+    AllFailed,
+    SomeSucceeded,
+}
+
 impl Indexes {
     fn catalog_shard(&self) -> Option<OwnedShard> {
         let epoch = self.shards.get(SHARD).ok()?.step(|shard| shard.epoch())?;
@@ -58,9 +66,9 @@ impl Indexes {
                     .step_passes(owned, &mut widths, backoff == MAX_BACKOFF)
                     .await
                 {
-                    Ok(None) => break,
-                    Ok(Some(true)) => backoff = MIN_BACKOFF,
-                    Ok(Some(false)) | Err(_) => {
+                    Ok(Stepped::NoPass) => break,
+                    Ok(Stepped::SomeSucceeded) => backoff = MIN_BACKOFF,
+                    Ok(Stepped::AllFailed) | Err(_) => {
                         let woken = self.has_passes.notified();
                         node.environment().timeout(backoff, woken).await;
                         backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -70,28 +78,28 @@ impl Indexes {
         }
     }
 
-    /// Takes one step of each pass. Returns whether any has succeeded, or `None` if there is no pass.
+    /// Takes one step of each pass.
     async fn step_passes(
         &self,
         owned: OwnedShard,
         widths: &mut BTreeMap<IndexId, u32>,
         logs_failures: bool,
-    ) -> Result<Option<bool>, Error> {
+    ) -> Result<Stepped, Error> {
         let claimed = self.records.await_claim(owned).await?;
         let catalog = self
             .amend_catalog(owned, |catalog, _| Ok(catalog.clone()))
             .await?;
         let passes = Vec::from_iter(catalog.iter().filter(|(_, own)| own.pass.is_some()));
-        let mut has_succeeded = None;
+        let mut outcome = Stepped::NoPass;
         for (id, declared) in passes {
             let width = widths.entry(id.clone()).or_insert(FIRST_SHARDS_PER_STEP);
             let stepped = self.step_pass(owned, &claimed, &id, declared, width).await;
             if let Err(error) = &stepped {
                 self.report_failure(&id, error, logs_failures);
             }
-            has_succeeded = has_succeeded.max(Some(stepped.is_ok()));
+            outcome = outcome.max(stepped.map_or(Stepped::AllFailed, |()| Stepped::SomeSucceeded));
         }
-        Ok(has_succeeded)
+        Ok(outcome)
     }
 
     /// Visits a page of each of the next `width` shards, and records the progress up to the first that is not finished. What follows

@@ -20,6 +20,7 @@ use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::JobId;
 use crate::types::position::Position;
 use crate::wire::{Import, Inspect, JobReport, encode};
 
@@ -148,7 +149,7 @@ impl Inspector {
         };
         let named = async {
             let content = self.records.snapshot(owned, &entity).await?;
-            let Some(name) = content.head().job_name(last_number(&job.0)) else {
+            let Some(name) = content.head().job_name(JobId(last_number(&job.0))) else {
                 return Ok(false);
             };
             let reader = Reader::unlocked(&self.records, owned, &entity, &content);

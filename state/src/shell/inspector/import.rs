@@ -21,6 +21,7 @@ use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::steps::FEATURE;
 use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::Error;
+use crate::types::ids::{CollectionId, JobId};
 use crate::wire::{Import, MAX_IMPORTED_INDEX, encode};
 
 /// Longer than an import repeats a request.
@@ -84,7 +85,7 @@ impl Inspector {
         if let Import::Map { name, .. } = &import
             && content.split_state().is_none()
         {
-            let (mut split, id) = (content.clone(), self.node.new_id());
+            let (mut split, id) = (content.clone(), CollectionId(self.node.new_id()));
             let empty = Collection {
                 id,
                 ..Collection::default()
@@ -162,7 +163,7 @@ fn empty_log(records: &Records, next: u64) -> Result<Collection, Error> {
     let too_high = || Error::invalid(format!("an index is at most {MAX_IMPORTED_INDEX}"));
     (next <= MAX_IMPORTED_INDEX)
         .then(|| Collection {
-            id: records.node.new_id(),
+            id: CollectionId(records.node.new_id()),
             first: next,
             next,
         })
@@ -209,7 +210,9 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
                     .jobs
                     .get(&name)
                     .filter(|_| mutated(Mutant::ImportKeepsJobs));
-                let id = kept.copied().unwrap_or_else(|| records.node.new_id());
+                let id = kept
+                    .copied()
+                    .unwrap_or_else(|| JobId(records.node.new_id()));
                 new.jobs.insert(name, id);
             }
             content.edit_head(|head| *head = new);

@@ -51,6 +51,7 @@ impl Commit {
     /// Visits the batches in order.
     fn retain(&mut self, mut keeps: impl FnMut(&Batch, &Arc<SharedShard>, &mut Resend) -> bool) {
         let Self { batches, senders } = std::mem::take(self);
+        debug_assert_eq!(batches.len(), senders.len());
         for (batch, (shard, mut resend)) in batches.into_iter().zip(senders) {
             if keeps(&batch, &shard, &mut resend) {
                 self.batches.push(batch);
@@ -111,6 +112,11 @@ impl Pipeline {
     }
 
     async fn send_commit(&self, commit: &mut Commit) -> Vec<Committed> {
+        debug_assert!(
+            self.custody.committing.try_lock().is_err(),
+            "O4: an operation could not wait for this commit"
+        );
+        debug_assert!(commit.batches.len() <= SHARDS_PER_REQUEST);
         if self.custody.is_suspended() {
             return vec![Committed::NotApplied; commit.batches.len()];
         }

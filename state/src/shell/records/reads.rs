@@ -112,6 +112,10 @@ impl Records {
             stored = scanned.rows;
         }
         let (rows, rest) = read.merge(stored);
+        debug_assert!(
+            rows.is_sorted_by(|(a, _), (b, _)| a != b && (a > b) == scan.is_reverse),
+            "E14: rows are repeated or out of order"
+        );
         (scan.range, scan.limit) = (rest, scan.limit - rows.len());
         Ok(rows)
     }

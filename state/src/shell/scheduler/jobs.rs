@@ -28,6 +28,7 @@ use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::FEATURE;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::JobId;
 use crate::types::limits::MAX_FAILURE_BYTES;
 use crate::types::retry::RetryPolicy;
 use crate::{later, lock};
@@ -42,7 +43,7 @@ struct Run<'a> {
     owned: OwnedShard,
     entity: RecordKey,
     record: &'a Held,
-    id: u64,
+    id: JobId,
 }
 
 impl Scheduler {
@@ -53,7 +54,7 @@ impl Scheduler {
             owned: owned(guard),
             entity: job.hold.key.as_part()?.0,
             record: job,
-            id: last_number(&job.hold.key.0),
+            id: JobId(last_number(&job.hold.key.0)),
         };
         // A scan can find the record before this node knows that its commit has succeeded.
         job.sync_shard().await.ok()?;

@@ -9,12 +9,11 @@ mod timers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use super::Shell;
 use super::custody::Custody;
-use super::execution::Request;
+use super::execution::{Request, Returned};
 use super::gateway::Gateway;
 use super::node::Node;
 use super::records::Records;
@@ -67,7 +66,7 @@ impl Scheduler {
     async fn run_once(
         &self,
         request: Request,
-        handler: impl Future<Output = Result<Result<Bytes, Bytes>, Error>>,
+        handler: impl Future<Output = Result<Returned, Error>>,
     ) -> Result<(), String> {
         let mut handler = Some(handler);
         let fired = self.shell.execute(request, move || handler.take());
@@ -77,7 +76,9 @@ impl Scheduler {
             .timeout(HANDLER_TIMEOUT, fired)
             .await;
         match fired.ok_or("the handler timed out")? {
-            Ok(Outcome::New(Err(reason))) => Err(String::from_utf8_lossy(&reason).into_owned()),
+            Ok(Outcome::New(Returned::Failure(reason))) => {
+                Err(String::from_utf8_lossy(&reason).into_owned())
+            }
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         }

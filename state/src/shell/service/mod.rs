@@ -14,7 +14,7 @@ use super::Shell;
 use super::custody::Custody;
 use super::custody::operations::Operations;
 use super::declarations::Declarations;
-use super::execution::Request;
+use super::execution::{Request, Returned};
 use super::gateway::Gateway;
 use super::indexes::Indexes;
 use super::inspector::Inspector;
@@ -260,7 +260,8 @@ impl Server {
                     .shell
                     .execute(request, || Some(handler.handle.call(message)))
                     .await?;
-                let (Outcome::New(Ok(reply) | Err(reply)) | Outcome::Replayed(reply)) = outcome;
+                let (Outcome::New(Returned::Success(reply) | Returned::Failure(reply))
+                | Outcome::Replayed(reply)) = outcome;
                 Ok(reply)
             }
             Call::Probe(entity) => {

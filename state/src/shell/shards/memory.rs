@@ -52,8 +52,12 @@ impl Memory {
         if old == new {
             return;
         }
-        self.records.fetch_add(new.0.wrapping_sub(old.0), Relaxed);
-        self.bytes.fetch_add(new.1.wrapping_sub(old.1), Relaxed);
+        let records = self.records.fetch_add(new.0.wrapping_sub(old.0), Relaxed);
+        let bytes = self.bytes.fetch_add(new.1.wrapping_sub(old.1), Relaxed);
+        debug_assert!(
+            records >= old.0 && bytes >= old.1,
+            "a shard's memory has changed outside a step"
+        );
         if self.is_exceeded() {
             self.exceeded.notify_one();
         }

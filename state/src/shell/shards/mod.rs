@@ -192,7 +192,8 @@ impl State {
     /// To be called in the step that has returned the ticket.
     pub(super) fn wait(&mut self, ticket: Ticket) -> Woken {
         let (sender, woken) = oneshot::channel();
-        self.waiting.insert(ticket, sender);
+        let earlier = self.waiting.insert(ticket, sender);
+        debug_assert!(earlier.is_none(), "two callers wait for one ticket");
         woken
     }
 }

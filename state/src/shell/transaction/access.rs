@@ -21,6 +21,7 @@ use crate::shell::records::Records;
 use crate::shell::records::reads::Layers;
 use crate::store::Scan;
 use crate::types::error::Error;
+use crate::types::ids::CollectionId;
 use crate::types::items::Items;
 use crate::types::limits::{MAX_ITEM_BYTES, MAX_ROW_BYTES};
 use crate::types::position::Position;
@@ -327,7 +328,7 @@ impl Writer<'_> {
             let collection = all(head)
                 .entry(name.to_owned())
                 .or_insert_with(|| Collection {
-                    id: id(),
+                    id: CollectionId(id()),
                     first: 0,
                     next: 0,
                 });

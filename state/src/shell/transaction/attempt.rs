@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use crate::engine::jobs::Failed;
 use crate::lock;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
 
 /// One attempt of a job, or of the handler of its failure.
@@ -18,7 +19,7 @@ pub struct Attempt {
     /// Why the job has failed for good, if it has.
     pub failure: Option<String>,
     /// The job's id when the attempt began.
-    pub(crate) id: u64,
+    pub(crate) id: JobId,
     pub(crate) notes: Mutex<Notes>,
 }
 

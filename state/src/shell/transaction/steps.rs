@@ -18,6 +18,7 @@ use crate::format::steps::{
 use crate::lock;
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::JobId;
 use crate::types::items::Items;
 use crate::types::limits::MAX_STEPS;
 use crate::types::retry::RetryPolicy;
@@ -107,7 +108,7 @@ impl Writer<'_> {
 
     /// Gives a job a new id. That ends its attempt (rule E19), and replaces its record by one that waits, or is due at once.
     pub(crate) fn renew_job(&mut self, job: &str, wait: Option<Wait>) {
-        let id = self.records.node.new_id();
+        let id = JobId(self.records.node.new_id());
         self.content.edit_head(|head| {
             head.jobs.insert(job.to_owned(), id);
             match wait {
@@ -119,6 +120,10 @@ impl Writer<'_> {
 
     /// Rule W4: from now on the job's attempts go to the handler of its failure.
     pub(crate) fn fail_job(&mut self, job: &str, reason: String) {
+        debug_assert!(
+            self.content.head().jobs.contains_key(job),
+            "W4: a failure would revive a job that has ended"
+        );
         self.put(&map_of(job), FAILURE.as_bytes(), Some(Ok(text(reason))));
         self.renew_job(job, None);
         if mutated(Mutant::FailureUnreported) {
@@ -152,7 +157,7 @@ impl Steps<'_> {
         self.writer.changes.check()
     }
 
-    fn id_of(&self, job: &str) -> Option<u64> {
+    fn id_of(&self, job: &str) -> Option<JobId> {
         self.writer.content.head().jobs.get(job).copied()
     }
 
@@ -198,7 +203,7 @@ impl Steps<'_> {
         let mut seed = match self.get(job, SEED).await? {
             Some(seed) => seed.data,
             None => {
-                let seed = text(format!("{:016x}", attempt.id));
+                let seed = text(format!("{:016x}", attempt.id.0));
                 self.put(job, SEED, seed.clone())?;
                 seed.data
             }
