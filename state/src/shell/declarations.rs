@@ -131,7 +131,8 @@ impl Declarations {
     }
 
     pub(super) async fn declare_wanted(&self) {
-        let (node, mut backoff) = (&self.node, MIN_BACKOFF);
+        let node = &self.node;
+        let mut backoff = MIN_BACKOFF;
         loop {
             let Some((id, version)) = lock(&self.wanted).pop_first() else {
                 self.has_wanted.notified().await;

@@ -381,7 +381,8 @@ impl Custody {
         &self,
         edit: impl Fn(&mut ControlRecord) -> Result<(), Error>,
     ) -> Result<Mark, Error> {
-        let (cluster, control) = (self.node.cluster()?, self.gateway.control()?);
+        let cluster = self.node.cluster()?;
+        let control = self.gateway.control()?;
         loop {
             let found = self.admitted_record().await?;
             let mut record = found.record.clone().unwrap_or_default();

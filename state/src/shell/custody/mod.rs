@@ -241,7 +241,8 @@ impl Custody {
             self.checker.try_lock().is_err(),
             "O2: the standing has changed outside a check"
         );
-        let (old, node) = (self.standing.borrow().clone(), self.node.name());
+        let old = self.standing.borrow().clone();
+        let node = self.node.name();
         if old == new {
             return;
         }
@@ -280,10 +281,8 @@ impl Custody {
         let Ok(cluster) = self.node.cluster() else {
             return;
         };
-        let (standing, now) = (
-            self.standing.borrow().clone(),
-            self.node.environment().now(),
-        );
+        let standing = self.standing.borrow().clone();
+        let now = self.node.environment().now();
         // The log fails on all nodes alike, and the library has its own conditions for that.
         let failure = |error: Option<&str>| {
             Some(format!(

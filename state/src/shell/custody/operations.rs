@@ -223,14 +223,13 @@ impl Operations {
     }
 
     async fn begin_backup(&self, cluster: &Cluster, id: u64) -> Result<Origin, Error> {
-        let (control, checked) = (
-            self.gateway.control()?,
-            self.custody
-                .admitted_record()
-                .await?
-                .record
-                .unwrap_or_default(),
-        );
+        let control = self.gateway.control()?;
+        let checked = self
+            .custody
+            .admitted_record()
+            .await?
+            .record
+            .unwrap_or_default();
         let snapshot: Arc<dyn Snapshot> = self.ask_store(control.snapshot()).await?.into();
         let first = self
             .ask_store(snapshot.page((SHARD, Bytes::new()), 1))

@@ -3,7 +3,6 @@
 use funk::Cluster;
 
 use super::Gateway;
-use crate::store::log::LogStore;
 use crate::types::error::{Error, ErrorKind};
 
 /// The version of the protocol from which all nodes know rows.
@@ -37,7 +36,7 @@ impl Gateway {
     /// Whether the store has never opened, because it waits for a rollout (rule V2).
     #[cfg(feature = "http")]
     pub(crate) fn awaits_members(&self) -> bool {
-        self.log.as_ref().is_some_and(LogStore::awaits_members)
+        self.log.as_ref().is_some_and(|log| log.awaits_members())
     }
 
     /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.

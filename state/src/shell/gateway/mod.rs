@@ -115,7 +115,8 @@ impl Gateway {
         &self,
         request: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        let (node, environment) = (&self.node, self.node.environment());
+        let node = &self.node;
+        let environment = self.node.environment();
         let begun = environment.now();
         let result = environment
             .timeout(STORE_TIMEOUT, request)

@@ -152,7 +152,8 @@ impl Indexes {
                 .map_err(|_| self.custody.unavailable())?;
             Ok(catalog.advance(id, declared, pass))
         };
-        let (node, is_finished) = (&self.node, self.amend_catalog(owned, advance).await?);
+        let node = &self.node;
+        let is_finished = self.amend_catalog(owned, advance).await?;
         self.has_marks.notify_one();
         if is_finished {
             lock(&self.errors).remove(id);
@@ -167,10 +168,8 @@ impl Indexes {
     }
 
     pub(super) async fn resolve_marks(&self) {
-        let (node, all) = (
-            &self.node,
-            prefixed(Bytes::from_static(&[KeyType::Mark as u8])),
-        );
+        let node = &self.node;
+        let all = prefixed(Bytes::from_static(&[KeyType::Mark as u8]));
         loop {
             self.has_marks.notified().await;
             let (mut rest, mut backoff) = (all.clone(), SCAN_INTERVAL);

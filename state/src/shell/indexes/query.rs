@@ -222,7 +222,8 @@ impl Indexes {
         if entities.is_empty() {
             return Ok(Vec::new());
         }
-        let (cluster, mut keys) = (self.node.cluster()?, Vec::new());
+        let cluster = self.node.cluster()?;
+        let mut keys = Vec::new();
         for entity in entities {
             let shard = entity.routing_key().and_then(|key| cluster.shard_of(&key));
             let shard = shard.ok_or_else(Error::moving)?;

@@ -181,9 +181,8 @@ impl Indexes {
         key: &[u8],
     ) -> Result<(), Error> {
         id.check()?;
-        let (entity, failed) = (RecordKey::entity(&id.kind, key)?, |_| {
-            self.custody.unavailable()
-        });
+        let entity = RecordKey::entity(&id.kind, key)?;
+        let failed = |_| self.custody.unavailable();
         if self.node.cluster()?.shard_of(key) != Some(owned.shard) {
             return Err(Error::invalid("the key is not in this shard"));
         }

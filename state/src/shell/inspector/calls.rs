@@ -205,12 +205,11 @@ impl Inspector {
         if self.custody.is_suspended() {
             return Err(Error::suspended());
         }
-        let (inbox, now) = (
-            self.records
-                .hold(owned, &entity.part(KeyType::Inbox, b""), Access::Lock)
-                .await?,
-            self.node.now(),
-        );
+        let inbox = self
+            .records
+            .hold(owned, &entity.part(KeyType::Inbox, b""), Access::Lock)
+            .await?;
+        let now = self.node.now();
         let failed = |reset| self.custody.after_reset(reset);
         let first = inbox
             .read(&self.records)

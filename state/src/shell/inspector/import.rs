@@ -85,7 +85,8 @@ impl Inspector {
         if let Import::Map { name, .. } = &import
             && content.split_state().is_none()
         {
-            let (mut split, id) = (content.clone(), CollectionId(self.node.new_id()));
+            let mut split = content.clone();
+            let id = CollectionId(self.node.new_id());
             let empty = Collection {
                 id,
                 ..Collection::default()

@@ -57,7 +57,9 @@ impl Monitor {
     }
 
     pub(crate) async fn survey_backlogs(self: Arc<Self>) {
-        let (node, mut ages, mut interval) = (&self.node, Ages::default(), INTERVAL);
+        let node = &self.node;
+        let mut ages = Ages::default();
+        let mut interval = INTERVAL;
         loop {
             node.environment().sleep(interval).await;
             let begun = node.environment().now();

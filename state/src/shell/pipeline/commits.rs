@@ -93,7 +93,8 @@ impl Pipeline {
 
     /// Keeps the batches that are to be sent again.
     fn report_outcomes(&self, commit: &mut Commit, outcomes: Vec<Committed>) {
-        let (now, mut outcomes) = (self.node.environment().now(), outcomes.into_iter());
+        let now = self.node.environment().now();
+        let mut outcomes = outcomes.into_iter();
         commit.retain(|batch, shard, resend| {
             let outcome = outcomes.next().expect("each batch has an outcome");
             // Reads of the log are local, so most succeed without a quorum.
@@ -120,7 +121,8 @@ impl Pipeline {
         if self.custody.is_suspended() {
             return vec![Committed::NotApplied; commit.batches.len()];
         }
-        let (node, offset) = (&self.node, self.custody.epoch_offset());
+        let node = &self.node;
+        let offset = self.custody.epoch_offset();
         let (Commit { batches, senders }, begun) = (commit, node.environment().now());
         batches
             .iter_mut()

@@ -27,7 +27,8 @@ impl Records {
         owned: OwnedShard,
         duty: Option<&Duty>,
     ) -> Result<(), Error> {
-        let (node, limit) = (&self.node, self.node.settings.inbox_limit);
+        let node = &self.node;
+        let limit = self.node.settings.inbox_limit;
         let sender = match duty {
             Some(Duty::Message(inbox, ..)) => inbox.key.as_part().map(|(entity, _)| entity),
             _ => None,
@@ -64,10 +65,8 @@ impl Records {
     }
 
     async fn backlog(&self, shard: ShardId, entity: &RecordKey) -> Result<u64, Error> {
-        let (inbox, limit) = (
-            entity.part(KeyType::Inbox, b"").0,
-            self.node.settings.inbox_limit,
-        );
+        let inbox = entity.part(KeyType::Inbox, b"").0;
+        let limit = self.node.settings.inbox_limit;
         let inbox = Scan::new(shard, inbox.clone()..successor(&inbox), 1);
         let mut arrivals =
             Scan::new(shard, entity.arrivals(self.node.now_ms()), limit as usize).keys_only();

@@ -7,6 +7,7 @@ use funk::OwnedShard;
 
 use super::Records;
 use crate::engine::health::OUTAGE_TIMEOUT;
+#[cfg(feature = "http")]
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Denied, Hold, Reset, View, Wait};
 use crate::format::record::{RecordKey, Subject};

@@ -176,7 +176,8 @@ impl Records {
     ) -> Result<Content, Error> {
         loop {
             let held = self.hold(owned, key, Access::Read).await?;
-            let (capacity, now) = (self.capacity(), self.node.now());
+            let capacity = self.capacity();
+            let now = self.node.now();
             let found = held.step(|shard, hold| {
                 shard
                     .snapshot(hold, capacity, now)

@@ -175,7 +175,8 @@ impl Run<'_> {
     }
 
     async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
-        let (scheduler, node) = (self.scheduler, &self.scheduler.node);
+        let scheduler = self.scheduler;
+        let node = &self.scheduler.node;
         let _permit = scheduler.jobs.acquire().await;
         let _paced = scheduler.kinds.pace(Background::Job).await;
         // An import may have begun while it waited (rule O7).
@@ -185,7 +186,8 @@ impl Run<'_> {
         self.note(|job| job.running = Some(self.owned.epoch.0))
             .await?;
         node.counters().count(Count::JobStarted);
-        let (key, now) = (&self.record.hold.key, scheduler.node.now().lease);
+        let key = &self.record.hold.key;
+        let now = scheduler.node.now().lease;
         let _running = scheduler.running.run(key, now, attempt.clone());
         let has_crashed = self.read()?.progress.crashes > 0;
         let recovery = async {
@@ -221,7 +223,8 @@ impl Run<'_> {
 
     /// Rule W3: records a failure, unless the attempt had ended already.
     async fn failed(&self, attempt: &Attempt, reason: &str) -> Option<()> {
-        let (scheduler, node) = (self.scheduler, &self.scheduler.node);
+        let scheduler = self.scheduler;
+        let node = &self.scheduler.node;
         self.record.sync_shard().await.ok()?;
         let content = scheduler
             .records

@@ -44,7 +44,8 @@ impl Scheduler {
             .await
             .ok()?;
         if !rows.is_empty() {
-            let (id, now) = (self.node.new_id(), self.node.now());
+            let id = self.node.new_id();
+            let now = self.node.now();
             held.step(|shard, hold| shard.take_in(hold, rows, id, now))
                 .ok()?;
             self.shards.schedule(Input::Hint((owned.shard, inbox)));
@@ -58,7 +59,9 @@ impl Scheduler {
 
     /// Handles the first messages of an inbox. None waits for the commit of the one before, so they share commits.
     pub(super) async fn deliver(&self, guard: &ShardGuard, inbox: &Held) -> Option<()> {
-        let (node, owned, begun) = (&self.node, owned(guard), self.node.now().lease);
+        let node = &self.node;
+        let owned = owned(guard);
+        let begun = self.node.now().lease;
         let entity = inbox.hold.key.as_part()?.0;
         let content = inbox.read(&self.records).ok()?.content;
         let log = content.messages();
@@ -100,7 +103,8 @@ impl Scheduler {
                 .as_ref()
                 .err()
                 .map_or("its handler did not commit", String::as_str);
-            let (random, now) = (node.environment().next_seed(), self.node.now());
+            let random = node.environment().next_seed();
+            let now = self.node.now();
             if let Some(failures) = inbox
                 .step(|shard, hold| shard.handled(hold, position, reason, random, now))
                 .ok()?

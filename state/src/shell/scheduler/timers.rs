@@ -179,7 +179,8 @@ impl Scheduler {
                 (&taken, step)
             }
         };
-        let (node, key_type) = (&self.node, held.hold.key.key_type());
+        let node = &self.node;
+        let key_type = held.hold.key.key_type();
         let (due, now) = self.due_timer(owned(guard), held).await?;
         match (due, step) {
             // These two take no place of a timer.
@@ -236,7 +237,9 @@ impl Scheduler {
     async fn fire(&self, guard: &ShardGuard, held: &Held, due: Due) -> Option<Ended> {
         // The request that has set the timer may still fail.
         held.sync().await.ok()?;
-        let (node, key, begun) = (&self.node, &held.hold.key, self.node.now().lease);
+        let node = &self.node;
+        let key = &held.hold.key;
+        let begun = self.node.now().lease;
         let Err(reason) = self.run_handler(owned(guard), key, &due).await else {
             held.step(|shard, hold| shard.fired(hold, &due.name));
             return Some(Ended::Done);
@@ -252,7 +255,8 @@ impl Scheduler {
             .hold(owned(guard), key, Access::Lock)
             .await
             .ok()?;
-        let (random, now) = (node.environment().next_seed(), self.node.now());
+        let random = node.environment().next_seed();
+        let now = self.node.now();
         let failures = lock.step(|shard, lock| {
             shard.check(&held.hold)?;
             shard.postpone(lock, &due, duration, random, now)

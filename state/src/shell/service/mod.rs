@@ -177,10 +177,8 @@ impl Server {
     /// The claim follows in the background, so a store that is down does not make shards move.
     fn acquire(&self, acquired: &[GainedShard]) {
         for gained in acquired {
-            let (hot, now) = (
-                self.shell.gateway.decode_hot_records(&gained.state),
-                self.shell.node.now(),
-            );
+            let hot = self.shell.gateway.decode_hot_records(&gained.state);
+            let now = self.shell.node.now();
             let shard = self.shell.shards.get_or_insert(gained.owned.shard);
             shard.step(|shard| shard.acquire(gained.owned.epoch, hot, now));
         }

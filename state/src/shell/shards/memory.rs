@@ -74,7 +74,8 @@ impl Memory {
 
 impl Shards {
     pub(crate) async fn evict(self: Arc<Self>) {
-        let (environment, memory) = (self.node.environment(), &self.tasks.memory);
+        let environment = self.node.environment();
+        let memory = &self.tasks.memory;
         let idle_timeout = self.node.settings.idle_timeout;
         loop {
             environment.sleep(MIN_SWEEP_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! [`Transaction`]: the one way in which an entity changes, for handlers, the proxy, jobs and operators.
+//! [`Transaction`]: how handlers, the proxy, jobs and operators change an entity.
 //!
 //! | module | job |
 //! | --- | --- |
