@@ -19,11 +19,12 @@ use crate::engine::jobs::Failed;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{Wait, step_row};
 use crate::shell::Shell;
-use crate::shell::access::Reader;
-use crate::shell::attempt::Attempt;
+use crate::shell::execution::Request;
 use crate::shell::registry::RunJob;
-use crate::shell::steps::{JobsTransaction, Step, Waited};
-use crate::shell::transaction::Request;
+use crate::shell::transaction::access::Reader;
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::steps::{Step, Steps, Waited};
+use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use crate::types::retry::GiveUp;
 
@@ -132,8 +133,12 @@ impl<T: EntityState> Job<T> {
     pub async fn result<R: DeserializeOwned>(&self, step: &str) -> Result<Option<R>, Error> {
         let (shell, owned, entity) = (&*self.shell, self.request.owned, self.entity()?);
         let excuse = |error| self.attempt.excuse(error);
-        let content = shell.snapshot(owned, &entity).await.map_err(excuse)?;
-        let reader = Reader::unlocked(shell, owned, &entity, &content);
+        let content = shell
+            .records
+            .snapshot(owned, &entity)
+            .await
+            .map_err(excuse)?;
+        let reader = Reader::unlocked(&shell.records, owned, &entity, &content);
         let stored = reader
             .job_row(self.name(), &step_row(step))
             .await
@@ -173,17 +178,35 @@ impl<T: EntityState> Job<T> {
         RecordKey::entity(&self.shell.kinds.schema::<T>()?.name, self.key())
     }
 
-    async fn open(&self) -> Result<JobsTransaction<'_>, Error> {
+    async fn open(&self) -> Result<Transaction, Error> {
         self.check_unlocked()?;
         let (entity, request) = (self.entity()?, &self.request);
-        JobsTransaction::open(&self.shell, request.owned, &entity, request.duty.as_deref()).await
+        Transaction::open(
+            &self.shell.records,
+            request.owned,
+            &entity,
+            request.duty.as_deref(),
+        )
+        .await
+    }
+
+    fn steps<'a>(&'a self, transaction: &'a mut Transaction) -> Steps<'a> {
+        transaction.draft_mut().steps(&self.shell.records)
+    }
+
+    async fn commit(&self, transaction: Transaction) -> Result<(), Error> {
+        let commit = Commit::for_duty(self.request.duty.as_deref());
+        transaction.commit(&self.shell.records, commit).await
     }
 
     async fn begin(&self, name: &str) -> Result<Step<State>, Error> {
         let begun = async {
             let mut transaction = self.open().await?;
-            let step = transaction.steps().begin(&self.attempt, name).await?;
-            transaction.commit().await.map(|()| step)
+            let step = self
+                .steps(&mut transaction)
+                .begin(&self.attempt, name)
+                .await?;
+            self.commit(transaction).await.map(|()| step)
         };
         let begun = Box::pin(begun).await;
         begun.map_err(|error| self.attempt.excuse(error))
@@ -192,11 +215,10 @@ impl<T: EntityState> Job<T> {
     async fn finish(&self, name: &str, result: State) -> Result<(), Error> {
         let finished = async {
             let mut transaction = self.open().await?;
-            transaction
-                .steps()
+            self.steps(&mut transaction)
                 .finish(&self.attempt, name, result)
                 .await?;
-            let committed = transaction.commit().await;
+            let committed = self.commit(transaction).await;
             committed.inspect_err(|_| self.attempt.unmark(name))
         };
         let finished = Box::pin(finished).await;
@@ -212,12 +234,15 @@ impl<T: EntityState> Job<T> {
         let wait = Wait {
             name: name.to_owned(),
             takes_signal,
-            until_ms: crate::later(self.shell.now_ms(), timeout),
+            until_ms: crate::later(self.shell.node.now_ms(), timeout),
         };
         let waited = async {
             let mut transaction = self.open().await?;
-            let waited = transaction.steps().wait(&self.attempt, wait).await?;
-            transaction.commit().await.map(|()| waited)
+            let waited = self
+                .steps(&mut transaction)
+                .wait(&self.attempt, wait)
+                .await?;
+            self.commit(transaction).await.map(|()| waited)
         };
         let waited = Box::pin(waited).await;
         match waited.map_err(|error| self.attempt.excuse(error))? {

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use funk::{Epoch, ShardId};
 
-use super::batches::Batches;
+use super::batches::{BatchId, Batches};
 use super::durable::{News, Unsaved};
 use super::invariants::Sampler;
 use super::slot::{Outputs, Slot};
-use super::{Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait};
+use super::{
+    Abort, Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait,
+};
 use crate::format::index::SharedCatalog;
-use crate::format::keys::{ARRIVAL, ROW};
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::store::batch::{Batch, Change, Fence};
 use crate::types::error::{Error, ErrorKind};
@@ -29,7 +31,7 @@ pub(crate) struct Shard {
     /// Whether the store rejected a commit under the previous claim.
     follows_rejection: bool,
     /// Who waits for which batch.
-    pub(super) syncs: Vec<(u64, Ticket)>,
+    pub(super) syncs: Vec<(BatchId, Ticket)>,
     pub(super) sampler: Sampler,
     /// A batch that was [set aside](Self::set_aside), and who waits for it. A claim would erase the fence that tells its outcome.
     aside: Option<(Fence, Vec<Ticket>)>,
@@ -114,7 +116,7 @@ impl Shard {
         self.end_aside(false);
         let in_doubt = self.batches.in_flight().filter(|_| may_be_applied);
         for (batch, ticket) in std::mem::take(&mut self.syncs) {
-            let is_in_doubt = in_doubt.is_some_and(|fence| fence.next().sequence == batch);
+            let is_in_doubt = in_doubt.is_some_and(|fence| BatchId::sent_with(fence) == batch);
             let denied = Denied::Reset(Reset { is_in_doubt });
             self.outputs.push(Output::Wake(ticket, Err(denied)));
         }
@@ -179,7 +181,7 @@ impl Shard {
         if self.batches.in_flight() == Some(fence) {
             let waits = self
                 .syncs
-                .extract_if(.., |(batch, _)| *batch == fence.next().sequence);
+                .extract_if(.., |(batch, _)| *batch == BatchId::sent_with(fence));
             let tickets = waits.map(|(_, ticket)| ticket).collect();
             self.reset(Some(fence.epoch), true);
             self.aside = Some((fence, tickets));
@@ -207,7 +209,7 @@ impl Shard {
             return;
         }
         self.batches.acknowledge();
-        self.retire(fence.next().sequence);
+        self.retire(BatchId::sent_with(fence));
         for (_, ticket) in self
             .syncs
             .extract_if(.., |(batch, _)| self.batches.is_durable(*batch))
@@ -333,23 +335,21 @@ impl Shard {
         &mut self,
         hold: &Hold,
         conditions: impl FnOnce() -> (Capacity, Now),
-    ) -> Result<Result<View, Error>, Reset> {
+    ) -> Result<View, Abort> {
         let mut slot = self.held(hold)?;
         if slot.record.content.head().expires_ms.is_some() {
             let (capacity, now) = conditions();
-            if let Err(error) = self.expire_for_read(hold, capacity, now) {
-                return Ok(Err(error));
-            }
+            self.expire_for_read(hold, capacity, now)?;
             slot = self.held(hold)?;
         }
-        let content = slot.record(&hold.key).map(|record| record.content.clone());
+        let content = slot.record(&hold.key)?.content.clone();
         let (is_own, batch) = (slot.is_own, slot.batch);
         let is_durable = self.batches.is_durable(batch);
-        Ok(content.map(|content| View {
+        Ok(View {
             content,
             is_own,
             is_durable,
-        }))
+        })
     }
 
     /// Rule E2: starts a wait until these records are durable as they are now. `None` if they already are.
@@ -357,7 +357,7 @@ impl Shard {
         &mut self,
         holds: impl IntoIterator<Item = &'a Hold>,
     ) -> Result<Option<Ticket>, Reset> {
-        let mut batch = 0;
+        let mut batch = BatchId::default();
         for hold in holds {
             batch = batch.max(self.held(hold)?.batch);
         }
@@ -370,14 +370,14 @@ impl Shard {
         self.sync([hold])
     }
 
-    pub(super) fn sync_batch(&mut self, batch: u64) -> Ticket {
+    pub(super) fn sync_batch(&mut self, batch: BatchId) -> Ticket {
         let ticket = self.outputs.ticket();
         self.syncs.push((batch, ticket));
         ticket
     }
 
     /// Queues changes for one atomic commit, and returns its batch. Each is of a row, a loaded record, or a record that is new.
-    pub(super) fn append(&mut self, changes: Vec<Change>) -> u64 {
+    pub(super) fn append(&mut self, changes: Vec<Change>) -> BatchId {
         self.append_with(changes, Vec::new())
     }
 
@@ -385,9 +385,12 @@ impl Shard {
         &mut self,
         changes: Vec<Change>,
         deliveries: Vec<(ShardId, Change)>,
-    ) -> u64 {
+    ) -> BatchId {
         let note = |change: &Change| {
-            let is_row = matches!(change.key[..], [ROW | ARRIVAL, ..]);
+            let is_row = matches!(
+                KeyType::of(&change.key),
+                Some(KeyType::Row | KeyType::Arrival)
+            );
             (change.key.clone(), is_row.then(|| change.value.clone()))
         };
         let notes: Vec<_> = changes.iter().map(note).collect();

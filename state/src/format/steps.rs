@@ -109,8 +109,10 @@ impl Head {
 mod tests {
     use super::*;
     use crate::RetryPolicy;
-    use crate::format::keys::{WAITING, shard_of};
+    use crate::format::key_type::KeyType;
+    use crate::format::keys::shard_of;
     use crate::format::record::{Record, RecordKey};
+    use crate::types::ids::JobId;
 
     #[test]
     fn golden_bytes_of_jobs() {
@@ -121,7 +123,7 @@ mod tests {
             until_ms: 9,
         };
         record.content.edit_head(|head| {
-            head.jobs.insert("j".to_owned(), 7);
+            head.jobs.insert("j".to_owned(), JobId(7));
             head.waits.insert("j".to_owned(), wait);
         });
         let golden = &b"\x01\0\0\0\x01\0\0\x01\x01j\x07\0\x0a\x07\x01\x01j\x01w\x01\x09"[..];
@@ -142,7 +144,7 @@ mod tests {
         assert_eq!(Progress::default().encode(), None);
 
         let entity = RecordKey::entity("room", b"a").unwrap();
-        let key = entity.part(WAITING, &1_u64.to_be_bytes()).0;
+        let key = entity.part(KeyType::Waiting, &1_u64.to_be_bytes()).0;
         assert_eq!(key, &b"\x0d\0\x06\x04rooma\0\0\0\0\0\0\0\x01"[..]);
         assert_eq!(shard_of(&key, 7), Some(funk::key::shard_of(b"a", 7)));
     }

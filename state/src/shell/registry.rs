@@ -10,16 +10,17 @@ use funk::transport::BoxFuture;
 use serde_json::Value;
 
 use super::Shell;
-use super::attempt::Attempt;
-use super::transaction::Request;
+use super::execution::{Request, Returned};
+use super::transaction::access::Address;
+use super::transaction::attempt::Attempt;
 use crate::engine::Due;
 use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::types::error::Error;
 use crate::types::kind_name::KindName;
 
-/// The encoded reply, which is `Err` if the handler reported failure.
-pub(crate) type Handled = BoxFuture<'static, Result<Result<Bytes, Bytes>, Error>>;
+/// A running handler of a timer.
+pub(crate) type Handled = BoxFuture<'static, Result<Returned, Error>>;
 /// Gets the name of the kind, and the timer.
 pub(crate) type Fire = dyn Fn(&str, Due) -> Handled + Send + Sync;
 /// Starts an attempt of a job.
@@ -63,14 +64,14 @@ pub(crate) struct Handler {
 
 /// A handler of messages without its types. Unlike a closure's, its future can borrow it.
 pub(crate) trait Handle: Send + Sync {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
+    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>>;
 
     /// The same for a durable message. In place of a reply there is the reason of a failure.
     fn deliver<'a>(
         &'a self,
         schema: &'a Schema,
         message: State,
-    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>>;
+    ) -> BoxFuture<'a, Result<Returned, Error>>;
 }
 
 /// A kind without its type.
@@ -186,5 +187,34 @@ impl Registry {
             ))
         };
         self.handlers.get(message).ok_or_else(missing)
+    }
+
+    /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
+    pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
+        let mut derived = content.clone();
+        derived.set_derived(self.derive(entity, content).unwrap_or_default());
+        if derived.check_limits().is_ok() {
+            *content = derived;
+        }
+    }
+
+    /// Where the durable message `name` goes. `kind` chooses among the proxy's kinds, which share a handler.
+    pub(crate) fn address<'a>(
+        &'a self,
+        kind: Option<&'a str>,
+        name: &'a str,
+    ) -> Result<Address<'a>, Error> {
+        let handler = self.handler(name)?;
+        if !handler.can_be_sent {
+            return Err(Error::invalid(format!(
+                "{name} only reads, so it cannot be sent; use `ask`"
+            )));
+        }
+        let kind = kind.filter(|kind| self.registered_as(kind) == handler.kind);
+        Ok(Address {
+            kind: kind.unwrap_or(&handler.kind),
+            name,
+            version: handler.schema.version,
+        })
     }
 }

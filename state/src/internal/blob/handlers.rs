@@ -10,8 +10,8 @@ use crate::api::entities::EntitiesBuilder;
 use crate::engine::Due;
 use crate::engine::inbox::Duty;
 use crate::format::record::State;
+use crate::shell::execution::{Execution, Returned};
 use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
-use crate::shell::transaction::Transaction;
 use crate::types::error::Error;
 
 /// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
@@ -32,7 +32,7 @@ pub(super) const MESSAGE: &str = "funk.bytes";
 struct Inbox(Arc<OnMessage>);
 
 impl Handle for Inbox {
-    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async { Err(Error::invalid("only entities can send this message")) })
     }
 
@@ -40,24 +40,22 @@ impl Handle for Inbox {
         &'a self,
         _: &'a Schema,
         message: State,
-    ) -> BoxFuture<'a, Result<Result<Bytes, Bytes>, Error>> {
+    ) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
-            let transaction = Transaction::required()?;
-            let entity = BlobRef::of(&transaction, kind_of(&transaction.request));
+            let execution = Execution::required()?;
+            let entity = BlobRef::of(&execution, kind_of(&execution.request));
             let Admitted::New(mut admission) = entity.admit(None, true).await? else {
                 unreachable!("there is no idempotency key");
             };
-            admission.duty = transaction.request.duty.clone();
-            Ok(self.0(admission, message.data)
-                .await
-                .map(|()| Bytes::new())
-                .map_err(Bytes::from))
+            admission.duty = execution.request.duty.clone();
+            let handled = self.0(admission, message.data).await;
+            Ok(Returned::without_reply(handled))
         })
     }
 }
 
 /// The kind of the entity whose message or job a request handles.
-fn kind_of(request: &crate::shell::transaction::Request) -> KindName {
+fn kind_of(request: &crate::shell::execution::Request) -> KindName {
     let Some(Duty::Message(hold, ..) | Duty::Job(hold)) = request.duty.as_deref() else {
         unreachable!("messages and jobs have a duty");
     };
@@ -82,7 +80,7 @@ impl EntitiesBuilder {
     /// Runs the jobs of the kind [`KIND`]. The handler is dropped when the attempt ends.
     #[doc(hidden)]
     pub fn blob_jobs(mut self, on_job: Arc<OnJob>) -> Self {
-        let run = move |shell, request: crate::shell::transaction::Request, job: Arc<Attempt>| {
+        let run = move |shell, request: crate::shell::execution::Request, job: Arc<Attempt>| {
             let entity = BlobRef {
                 shell,
                 kind: kind_of(&request),
@@ -116,7 +114,7 @@ impl EntitiesBuilder {
             let on_timer = on_timer.clone();
             let kind = kind.parse().expect("the registry has checked the kind");
             Box::pin(async move {
-                let timer = Transaction::current().expect("timers fire in a transaction");
+                let timer = Execution::current().expect("timers fire in a transaction");
                 let entity = BlobRef::of(&timer, kind);
                 let name = due.name.clone();
                 let handled = on_timer(
@@ -127,7 +125,7 @@ impl EntitiesBuilder {
                     name,
                 )
                 .await;
-                Ok(handled.map(|()| Bytes::new()).map_err(Bytes::from))
+                Ok(Returned::without_reply(handled))
             })
         };
         self.kinds.is_proxy = true;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{Attempt, Blob, Step, Waited};
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{Wait, step_row};
-use crate::shell::access::{Read, Writer};
-use crate::shell::steps::Steps;
+use crate::shell::transaction::access::Read;
+use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
 
 fn stored(data: Bytes) -> State {
@@ -20,17 +20,9 @@ fn stored(data: Bytes) -> State {
 
 impl Blob {
     fn steps(&mut self) -> Steps<'_> {
-        Steps {
-            writer: Writer {
-                shell: &self.entity.shell,
-                key: &self.held.hold.key,
-                content: &mut self.content,
-                changes: &mut self.changes,
-            },
-            owned: self.entity.owned,
-            lock: &self.held.hold,
-            transaction: None,
-        }
+        self.transaction
+            .draft_mut()
+            .steps(&self.entity.shell.records)
     }
 
     /// The result of a step, if it has one.

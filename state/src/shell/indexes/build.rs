@@ -9,25 +9,36 @@ use funk::{OwnedShard, ShardId};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 
-use super::{Count, MAX_BACKOFF, MIN_BACKOFF};
-use crate::format::index::{Catalog, Declared, IndexId, MARK, Pass, SHARD};
+use super::Indexes;
+use crate::format::index::{Catalog, Declared, IndexId, Pass, SHARD};
+use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::lock;
-use crate::shell::Shell;
-use crate::shell::locking::Held;
+use crate::shell::custody::MIN_BACKOFF;
+use crate::shell::declarations::MAX_BACKOFF;
+use crate::shell::node::counters::Count;
+use crate::shell::records::locking::Held;
 use crate::store::Scan;
 use crate::types::error::Error;
 use crate::wire::index::IndexCall;
 
 /// How often a cluster with indexes looks for marks.
-pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The most shards that one step of a pass visits.
 const MAX_SHARDS_PER_STEP: u32 = 128;
 const FIRST_SHARDS_PER_STEP: u32 = 8;
 const MARKS_PER_SCAN: usize = 256;
 const MARKS_IN_FLIGHT: usize = 32;
 
-impl Shell {
+/// The outcome of one step of each pass.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Stepped {
+    NoPass,
+    AllFailed,
+    SomeSucceeded,
+}
+
+impl Indexes {
     fn catalog_shard(&self) -> Option<OwnedShard> {
         let epoch = self.shards.get(SHARD).ok()?.step(|shard| shard.epoch())?;
         Some(OwnedShard {
@@ -37,29 +48,29 @@ impl Shell {
     }
 
     fn report_failure(&self, id: &IndexId, error: &Error, is_logged: bool) {
-        let node = self.node();
-        node.indexes.count(Count::Failure, 1);
-        lock(&node.indexes.errors).insert(id.clone(), error.to_string());
+        let node = &self.node;
+        node.counters().count(Count::IndexFailure);
+        lock(&self.errors).insert(id.clone(), error.to_string());
         if is_logged {
-            tracing::warn!(node = %node.name, %error, "{id} cannot be completed yet");
+            tracing::warn!(node = %node.name(), %error, "{id} cannot be completed yet");
         }
     }
 
     pub(super) async fn drive_passes(&self) {
-        let node = self.node();
+        let node = &self.node;
         loop {
-            node.indexes.has_passes.notified().await;
+            self.has_passes.notified().await;
             let (mut widths, mut backoff) = (BTreeMap::new(), MIN_BACKOFF);
             while let Some(owned) = self.catalog_shard() {
                 match self
                     .step_passes(owned, &mut widths, backoff == MAX_BACKOFF)
                     .await
                 {
-                    Ok(None) => break,
-                    Ok(Some(true)) => backoff = MIN_BACKOFF,
-                    Ok(Some(false)) | Err(_) => {
-                        let woken = node.indexes.has_passes.notified();
-                        node.environment.timeout(backoff, woken).await;
+                    Ok(Stepped::NoPass) => break,
+                    Ok(Stepped::SomeSucceeded) => backoff = MIN_BACKOFF,
+                    Ok(Stepped::AllFailed) | Err(_) => {
+                        let woken = self.has_passes.notified();
+                        node.environment().timeout(backoff, woken).await;
                         backoff = (backoff * 2).min(MAX_BACKOFF);
                     }
                 }
@@ -67,28 +78,28 @@ impl Shell {
         }
     }
 
-    /// Takes one step of each pass. Returns whether any has succeeded, or `None` if there is no pass.
+    /// Takes one step of each pass.
     async fn step_passes(
         &self,
         owned: OwnedShard,
         widths: &mut BTreeMap<IndexId, u32>,
         logs_failures: bool,
-    ) -> Result<Option<bool>, Error> {
-        let claimed = self.await_claim(owned).await?;
+    ) -> Result<Stepped, Error> {
+        let claimed = self.records.await_claim(owned).await?;
         let catalog = self
             .amend_catalog(owned, |catalog, _| Ok(catalog.clone()))
             .await?;
         let passes = Vec::from_iter(catalog.iter().filter(|(_, own)| own.pass.is_some()));
-        let mut has_succeeded = None;
+        let mut outcome = Stepped::NoPass;
         for (id, declared) in passes {
             let width = widths.entry(id.clone()).or_insert(FIRST_SHARDS_PER_STEP);
             let stepped = self.step_pass(owned, &claimed, &id, declared, width).await;
             if let Err(error) = &stepped {
                 self.report_failure(&id, error, logs_failures);
             }
-            has_succeeded = has_succeeded.max(Some(stepped.is_ok()));
+            outcome = outcome.max(stepped.map_or(Stepped::AllFailed, |()| Stepped::SomeSucceeded));
         }
-        Ok(has_succeeded)
+        Ok(outcome)
     }
 
     /// Visits a page of each of the next `width` shards, and records the progress up to the first that is not finished. What follows
@@ -101,7 +112,7 @@ impl Shell {
         declared: &Declared,
         width: &mut u32,
     ) -> Result<(), Error> {
-        let shards = self.cluster()?.shard_map().shards();
+        let shards = self.node.cluster()?.shard_map().shards();
         let stored = declared.pass.clone().filter(|pass| pass.shards == shards);
         let mut pass = stored.unwrap_or_else(|| Pass {
             shards,
@@ -117,7 +128,8 @@ impl Shell {
                 revision: declared.since,
                 from: std::mem::take(&mut from),
             };
-            self.call_index::<(u64, Option<Bytes>)>(ShardId(shard), call)
+            self.declarations
+                .call_index::<(u64, Option<Bytes>)>(ShardId(shard), call)
         });
         let (visits, mut outcome) = (Vec::from_iter(visits), Ok(()));
         for visited in join_all(visits).await {
@@ -137,27 +149,29 @@ impl Shell {
         let advance = |catalog: &mut Catalog, held: &Held| {
             // After a restore, the visits say nothing about the entities.
             held.step(|shard, _| shard.check_generation(&claimed.hold))
-                .map_err(|_| self.unavailable())?;
+                .map_err(|_| self.custody.unavailable())?;
             Ok(catalog.advance(id, declared, pass))
         };
-        let (node, is_finished) = (self.node(), self.amend_catalog(owned, advance).await?);
-        node.indexes.has_marks.notify_one();
+        let node = &self.node;
+        let is_finished = self.amend_catalog(owned, advance).await?;
+        self.has_marks.notify_one();
         if is_finished {
-            lock(&node.indexes.errors).remove(id);
+            lock(&self.errors).remove(id);
             let done = if declared.is_dropped {
                 "dropped"
             } else {
                 "built"
             };
-            tracing::info!(node = %node.name, version = declared.version, "{id} has been {done}");
+            tracing::info!(node = %node.name(), version = declared.version, "{id} has been {done}");
         }
         outcome
     }
 
     pub(super) async fn resolve_marks(&self) {
-        let (node, all) = (self.node(), prefixed(Bytes::from_static(&[MARK])));
+        let node = &self.node;
+        let all = prefixed(Bytes::from_static(&[KeyType::Mark as u8]));
         loop {
-            node.indexes.has_marks.notified().await;
+            self.has_marks.notified().await;
             let (mut rest, mut backoff) = (all.clone(), SCAN_INTERVAL);
             while let Some(owned) = self.catalog_shard() {
                 let is_unused = |catalog: &mut Catalog, _: &Held| Ok(catalog.kinds.is_empty());
@@ -165,7 +179,12 @@ impl Shell {
                     break;
                 }
                 let scan = Scan::new(SHARD, rest.clone(), MARKS_PER_SCAN);
-                let marks = self.scan_unfenced(&scan).await.unwrap_or_default().rows;
+                let marks = self
+                    .records
+                    .scan_unfenced(&scan)
+                    .await
+                    .unwrap_or_default()
+                    .rows;
                 let last = marks.last().filter(|_| scan.is_cut_short(&marks));
                 let (last, is_idle) = (last.map(|(last, _)| last.clone()), marks.is_empty());
                 let has_succeeded = self.resolve(marks, backoff == MAX_BACKOFF).await;
@@ -182,8 +201,8 @@ impl Shell {
                     false => (backoff + SCAN_INTERVAL).min(MAX_BACKOFF),
                 };
                 if !has_succeeded {
-                    let woken = node.indexes.has_marks.notified();
-                    node.environment.timeout(backoff, woken).await;
+                    let woken = self.has_marks.notified();
+                    node.environment().timeout(backoff, woken).await;
                 }
             }
         }
@@ -196,13 +215,16 @@ impl Shell {
             let key = Bytes::copy_from_slice(key);
             calls.push(async move {
                 let shard = self
+                    .node
                     .cluster()
                     .ok()
                     .and_then(|cluster| cluster.shard_of(&key));
                 let call = IndexCall::Derive(id.clone(), key);
                 (
                     id,
-                    self.call_index::<()>(shard.unwrap_or(SHARD), call).await,
+                    self.declarations
+                        .call_index::<()>(shard.unwrap_or(SHARD), call)
+                        .await,
                 )
             });
         }
