@@ -103,8 +103,22 @@ fn table(found: &Inspection, entities: Option<&StoredEntities>) -> String {
         format!("up to entry {last}, {bytes} bytes")
     });
     line("snapshot", shown(snapshot));
-    if let Some(StoredEntities { last, bytes, .. }) = entities {
-        line("entities", format!("up to entry {last}, {bytes} bytes"));
+    if let Some(StoredEntities {
+        last,
+        bytes,
+        partial,
+        ..
+    }) = entities
+    {
+        let remark = if *partial {
+            "; incomplete, because the node was receiving them"
+        } else {
+            ""
+        };
+        line(
+            "entities",
+            format!("up to entry {last}, {bytes} bytes{remark}"),
+        );
     }
     for (at, set) in found.membership.voters.iter().enumerate() {
         let names: Vec<String> = set.iter().map(ToString::to_string).collect();

@@ -189,7 +189,7 @@ fn data_directory(error: StorageError) -> SetupError {
     match error {
         StorageError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded) => {
             SetupError::other(format!(
-                "{message}; free some disk space, then start the node again"
+                "{message}; free some disk space, then start the node again (free at least 128 MiB)"
             ))
         }
         _ => SetupError::new(SetupProblem::DataDirectory, message),

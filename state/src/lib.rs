@@ -90,6 +90,7 @@ pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
 pub use api::subscription::events::Follow;
 pub use operator::backup;
+pub use operator::compaction;
 pub use operator::export::{Exported, ExportedTerm, FailingTimer};
 pub use operator::import;
 pub use operator::jobs::JobStatus;

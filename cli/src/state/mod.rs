@@ -1,6 +1,7 @@
 //! `funk state`: inspects, repairs, backs up and restores entities.
 
 mod backup;
+mod compact;
 mod connection;
 mod failing;
 mod import;
@@ -32,6 +33,7 @@ Examples:
   funk state messages --waiting            how many messages wait for each receiver, delayed ones included
   funk state discard cart ann --all        deletes all messages that wait for one receiver
   funk state usage                         what takes the space of the store
+  funk state compact                       shrinks the files of each node, and erases deleted data
   funk state backup shop.backup            one point in time of all entities
   funk state backup shop.backup --verify   checks that file, without a cluster
   funk state restore shop.backup           loads it into an empty cluster
@@ -213,6 +215,14 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Shrink the files of one node after the other, and erase deleted data from them, while the cluster serves
+    Compact {
+        /// Print the result as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Write all entities, timers and receipts to a file, as they are at one point in time
     Backup {
         /// The backup, or - for standard output (with --verify, standard input)
@@ -262,6 +272,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Jobs { connection, .. }
     | Command::Messages { connection, .. }
     | Command::Usage { connection, .. }
+    | Command::Compact { connection, .. }
     | Command::Retry { connection, .. }
     | Command::Cancel { connection, .. }
     | Command::Discard { connection, .. }
@@ -424,6 +435,7 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             }
         }
         Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
+        Command::Compact { json, .. } => compact::run(entities, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
         Command::Restore {
             file,

@@ -13,10 +13,9 @@ use tracing_subscriber::EnvFilter;
 
 /// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
 const LOG_VARIABLE: &str = "FUNK_LOG";
-/// Shows what a node rejects and why, which peers it has discovered, and when a proxy's program has recovered. Openraft
-/// would also warn of each heartbeat that a dead node misses.
-pub const LOG_DEFAULT_OF_NODES: &str =
-    "warn,openraft=error,funk_config=info,funk_proxy::health=info,mdns_sd=error";
+/// Shows what a node rejects and why, which peers it has discovered, when a proxy's program has recovered, and the progress
+/// of transfers. Openraft would also warn of each heartbeat that a dead node misses.
+pub const LOG_DEFAULT_OF_NODES: &str = "warn,openraft=error,funk_config=info,funk_proxy::health=info,funk_state::store::log=info,funk::raft::transfer=info,mdns_sd=error";
 /// Bytes that may wait for one stream: some thousand lines.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// How long the program waits at its exit for queued lines to be written.

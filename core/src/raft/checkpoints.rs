@@ -11,9 +11,6 @@ use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::wal::volume::Volume;
 
-/// The protocol version from which the state may be in a file.
-pub(super) const SINCE_VERSION: u8 = 6;
-
 /// The extension's state with its volume. Clones share both.
 #[derive(Clone)]
 pub(super) struct Checkpoints {
@@ -58,7 +55,8 @@ impl Checkpoints {
 
     /// Call with the cluster's protocol version whenever it may have changed.
     pub(super) fn set_version(&self, version: u8) {
-        if version >= SINCE_VERSION || mutated(Mutant::MigratesBeforeUpgrade) {
+        self.volume.raise_version(version);
+        if mutated(Mutant::MigratesBeforeUpgrade) {
             self.volume.set_upgraded();
         }
     }

@@ -12,8 +12,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::LocalMember;
 use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
+use super::transfer::Transfers;
 use super::types::{LogId, Metrics};
 use crate::runtime::Environment;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::collect::CollectMap;
 use crate::types::ids::RaftId;
 use crate::types::limits::MAX_LOG_BYTES;
@@ -31,6 +33,9 @@ const SMALL_SNAPSHOT_BYTES: u64 = 4 << 20;
 /// Maximum bytes of new entries between two large snapshots. These entries stay in memory and are replayed at every start. With
 /// as many retained for lagging members, the log is half the size at which proposals are rejected.
 const MAX_BYTES_BETWEEN_SNAPSHOTS: u64 = MAX_LOG_BYTES as u64 / 4;
+
+/// By how many entries the durable log of a crashed leader may be shorter than what its followers had applied.
+const FORMER_LEADER_LAG: u64 = 16;
 
 /// Members that are receiving a snapshot, or recently were. Clones share the list.
 #[derive(Clone, Default)]
@@ -101,8 +106,7 @@ impl Drop for Sending {
 
 impl LocalMember {
     /// The lowest index from which a member needs the log, among those that are receiving a snapshot or have responded recently.
-    /// With `awaits_silent`, the others count too.
-    fn oldest_needed(&self, seen: &Metrics, awaits_silent: bool) -> Option<u64> {
+    fn oldest_needed(&self, seen: &Metrics) -> Option<u64> {
         let now = self.environment.now();
         let matched = seen.replication.iter().flatten();
         let matched: BTreeMap<RaftId, Option<u64>> = matched
@@ -119,13 +123,27 @@ impl LocalMember {
         };
         let follows = matched
             .iter()
-            .filter(|(id, matched)| **matched >= purged && (awaits_silent || answered(id)))
+            .filter(|(id, matched)| **matched >= purged && answered(id))
             .filter_map(|(_, matched)| *matched);
         sent.chain(follows).min()
     }
 }
 
-/// Whether a log of this size is kept for members that are down, so that a restart does not cost a transfer of all entities.
+/// The lowest index from which any member can still follow the log, even one that is down (rule D14).
+///
+/// A member that has not answered this leader, such as the former one, is assumed to have what this node had applied before it led.
+fn oldest_useful(seen: &Metrics, applied_as_follower: Option<u64>) -> Option<u64> {
+    let purged = seen.purged.map(|purged| purged.index);
+    let assumed = applied_as_follower
+        .filter(|applied| Some(*applied) >= purged && !mutated(Mutant::FormerLeaderNotAwaited))
+        .and_then(|applied| Some(applied.saturating_sub(FORMER_LEADER_LAG)).max(purged));
+    let members = seen.replication.iter().flatten();
+    let matched =
+        members.filter_map(|(_, matched)| matched.map(|matched| matched.index).or(assumed));
+    matched.filter(|matched| Some(*matched) >= purged).min()
+}
+
+/// Whether a log of this size is kept for members that are down, so that a restart does not cost a comparison of all entities.
 fn awaits_silent(log_bytes: usize, stored_bytes: u64) -> bool {
     log_bytes <= LOG_RETENTION_BYTES && log_bytes as u64 * 4 < stored_bytes
 }
@@ -144,13 +162,14 @@ fn snapshot_threshold(stores: &Stores) -> u64 {
 
 /// Whether to take a snapshot that openraft has requested. Openraft only counts entries.
 pub(super) fn is_snapshot_due(stores: &Stores) -> bool {
-    stores.log_bytes().1 >= snapshot_threshold(stores)
+    stores.log_bytes().1 >= snapshot_threshold(stores) || stores.pending_erasure().is_some()
 }
 
 /// The compaction task. It retains `keep` entries that a snapshot covers, for members that lag slightly.
 pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
     // The latest snapshot, and the bytes of new entries when the next one was requested.
     let mut latest = (None, 0);
+    let mut applied_as_follower = None;
     loop {
         let again = local.environment.sleep(local.election_max());
         tokio::select! {
@@ -163,14 +182,21 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
             transfers.checkpoints.state.stored_bytes()
         });
         let ((bytes, new), stored) = (stores.log_bytes(), stored.unwrap_or(0));
-        let (applied, snapshot, purged, oldest_needed) = {
+        let erasure = stores.pending_erasure();
+        let allowance = stores.allowance();
+        let snapshot_after = SNAPSHOT_AFTER_BYTES.min(allowance / 2);
+        let (applied, snapshot, purged, oldest_needed, oldest_useful) = {
             let metrics = local.raft.metrics();
             let seen = metrics.borrow_watched();
+            if seen.replication.is_none() {
+                applied_as_follower = seen.last_applied.map(|applied| applied.index);
+            }
             (
                 seen.last_applied,
                 seen.snapshot,
                 seen.purged,
-                local.oldest_needed(&seen, awaits_silent(bytes, stored)),
+                local.oldest_needed(&seen),
+                oldest_useful(&seen, applied_as_follower),
             )
         };
         if latest.0 != snapshot {
@@ -178,22 +204,41 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
         }
         let trigger = local.raft.trigger();
         let mut asked = Ok(());
-        let enough = snapshot_threshold(&stores).max(SNAPSHOT_AFTER_BYTES as u64);
-        if applied > snapshot && new.saturating_sub(latest.1) > enough {
+        let enough = snapshot_threshold(&stores).max(snapshot_after as u64);
+        let includes_erased = |id: Option<LogId>| id.map(|id| id.index) >= erasure;
+        if applied > snapshot && new.saturating_sub(latest.1) > enough
+            || includes_erased(applied) && !includes_erased(snapshot)
+        {
             latest.1 = new;
             asked = trigger.snapshot().await;
         }
-        let keep = if bytes > SNAPSHOT_AFTER_BYTES {
+        let keep = if bytes > snapshot_after || erasure.is_some() {
             0
         } else {
             keep
         };
         let covered = snapshot.and_then(|snapshot| snapshot.index.checked_sub(keep));
         if let Some(covered) = covered {
+            // An update in place needs the log only for its last round, however large the state is.
+            let is_in_place = local
+                .transfers
+                .as_ref()
+                .is_some_and(Transfers::are_in_place);
             let size = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
-            let size = (size + stored).min(MAX_LOG_BYTES as u64) as usize;
-            let retention = (2 * size).clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2);
-            let upto = covered.min(oldest_needed.unwrap_or(covered));
+            let size =
+                (size + if is_in_place { 0 } else { stored }).min(MAX_LOG_BYTES as u64) as usize;
+            let retention = (2 * size)
+                .clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2)
+                .min(allowance);
+            // The entries that no member can use go first, because they must not count against one that is down.
+            let awaited = oldest_useful.filter(|useful| {
+                let has_useless = stored > 0 && purged.is_none_or(|purged| purged.index < *useful);
+                erasure.is_none() && (has_useless || awaits_silent(bytes, stored))
+            });
+            let upto = oldest_needed
+                .into_iter()
+                .chain(awaited)
+                .fold(covered, u64::min);
             let upto = if bytes > retention { covered } else { upto };
             if purged.is_none_or(|purged| purged.index < upto) {
                 if oldest_needed.is_some_and(|oldest_needed| oldest_needed < upto) {

@@ -14,6 +14,7 @@ use super::log_record::{Head, LogRecord, Replay};
 use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::{SnapshotData, Unsaved, decode};
 use super::types::{LogEntry, SnapshotMeta, index_of, snapshot_number, term_of};
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterName, LogIndex, NodeId, StoreId, Term};
 use crate::types::versions::VersionRange;
 use crate::wal::files::Files;
@@ -107,7 +108,14 @@ fn open_files(
     let contents = read(&**files, identity)?;
     if contents.replay.head.last.is_none() && contents.snapshot.is_none() {
         // Promises that an earlier incarnation made under this store's id are void (rule B2).
-        return Ok(create(files, owner, fresh)?);
+        let is_partial = volume::is_partial(&**files).map_err(Fault::io("list", ""))?;
+        // Rule D13: a new member has no log until its entities have arrived, and keeps those that have.
+        return Ok(
+            match is_partial && !mutated(Mutant::RestartDiscardsUpdate) {
+                true => create_log(files, owner, fresh)?,
+                false => create(files, owner, fresh)?,
+            },
+        );
     }
     Ok(resume(files, contents)?)
 }
@@ -290,7 +298,15 @@ fn create(
     store: StoreId,
 ) -> Result<(StoreId, Stores), Fault> {
     // First, because the file's name does not tell which store it belongs to.
-    remove_entities(&**files).map_err(Fault::io("remove", volume::FILE))?;
+    volume::remove(&**files).map_err(Fault::io("remove", volume::FILE))?;
+    create_log(files, owner, store)
+}
+
+fn create_log(
+    files: &Arc<dyn Files>,
+    owner: &Owner,
+    store: StoreId,
+) -> Result<(StoreId, Stores), Fault> {
     let nothing = StoreImage::default();
     let writer = write(files, &owner.identity(store), nothing).map_err(Fault::io("write", ""))?;
     let journal = Journal::new(files.clone(), writer);
@@ -298,14 +314,6 @@ fn create(
         store,
         Stores::durable(journal, store, Replay::default(), None),
     ))
-}
-
-fn remove_entities(files: &dyn Files) -> io::Result<()> {
-    if files.list()?.iter().any(|name| name == volume::FILE) {
-        files.remove(volume::FILE)?;
-        files.sync_dir()?;
-    }
-    Ok(())
 }
 
 /// Everything that a store holds.

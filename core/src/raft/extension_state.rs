@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use super::types::Urgency;
-use crate::types::ids::LogIndex;
+use crate::types::ids::{LogIndex, NodeId};
 use crate::types::state::Applied;
 use crate::wal::volume::Volume;
 
@@ -54,6 +54,44 @@ pub trait ExtensionState: Send + Sync + 'static {
 
     /// Begins to receive the pages of another node's export. Blocks.
     fn import(&self) -> io::Result<Box<dyn Import>>;
+
+    /// Begins to bring a member's state up to date in place (rule D13). `None` if that is not possible now.
+    fn begin_update(&self, _member: &NodeId) -> Option<Box<dyn Update>> {
+        None
+    }
+
+    /// Handles a request of another node's [`Update`]. Blocks.
+    fn receive_update(&self, _request: &[u8]) -> io::Result<Received> {
+        Ok(Received::Malformed)
+    }
+}
+
+/// The leader's side of an update of one member.
+pub trait Update: Send {
+    /// Takes the reply to the latest request, and returns what to do next. Without a reply, that request is repeated. Blocks.
+    fn next(&mut self, reply: Option<&[u8]>) -> io::Result<Step>;
+}
+
+/// What the leader does next in an [`Update`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Send this request, of at most a few megabytes.
+    Send(Bytes),
+    /// Keep the log from now on, because the member will get the state as it is now. Then call again without a reply.
+    KeepLog,
+    /// Drop this update, and begin another after a backoff.
+    Abandon,
+}
+
+/// The outcome of [`ExtensionState::receive_update`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Received {
+    /// The reply for the leader.
+    Reply(Bytes),
+    /// The caller must write a checkpoint, and pass the request again.
+    NeedsCheckpoint,
+    /// The request cannot be decoded.
+    Malformed,
 }
 
 /// A state at one point of the log.

@@ -151,11 +151,15 @@ impl Writer {
         self.log.roll_at(bytes);
     }
 
+    fn roll(&mut self) -> io::Result<()> {
+        let checkpoint = encode(&LogRecord::Checkpoint(self.head.clone()))?;
+        self.log.roll(&checkpoint)
+    }
+
     fn put(&mut self, record: &LogRecord) -> io::Result<()> {
         self.is_marked = false;
         if self.log.is_full() {
-            let checkpoint = encode(&LogRecord::Checkpoint(self.head.clone()))?;
-            self.log.roll(&checkpoint)?;
+            self.roll()?;
         }
         let applied = self.head.apply(record);
         applied.map_err(|what| io::Error::new(io::ErrorKind::InvalidInput, what))?;
@@ -430,6 +434,20 @@ impl Journal {
             queue.committed.take()
         };
         writer.mark_durable(committed)
+    }
+
+    /// Begins a new segment. Returns its number, and the highest index in the earlier ones. Blocks.
+    pub(super) fn seal(&self) -> io::Result<(u64, Option<u64>)> {
+        let mut writer = self.writer();
+        self.check()?;
+        writer.roll().map_err(|error| self.fail(&error).error())?;
+        Ok((*writer.log.segments().end(), writer.log.highest_sealed()))
+    }
+
+    /// The number of the oldest segment. Blocks.
+    pub(super) fn oldest_segment(&self) -> io::Result<u64> {
+        self.check()?;
+        Ok(*self.writer().log.segments().start())
     }
 
     /// Stops the journal permanently and fails all waiters.

@@ -16,7 +16,7 @@
 //! | [`state_machine`], [`application`] | apply entries to the shard maps and, on another thread, to the application's state |
 //! | [`snapshot`] | the contents and storage of a snapshot |
 //! | [`combined_state`], [`extension_state`] | the application's state and that of `funk-state`, side by side |
-//! | [`checkpoints`], [`transfer`] | the extension's state: when it is written to its file, and how it reaches a member |
+//! | [`checkpoints`], [`transfer`], [`update`] | the extension's state: when it is written to its file, and how it reaches a member |
 //! | [`propose`] | appends entries on the leader |
 //! | [`network`], [`deferral`] | outgoing RPCs, and which of them wait for the next one |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
@@ -80,6 +80,7 @@ mod state_machine;
 mod timers;
 mod transfer;
 mod types;
+mod update;
 
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "the world's clock, not a node's")]
@@ -283,6 +284,12 @@ impl RaftHandle {
         );
         machine.checkpoints = checkpoints.clone();
         let has_started = machine.has_started();
+        let environment = Environment::current();
+        // Before raft replays the log, because on a nearly full disk its entries wait for checkpoints (rule D16).
+        let checkpoints = checkpoints.map(|checkpoints| {
+            checkpoints.volume.set_has_checkpoint_task(true);
+            environment.spawn(checkpoints.run())
+        });
         let raft = Raft::new(
             me.clone(),
             Arc::new(settings),
@@ -291,9 +298,9 @@ impl RaftHandle {
             machine,
         )
         .await
-        .map_err(|fatal| RaftStartError::Store(fatal.to_string()))?;
+        .map_err(|fatal| RaftStartError::Store(fatal.to_string()))
+        .inspect_err(|_| checkpoints.iter().for_each(Task::abort))?;
         has_started.store(true, Ordering::Relaxed);
-        let environment = Environment::current();
         let local = Arc::new(LocalMember {
             me,
             timing,
@@ -324,7 +331,6 @@ impl RaftHandle {
         let keep = config.settings.snapshot_every / 2;
         let compaction = environment.spawn(compaction::run(local.clone(), stores, keep));
         local.tasks().extend([inputs, compaction]);
-        let checkpoints = checkpoints.map(|checkpoints| environment.spawn(checkpoints.run()));
         local.tasks().extend(checkpoints);
         if checks_rollback {
             let rollback = environment.spawn(rollback::run(local.clone(), network));
@@ -355,6 +361,11 @@ impl RaftHandle {
     /// Returns once the application has applied the entry at `index` on this node.
     pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), Stopped> {
         self.0.application.wait_for(index).await
+    }
+
+    /// See [`Stores::erase_log`].
+    pub(crate) async fn erase_log(&self) -> std::io::Result<()> {
+        self.0.stores.erase_log().await
     }
 
     /// Initialises the log of a new cluster with these voters, which must include this node. Sends [`Input::Initialised`] once
@@ -433,6 +444,9 @@ impl RaftHandle {
         self.0.is_stopping.send_replace(true);
         for task in self.0.tasks().drain(..) {
             task.abort();
+        }
+        if let Some(volume) = self.0.stores.volume() {
+            volume.set_has_checkpoint_task(false);
         }
         self.0.rollback.finish();
         // Wakes the tasks that wait between heartbeats, because they hold the stores.

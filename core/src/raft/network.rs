@@ -21,7 +21,7 @@ use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError};
 use tokio::sync::watch;
 
 use super::accepted_cluster::AcceptedCluster;
-use super::compaction::Receivers;
+use super::compaction::{Receivers, Sending};
 use super::deferral::defer;
 use super::log_store::SavedSnapshot;
 use super::reversions::{ReversionCount, Reversions};
@@ -330,11 +330,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let kept = SavedSnapshot {
-            meta: snapshot.meta.clone(),
-            data: snapshot.snapshot.clone(),
-        };
-        let _sending = self.network.receivers.begin(&self.target, kept);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
@@ -360,6 +355,40 @@ impl RaftNetworkV2<TypeConfig> for Client {
 }
 
 impl Client {
+    /// Sends the state that a snapshot refers to, if there is one (rule D3). The result keeps the log that follows the snapshot.
+    async fn send_extension(
+        &self,
+        vote: &Vote,
+        snapshot: SavedSnapshot,
+        ttl: Duration,
+    ) -> Result<Sending, RpcError> {
+        let Network {
+            receivers,
+            transfers,
+            ..
+        } = &self.network;
+        let end = LogIndex(snapshot_number(&snapshot.meta));
+        if let Some(transfers) = transfers.as_ref().filter(|own| own.are_in_place()) {
+            transfers.update(self, receivers, vote, end, ttl).await?;
+            let purged = transfers.checkpoints.stores.purged();
+            let kept = receivers
+                .snapshot(purged)
+                .and_then(|kept| kept.meta.last_log_id);
+            if snapshot.meta.last_log_id < kept.max(purged) {
+                // Openraft retries at once, with the snapshot for which the log was kept.
+                return Err(RPCError::Network(NetworkError::from_string(
+                    "there is a newer snapshot",
+                )));
+            }
+            return Ok(receivers.begin(&self.target, snapshot));
+        }
+        let sending = receivers.begin(&self.target, snapshot);
+        if let Some(transfers) = transfers {
+            transfers.send(self, vote, end, ttl).await?;
+        }
+        Ok(sending)
+    }
+
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -375,10 +404,11 @@ impl Client {
                 reason,
             )));
         }
-        if let Some(transfers) = &self.network.transfers {
-            let end = LogIndex(snapshot_number(&snapshot.meta));
-            transfers.send(self, &vote, end, option.soft_ttl()).await?;
-        }
+        let kept = SavedSnapshot {
+            meta: snapshot.meta.clone(),
+            data: data.clone(),
+        };
+        let _sending = self.send_extension(&vote, kept, option.soft_ttl()).await?;
         // The first, empty chunk queries the offset to resume from, in case an earlier attempt was interrupted.
         let (mut offset, mut bytes) = (0, Bytes::new());
         loop {

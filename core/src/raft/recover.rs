@@ -25,7 +25,7 @@ use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, ReplicatedState};
 use crate::wal::files::Files;
 use crate::wal::identity::{self, Identity};
-use crate::wal::{Fault, StorageError, snapshot_file};
+use crate::wal::{Fault, StorageError, snapshot_file, volume};
 
 /// The result of [`force_new_cluster`](crate::recover::force_new_cluster).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -99,6 +99,11 @@ pub(crate) fn read(files: &Arc<dyn Files>, dir: &Path) -> Result<OldStore, Recov
         let dir = dir.to_owned();
         return Err(StorageError::Empty { dir }.into());
     };
+    // Rule D12.
+    if volume::is_partial(&**files).map_err(StorageError::io("list", dir))? {
+        let reason = "the node was receiving the entities, so they are incomplete; use the directory of another node, or restore a backup";
+        return Err(StorageError::io("recover", dir)(io::Error::other(reason)).into());
+    }
     Ok(OldStore(durable::read(&**files, identity).map_err(fault)?))
 }
 

@@ -13,6 +13,7 @@ use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::types::ids::{ClusterId, LogIndex, RaftId};
 use crate::types::versions::FIRST;
+use crate::wal::volume::{FILE_VERSION, UPDATE_VERSION};
 
 /// Version of the encoding. A request in another version is rejected, and the reply's first byte carries this one.
 pub(super) const RPC_VERSION: u8 = 1;
@@ -39,6 +40,18 @@ pub(super) enum Call {
     RollbackCheck(LogStatus),
     /// Since protocol version 6.
     Transfer(TransferPart),
+    /// Since protocol version 7.
+    Update(UpdatePart),
+}
+
+/// A request that updates the extension's state in place. The reply is [`Reply::Update`] or [`TransferReply::Complete`].
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct UpdatePart {
+    #[serde(with = "format")]
+    pub(super) vote: Vote,
+    /// The least end of a state from which the leader's snapshot can continue.
+    pub(super) needed: LogIndex,
+    pub(super) request: Bytes,
 }
 
 /// A part of the extension's state. Without a page, it queries how much the receiver has.
@@ -96,7 +109,8 @@ impl Call {
     pub(super) fn version(&self) -> u8 {
         match self {
             Self::RollbackCheck(_) => 2,
-            Self::Transfer(_) => super::checkpoints::SINCE_VERSION,
+            Self::Transfer(_) => FILE_VERSION,
+            Self::Update(_) => UPDATE_VERSION,
             _ => FIRST,
         }
     }
@@ -137,6 +151,7 @@ pub(super) enum Reply {
     Rejected(Rejection),
     RollbackCheck(LogStatus),
     Transfer(TransferReply),
+    Update(Bytes),
 }
 
 /// The reply to entries or a heartbeat.

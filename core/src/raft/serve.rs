@@ -11,6 +11,7 @@ use super::rpc::{AppendReply, Call, Rejection, Reply, Request, RpcDecodeError, S
 use super::snapshot::{
     MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RESUME_TIMEOUT, Snapshot,
 };
+use super::transfer::into_reply;
 use super::types::{SnapshotMeta, TypeConfig, Vote, index_of, term_of};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::Peer;
@@ -73,6 +74,7 @@ impl LocalMember {
             Call::TransferLeader(transfer) => (transfer.from_leader(), true),
             Call::Snapshot(chunk) => (&chunk.vote, true),
             Call::Transfer(part) => (&part.vote, true),
+            Call::Update(part) => (&part.vote, true),
         };
         if vote.committed != committed || vote.leader_id.voted_for != request.from {
             return Err(Rejection::Malformed);
@@ -98,7 +100,9 @@ impl LocalMember {
                     return Err(Rejection::OtherCluster);
                 }
                 if !append.entries.is_empty() {
-                    if self.application.unapplied() > self.bounds.unapplied {
+                    if self.application.unapplied() > self.bounds.unapplied
+                        || self.stores.lacks_room_for(&append.entries)
+                    {
                         return Err(Rejection::Busy);
                     }
                     self.fix(&request.cluster)?;
@@ -142,7 +146,13 @@ impl LocalMember {
             }
             Call::Transfer(part) => {
                 self.fix(&request.cluster)?;
-                self.receive_transfer(part).await
+                let transfers = self.transfers_for(&part.vote)?;
+                into_reply(transfers.receive(part).await)
+            }
+            Call::Update(part) => {
+                self.fix(&request.cluster)?;
+                let transfers = self.transfers_for(&part.vote)?;
+                into_reply(transfers.receive_update(part).await)
             }
             Call::Snapshot(chunk) => {
                 self.check_chunk(&chunk)?;

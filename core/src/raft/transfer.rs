@@ -1,7 +1,7 @@
 //! Sends the extension's state to a member, ahead of a snapshot that only refers to it (rule D3).
 //!
-//! The leader reads pages from an export, and the member writes them to a new file. Either holds one or two pages in memory. After a
-//! lost connection the member reports its cursor, and the transfer continues from there.
+//! This file has the transfer of protocol version 6, and what [`update`](super::update) shares with it. The leader reads pages from an
+//! export, and the member writes them to a new file. After a lost connection the transfer continues from the member's cursor.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +20,7 @@ use super::network::{Client, unexpected_reply, unreachable};
 use super::rpc::{Call, Rejection, Reply, TransferPart, TransferPosition, TransferReply};
 use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
 use super::types::{RpcError, Vote};
+use super::update::Updates;
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, RaftId, Term};
@@ -33,6 +34,7 @@ type Exports = BTreeMap<RaftId, (Arc<dyn Export>, Time)>;
 pub(super) struct Transfers {
     pub(super) checkpoints: Checkpoints,
     exports: Arc<Mutex<Exports>>,
+    pub(super) updates: Updates,
     /// Locked only by blocking jobs, or without waiting.
     incoming: Arc<Mutex<Option<Incoming>>>,
 }
@@ -44,7 +46,7 @@ struct Incoming {
     since: Time,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -53,12 +55,14 @@ impl Transfers {
         Self {
             checkpoints,
             exports: Arc::default(),
+            updates: Updates::default(),
             incoming: Arc::default(),
         }
     }
 
     /// Drops the transfers that have made no progress for a while.
     pub(super) fn expire(&self, now: Time) {
+        self.updates.expire(now);
         lock(&self.exports).retain(|_, (_, used)| now < *used + SNAPSHOT_RESUME_TIMEOUT);
         if let Ok(mut incoming) = self.incoming.try_lock() {
             incoming.take_if(|incoming| now >= incoming.since + SNAPSHOT_RESUME_TIMEOUT);
@@ -182,7 +186,8 @@ impl Transfers {
         Ok(Some(TransferReply::Continue(position)))
     }
 
-    async fn receive(&self, part: TransferPart) -> io::Result<Option<TransferReply>> {
+    /// Returns `None` for a malformed page.
+    pub(super) async fn receive(&self, part: TransferPart) -> io::Result<Option<Reply>> {
         let Checkpoints { state, volume, .. } = &self.checkpoints;
         if state.end() < part.needed {
             let (environment, delay) = (Environment::current(), volume.delay());
@@ -193,21 +198,26 @@ impl Transfers {
             let stored = blocking(move || transfers.store(part.page, now)).await;
             let reply = stored.inspect_err(|error| volume.fail(error))?;
             if state.end() < part.needed {
-                return Ok(reply);
+                return Ok(reply.map(Reply::Transfer));
             }
         }
+        self.complete().await.map(Some)
+    }
+
+    /// Returns the reply of a member whose state has reached the needed end.
+    pub(super) async fn complete(&self) -> io::Result<Reply> {
         // The snapshot will replace the entries, so having applied them is not enough.
         if !mutated(Mutant::TransferAcknowledgedFromMemory) {
             self.checkpoints.write(true).await?;
         }
-        Ok(Some(TransferReply::Complete))
+        Ok(Reply::Transfer(TransferReply::Complete))
     }
 }
 
 impl LocalMember {
-    /// Handles a part of a transfer. The state is committed, so it is valid whoever has sent it.
-    pub(super) async fn receive_transfer(&self, part: TransferPart) -> Result<Reply, Rejection> {
-        let term = part.vote.leader_id.term;
+    /// Admits a part of a transfer from the leader with this vote. The state is committed, so it is valid whoever has sent it.
+    pub(super) fn transfers_for(&self, vote: &Vote) -> Result<&Transfers, Rejection> {
+        let term = vote.leader_id.term;
         // Otherwise two leaders could restart each other's transfers.
         if term < self.raft.metrics().borrow_watched().vote.leader_id.term {
             return Err(Rejection::OutOfOrder);
@@ -217,10 +227,12 @@ impl LocalMember {
             return Err(Rejection::Stopped);
         };
         self.record_leader_contact(Term(term));
-        match transfers.receive(part).await {
-            Ok(Some(reply)) => Ok(Reply::Transfer(reply)),
-            Ok(None) => Err(Rejection::Malformed),
-            Err(_) => Err(Rejection::Stopped),
-        }
+        Ok(transfers)
     }
+}
+
+pub(super) fn into_reply(received: io::Result<Option<Reply>>) -> Result<Reply, Rejection> {
+    received
+        .map_err(|_| Rejection::Stopped)?
+        .ok_or(Rejection::Malformed)
 }

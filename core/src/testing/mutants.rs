@@ -517,6 +517,38 @@ mutants! {
     CheckpointSyncedAtOnce = "checkpoint-synced-at-once",
     /// Owners accept growth although another member's disk is nearly full (rule D9).
     FullMemberIgnored = "full-member-ignored",
+    /// A node keeps its tag after its disk has room again (rule D9).
+    FullForever = "full-forever",
+    /// A table is read while it is partial (rule D12).
+    PartialTableRead = "partial-table-read",
+    /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
+    ForeignRowsKept = "foreign-rows-kept",
+    /// An update omits the rows that change after they were compared (rule D13).
+    UpdateMissesChanges = "update-misses-changes",
+    /// An update continues although the member has applied entries meanwhile (rule D13).
+    UpdateIgnoresEntries = "update-ignores-entries",
+    /// A new member discards the entities that it has received when it restarts (rule D13).
+    RestartDiscardsUpdate = "restart-discards-update",
+    /// Writes that outrun an update are not slowed down (rule D13).
+    WritesOutrunUpdate = "writes-outrun-update",
+    /// A leader keeps no log for a member that has not answered it (rule D14).
+    FormerLeaderNotAwaited = "former-leader-not-awaited",
+    /// Free blocks stay in the file (rule D15).
+    FreeBlocksKept = "free-blocks-kept",
+    /// A block is returned to the file system although it was written after the list of free blocks (rule D15).
+    ReusedBlockReleased = "reused-block-released",
+    /// Checkpoints are sized by their bytes alone (rule D16).
+    CheckpointIgnoresFreeSpace = "checkpoint-ignores-free-space",
+    /// The log grows to its usual size on a nearly full disk (rule D16).
+    LogIgnoresFreeSpace = "log-ignores-free-space",
+    /// A restore checks the room of only one node (rule D17).
+    RestoreChecksOneDisk = "restore-checks-one-disk",
+    /// A compaction leaves the old entries in the log (rule D18).
+    ErasureKeepsLog = "erasure-keeps-log",
+    /// A compaction ends although a backup still holds the old blocks (rule D18).
+    ErasureIgnoresReaders = "erasure-ignores-readers",
+    /// The file gets format 2 before all nodes are upgraded (rule D7).
+    FormatRaisedEarly = "format-raised-early",
     /// A load does not wait for a commit of its row that this node has yet to apply (rule D10).
     LoadMissesOwnCommit = "load-misses-own-commit",
     /// The same for a scan (rule D10).

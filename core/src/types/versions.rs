@@ -20,7 +20,7 @@ pub const FIRST: u8 = 1;
 pub const OLDEST: u8 = 1;
 /// The newest protocol version that this release speaks. Raised with every change that older releases would not
 /// understand.
-pub const NEWEST: u8 = 6;
+pub const NEWEST: u8 = 7;
 
 /// The protocol versions that a node speaks: `oldest` to `newest`, both included.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -102,10 +102,12 @@ impl StorageError {
 }
 
 /// What an operator should do about a disk that has failed with this error.
+///
+/// A start needs room for one segment of the log, and for the checkpoint of one entry (rule D16).
 pub(crate) fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "free some disk space, then restart the node"
+            "free some disk space, then restart the node (free at least 128 MiB)"
         }
         _ => "check the disk and the system log, then restart the node",
     }

@@ -5,6 +5,7 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -60,6 +61,18 @@ pub struct Space {
     pub total: u64,
 }
 
+impl Space {
+    /// The free space below which the entities must not grow: 1 GiB, or a quarter of a smaller disk (rule D9).
+    pub fn reserve(self) -> u64 {
+        (self.total / 4).min(1 << 30)
+    }
+
+    /// The part of the reserve that not even a restore or a transfer may take: 256 MiB, or half of a smaller reserve.
+    pub fn floor(self) -> u64 {
+        (self.reserve() / 2).min(256 << 20)
+    }
+}
+
 /// An open file.
 pub trait File: Send + Sync + Debug {
     /// Its length in bytes.
@@ -84,6 +97,17 @@ pub trait File: Send + Sync + Debug {
 
     /// Returns when all bytes and the length are durable.
     fn sync(&mut self) -> io::Result<()>;
+
+    /// The bytes that the file takes on the disk. Holes take none.
+    fn allocated(&self) -> io::Result<u64> {
+        self.len()
+    }
+
+    /// Returns the blocks of a range to the file system, after which they read as zeros. Returns `false`, without effect, if the
+    /// file system has no holes.
+    fn punch_hole(&mut self, _range: Range<u64>) -> io::Result<bool> {
+        Ok(false)
+    }
 
     /// Frees the space of a removed file in small steps, so that syncs of other files do not wait for all of it. Closing the
     /// file frees whatever is left.

@@ -40,6 +40,12 @@ const SUFFIX: &str = ".log";
 /// The suffix of the last segment while it is being rewritten.
 const TEMPORARY: &str = ".log.new";
 
+/// A disk below 1 GiB gets smaller segments, so that they fit into its reserve.
+fn segment_bytes(files: &dyn Files) -> u64 {
+    let total = files.space().map_or(u64::MAX, |space| space.total);
+    (total / 64).clamp(SEGMENT_BYTES / 16, SEGMENT_BYTES)
+}
+
 /// Name of a segment file.
 pub(crate) fn segment_name(store: StoreId, number: u64) -> String {
     format!("{store}-{number:010}{SUFFIX}")
@@ -309,6 +315,7 @@ impl Log {
         let id = SegmentId { store, segment: 0 };
         let (file, len) = begin_segment(&*files, id, 0, checkpoint)?;
         Ok(Self {
+            segment_bytes: segment_bytes(&*files),
             files,
             id,
             file,
@@ -319,7 +326,6 @@ impl Log {
             synced: 1,
             allocated: 0,
             buffer: Vec::new(),
-            segment_bytes: SEGMENT_BYTES,
         })
     }
 
@@ -342,6 +348,7 @@ impl Log {
         files.rename(&temporary, &name)?;
         sync_dir(&*files)?;
         Ok(Self {
+            segment_bytes: segment_bytes(&*files),
             files,
             id: found.id,
             file,
@@ -352,7 +359,6 @@ impl Log {
             synced: found.next,
             allocated: 0,
             buffer: Vec::new(),
-            segment_bytes: SEGMENT_BYTES,
         })
     }
 
@@ -416,6 +422,10 @@ impl Log {
     /// Starts a new segment. It and all earlier records are durable on return.
     pub(crate) fn roll(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.write()?;
+        if !self.is_full() {
+            // A sealed segment must not end with preallocated zeros.
+            self.file.truncate(self.len)?;
+        }
         self.sync()?;
         let id = SegmentId {
             segment: self.id.segment + 1,
@@ -434,6 +444,17 @@ impl Log {
         self.next += 1;
         self.synced = self.next;
         Ok(())
+    }
+
+    /// The numbers of the segments that exist.
+    pub(crate) fn segments(&self) -> std::ops::RangeInclusive<u64> {
+        let oldest = self.sealed.front().map(|oldest| oldest.number);
+        oldest.unwrap_or(self.id.segment)..=self.id.segment
+    }
+
+    /// The highest index of an entry in a sealed segment, even if that entry was truncated.
+    pub(crate) fn highest_sealed(&self) -> Option<u64> {
+        self.sealed.iter().filter_map(|sealed| sealed.highest).max()
     }
 
     /// Whether the oldest segment is sealed and holds no entries above `index`.

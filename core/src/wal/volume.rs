@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::Notify;
@@ -15,6 +15,29 @@ use crate::runtime::{Environment, Worker};
 /// The file's name. It has no store id, so that a recovery can keep the file.
 pub const FILE: &str = "entities";
 const DRAFT_SUFFIX: &str = ".new";
+/// An empty file that exists while [`FILE`] may hold an incomplete update (rule D12).
+pub const PARTIAL_MARK: &str = "entities.partial";
+/// The protocol version from which the state may be in a file.
+pub(crate) const FILE_VERSION: u8 = 6;
+/// The protocol version from which the file has format 2, and a member's file is updated in place.
+pub const UPDATE_VERSION: u8 = 7;
+
+/// Whether the directory has the [`PARTIAL_MARK`].
+pub(crate) fn is_partial(files: &dyn Files) -> io::Result<bool> {
+    Ok(files.list()?.iter().any(|name| name == PARTIAL_MARK))
+}
+
+/// Durably removes [`FILE`] and its mark, if they exist.
+pub(crate) fn remove(files: &dyn Files) -> io::Result<()> {
+    let names = files.list()?;
+    for name in [FILE, PARTIAL_MARK] {
+        if names.iter().any(|found| found == name) {
+            files.remove(name)?;
+            files.sync_dir()?;
+        }
+    }
+    Ok(())
+}
 
 /// Whether this is the name of a file that never replaced [`FILE`].
 pub(crate) fn is_temporary(name: &str) -> bool {
@@ -44,7 +67,11 @@ struct Shared {
     is_closed: RwLock<bool>,
     /// Whether it is closed or has failed.
     is_stopped: AtomicBool,
-    is_upgraded: AtomicBool,
+    /// The cluster's protocol version, as far as it is known.
+    version: AtomicU8,
+    /// Whether a task writes the requested checkpoints.
+    has_checkpoint_task: AtomicBool,
+    known_space: Mutex<Option<Space>>,
     checkpoint: Notify,
     drafts: AtomicU64,
     readers: [OnceLock<Option<Worker>>; 3],
@@ -76,7 +103,9 @@ impl Volume {
             environment: Environment::current().ordinary(),
             is_closed: RwLock::new(false),
             is_stopped: AtomicBool::new(false),
-            is_upgraded: AtomicBool::new(false),
+            version: AtomicU8::new(0),
+            has_checkpoint_task: AtomicBool::new(false),
+            known_space: Mutex::default(),
             checkpoint: Notify::new(),
             drafts: AtomicU64::new(0),
             readers: Default::default(),
@@ -92,14 +121,36 @@ impl Volume {
 
     /// Whether the state should move to a file: the volume is durable, and no node can go back to an older release (rule D7).
     pub fn wants_file(&self) -> bool {
-        self.0.is_durable && self.0.is_upgraded.load(Relaxed)
+        self.0.is_durable && self.version() >= FILE_VERSION
     }
 
-    /// Notes that all nodes are upgraded.
+    /// Notes that all nodes can keep the state in a file.
     pub fn set_upgraded(&self) {
-        if !self.0.is_upgraded.swap(true, Relaxed) {
+        self.raise_version(FILE_VERSION);
+    }
+
+    /// The cluster's protocol version, as far as it is known.
+    pub fn version(&self) -> u8 {
+        self.0.version.load(Relaxed)
+    }
+
+    /// Notes that the cluster has at least this protocol version. A new version may call for a migration, which is a checkpoint.
+    pub fn raise_version(&self, version: u8) {
+        if self.0.version.fetch_max(version, Relaxed) < version && version >= FILE_VERSION {
             self.request_checkpoint();
         }
+    }
+
+    /// Notes whether a task writes the requested checkpoints.
+    pub fn set_has_checkpoint_task(&self, has_task: bool) {
+        self.0.has_checkpoint_task.store(has_task, Relaxed);
+    }
+
+    /// Whether a thread may block until a requested checkpoint has ended. A simulation has only one thread.
+    pub fn can_await_checkpoint(&self) -> bool {
+        self.0.has_checkpoint_task.load(Relaxed)
+            && !self.0.environment.is_simulated()
+            && !self.is_stopped()
     }
 
     /// Has the node begin a checkpoint soon.
@@ -113,7 +164,45 @@ impl Volume {
 
     /// The size of the file system, if it is known. Blocks.
     pub fn space(&self) -> Option<Space> {
-        self.0.files.space()
+        let space = self.0.files.space();
+        *self
+            .0
+            .known_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = space;
+        space
+    }
+
+    /// The latest result of [`space`](Self::space). Does not block.
+    pub fn known_space(&self) -> Option<Space> {
+        *self
+            .0
+            .known_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the directory has the [`PARTIAL_MARK`].
+    pub fn is_partial(&self) -> io::Result<bool> {
+        self.gated(|| is_partial(&*self.0.files))
+    }
+
+    /// Durably creates or removes the [`PARTIAL_MARK`].
+    pub fn set_partial(&self, is_wanted: bool) -> io::Result<()> {
+        let files = &*self.0.files;
+        self.gated(|| {
+            match (is_partial(files)?, is_wanted) {
+                (false, true) => drop(files.create(PARTIAL_MARK)?),
+                (true, false) => files.remove(PARTIAL_MARK)?,
+                _ => return Ok(()),
+            }
+            sync_dir(files)
+        })
+    }
+
+    /// Durably removes [`FILE`] and its mark.
+    pub fn remove(&self) -> io::Result<()> {
+        self.gated(|| remove(&*self.0.files))
     }
 
     /// See [`Files::delay`].
@@ -270,6 +359,16 @@ impl VolumeFile {
     /// See [`File::write_at`].
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.volume.gated(|| self.writer().write_at(offset, bytes))
+    }
+
+    /// See [`File::allocated`].
+    pub fn allocated(&self) -> io::Result<u64> {
+        self.volume.gated(|| self.reader.allocated())
+    }
+
+    /// See [`File::punch_hole`].
+    pub fn punch_hole(&self, range: std::ops::Range<u64>) -> io::Result<bool> {
+        self.volume.gated(|| self.writer().punch_hole(range))
     }
 
     /// See [`File::sync`].

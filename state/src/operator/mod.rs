@@ -1,6 +1,7 @@
 //! What operators do with entities: backups, exports, imports, repairs, and operations on the whole store.
 
 pub mod backup;
+pub mod compaction;
 pub(crate) mod export;
 pub mod import;
 pub(crate) mod jobs;

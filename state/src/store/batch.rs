@@ -12,6 +12,21 @@ pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> usize {
     key.len() + value.len() + ROW_OVERHEAD_BYTES
 }
 
+/// What the row of a change counts against that limit. A deletion counts like an empty value.
+pub(crate) fn counted_bytes(change: &Change) -> usize {
+    row_bytes(&change.key, change.value.as_deref().unwrap_or_default())
+}
+
+/// The size of a backup.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct BackupSize {
+    pub(crate) rows: u64,
+    /// Of the keys and values.
+    pub(crate) bytes: u64,
+    /// The most that the rows take in a file of format 2. An operator's program of release 0.1.2 does not say.
+    pub(crate) file_bytes: Option<u64>,
+}
+
 /// Who may write a shard, and how far it has come. Ordered by epoch, then by sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]

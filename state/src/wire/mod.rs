@@ -18,7 +18,7 @@ use crate::engine::durable::Seen;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
 use crate::format::steps::Wait;
-use crate::store::batch::Change;
+use crate::store::batch::{BackupSize, Change};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
 use crate::types::position::Position;
@@ -164,6 +164,15 @@ pub(crate) enum Operation {
     },
     /// Fails unless all nodes have protocol version 6. Since 0.1.2.
     RequireSections,
+    /// Fails unless the backup fits on all nodes, and responds with nothing. Since 0.1.3, like the following.
+    CheckRoom(BackupSize),
+    /// Responds with the nodes that have a copy of the log store, and the number of shards.
+    ListReplicas,
+    /// Begins or continues the compaction of one node, and responds with its stage.
+    Compact {
+        node: funk::NodeId,
+        id: u64,
+    },
 }
 
 pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";

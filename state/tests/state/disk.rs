@@ -2,7 +2,7 @@
 
 use funk::store::files::Files;
 use funk::store::sim_disk::Unsynced;
-use funk::store::volume::FILE;
+use funk::store::volume::{FILE, PARTIAL_MARK};
 use funk::versions::VersionRange;
 use funk::{StartError, Storage, StorageError};
 use funk_state::ErrorKind;
@@ -14,20 +14,20 @@ use crate::world::{World, addr, counters, simulate, until};
 
 const KEYS: u64 = 40;
 
-async fn with_snapshots_every(entries: u64) -> World {
+pub(crate) async fn with_snapshots_every(entries: u64) -> World {
     let mut world = World::new(|_| Some(counters()));
     world.describe = Box::new(move |_, builder| builder.snapshot_every(entries));
     world.start_all().await;
     world
 }
 
-async fn add_to_all(world: &World) {
+pub(crate) async fn add_to_all(world: &World) {
     for key in 0..KEYS {
         world.run(&key.to_string(), &[Add, Pad(5_000)]).await;
     }
 }
 
-async fn assert_all(world: &World, value: u64) {
+pub(crate) async fn assert_all(world: &World, value: u64) {
     for key in 0..KEYS {
         let counter = world.get(&key.to_string()).await;
         assert_eq!((counter.value, counter.padding.len()), (value, 5_000));
@@ -38,11 +38,21 @@ fn has_file(world: &World, n: u16) -> bool {
     world.disks[&n].look(FILE).is_some()
 }
 
-fn follower(world: &World) -> u16 {
+pub(crate) fn follower(world: &World) -> u16 {
     let leader = world.nodes[&1].cluster.leader().unwrap();
     (1..=3)
         .find(|n| leader.as_str() != format!("n{n}"))
         .unwrap()
+}
+
+fn leader(world: &World) -> u16 {
+    world.nodes[&1].cluster.leader().unwrap().as_str()[1..]
+        .parse()
+        .unwrap()
+}
+
+fn is_partial(world: &World, n: u16) -> bool {
+    world.disks[&n].look(PARTIAL_MARK).is_some()
 }
 
 /// The bytes in the file that this node is receiving.
@@ -82,9 +92,15 @@ fn d1_all_nodes_lose_power_after_snapshots() {
 }
 
 #[test]
-fn d3_a_transfer_resumes_after_a_lost_connection() {
+fn d3_a_transfer_of_version_6_resumes_after_a_lost_connection() {
     simulate(async {
-        let mut world = with_snapshots_every(15).await;
+        let old = VersionRange {
+            oldest: 1,
+            newest: 6,
+        };
+        let mut world = World::new(|_| Some(counters()));
+        world.describe = Box::new(move |_, builder| builder.snapshot_every(15).versions(old));
+        world.start_all().await;
         add_to_all(&world).await;
         world.disks.entry(4).or_default().slow_down(ms(30));
         world.start(4).await;
@@ -106,6 +122,65 @@ fn d3_a_transfer_resumes_after_a_lost_connection() {
         world.settle().await;
         assert_all(&world, 2).await;
         until(async || reason(&world, 4, "store-transfer").is_none()).await;
+    });
+}
+
+async fn percent_received(world: &World, n: u16) -> u64 {
+    let shown = await_reason(world, n, "store-transfer").await;
+    let (before, _) = shown.split_once(" %").unwrap();
+    before.rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn d13_a_transfer_continues_through_a_restart_of_either_side_and_shows_on_all_nodes() {
+    simulate(async {
+        let mut world = with_snapshots_every(15).await;
+        add_to_all(&world).await;
+        world.disks.entry(4).or_default().slow_down(ms(1_500));
+        world.start(4).await;
+        until(async || percent_received(&world, 4).await >= 60).await;
+        let shown = await_reason(&world, follower(&world), "store-transfer").await;
+        assert!(shown.starts_with("n4 is receiving the entities"), "{shown}");
+        let former = leader(&world);
+        for n in [4, former] {
+            world.stop(n).await;
+            world.start(n).await;
+            assert!(percent_received(&world, 4).await >= 30);
+        }
+        world.disks[&4].slow_down(ms(0));
+        add_to_all(&world).await;
+        world.settle().await;
+        assert_all(&world, 2).await;
+        until(async || (1..=4).all(|n| reason(&world, n, "store-transfer").is_none())).await;
+    });
+}
+
+#[test]
+fn d12_a_directory_with_half_an_update_restarts_but_cannot_be_recovered() {
+    simulate(async {
+        let mut world = with_snapshots_every(15).await;
+        add_to_all(&world).await;
+        let lagging = follower(&world);
+        world.stop(lagging).await;
+        add_to_all(&world).await;
+        sleep(40_000).await;
+        world.disks[&lagging].slow_down(ms(100));
+        world.start(lagging).await;
+        until(async || is_partial(&world, lagging)).await;
+        sleep(400).await;
+        world.stop(lagging).await;
+        let error = funk::recover::force_new_cluster_on(world.disks[&lagging].copy()).unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("use the directory of another node"),
+            "{error}"
+        );
+        world.disks[&lagging].slow_down(ms(0));
+        world.start(lagging).await;
+        world.settle().await;
+        assert_all(&world, 2).await;
+        assert!(!is_partial(&world, lagging));
     });
 }
 
@@ -287,11 +362,9 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
             .find(|key| world.owner(key) != 3)
             .unwrap();
         let disk = &world.disks[&3];
-        disk.put("of another program", &vec![0; 30 << 20]);
         // A quarter of the disk is the reserve.
-        let leave =
-            |share: usize, less: usize| disk.limit(Some(disk.used() * share / (share - 1) - less));
-        leave(3, 0);
+        disk.resize(64 << 20);
+        disk.leave_free(30 << 20);
         assert!(
             await_reason(&world, 3, "store-space")
                 .await
@@ -299,7 +372,7 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
         );
         world.run(&key, &[Add]).await;
 
-        leave(4, 100_000);
+        disk.leave_free((16 << 20) - 500_000);
         sleep(5_000).await;
         let error = world.try_run(&key, &[Pad(1_000)]).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Full);
@@ -309,10 +382,11 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
                 .contains("the disk of n3 is nearly full")
         );
 
+        // By now the file has all rows.
+        disk.leave_free((16 << 20) - 500_000);
         for key in 0..10 {
             world.run(&key.to_string(), &[Delete]).await;
         }
-        leave(4, 100_000);
         until(async || world.try_run(&key, &[Pad(1_000)]).await.is_ok()).await;
     });
 }
@@ -333,7 +407,16 @@ fn a_recovery_keeps_the_entities_in_the_file_and_those_in_the_log() {
 }
 
 #[test]
-fn a_member_that_was_down_catches_up_from_the_log_if_the_store_is_large() {
+fn d14_a_follower_that_was_down_catches_up_from_the_log_if_the_store_is_large() {
+    catches_up_from_the_log(follower);
+}
+
+#[test]
+fn d14_a_former_leader_catches_up_from_the_log_if_the_store_is_large() {
+    catches_up_from_the_log(leader);
+}
+
+fn catches_up_from_the_log(choose: fn(&World) -> u16) {
     simulate(async {
         let mut world = with_snapshots_every(15).await;
         for key in 0..10 {
@@ -343,7 +426,7 @@ fn a_member_that_was_down_catches_up_from_the_log_if_the_store_is_large() {
         for _ in 0..40 {
             world.run("small", &[Add]).await;
         }
-        let down = follower(&world);
+        let down = choose(&world);
         world.stop(down).await;
         sleep(40_000).await;
         for _ in 0..60 {
@@ -353,7 +436,7 @@ fn a_member_that_was_down_catches_up_from_the_log_if_the_store_is_large() {
         world.start(down).await;
         let cluster = &world.nodes[&down].cluster;
         until(async || {
-            assert_eq!(draft(&world, down), None);
+            assert!(!is_partial(&world, down));
             cluster.shard_map().owned_by(cluster.instance()).count() > 0
         })
         .await;

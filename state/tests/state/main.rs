@@ -9,6 +9,7 @@ mod conditions;
 mod counter;
 mod custody;
 mod disk;
+mod disk_space;
 mod evolution;
 mod http;
 mod indexes;

@@ -89,6 +89,14 @@ impl Cluster {
         applied.map_err(|_| ProposeError::Stopped)
     }
 
+    /// Returns once no file of this node holds an entry that its log has now (rule D18). The caller must keep proposing entries.
+    pub async fn erase_log(&self) -> std::io::Result<()> {
+        match self.node().raft.load_full() {
+            Some(raft) => self.environment().scope(raft.erase_log()).await,
+            None => Err(std::io::Error::other("this node has no log")),
+        }
+    }
+
     /// The cluster's protocol version, as far as this node has applied the log.
     pub fn cluster_version(&self) -> u8 {
         self.node().status.load().cluster_version

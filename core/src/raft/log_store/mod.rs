@@ -3,7 +3,7 @@
 //! Reads are served from memory, which [`compaction`](super::compaction) bounds. A durable store also writes every change to a
 //! [`Journal`], in the same order, and acknowledges it once it is on disk. An in-memory store has no journal.
 //!
-//! [`traits`] implements openraft's storage traits, and [`snapshots`] stores the snapshot.
+//! [`traits`] implements openraft's storage traits, [`snapshots`] stores the snapshot, and [`space`] bounds the log on the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,6 +28,7 @@ use crate::wal::memory::MemoryFiles;
 use crate::wal::volume::Volume;
 
 mod snapshots;
+mod space;
 mod traits;
 
 pub(super) use snapshots::SavedSnapshot;
@@ -77,6 +78,8 @@ struct Contents {
     /// The value of `appended` when the snapshot was saved.
     covered: u64,
     purged: Option<LogId>,
+    /// The entries up to this index are to be purged as soon as possible (rule D18).
+    erase_upto: Option<u64>,
     committed: Option<LogId>,
     snapshot: Option<SavedSnapshot>,
 }

@@ -106,6 +106,14 @@ fn calls() -> Vec<(&'static str, Call)> {
         ("snapshot", Call::Snapshot(chunk)),
         ("recall", Call::RollbackCheck(knowledge())),
         ("page", Call::Transfer(page)),
+        (
+            "update",
+            Call::Update(rpc::UpdatePart {
+                vote: leader(),
+                needed: LogIndex(300),
+                request: "rows".into(),
+            }),
+        ),
     ]
 }
 
@@ -148,6 +156,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
             Reply::Transfer(rpc::TransferReply::Continue(Some(position()))),
         ),
         ("last-page", Reply::Transfer(rpc::TransferReply::Complete)),
+        ("update", Reply::Update("n".into())),
         ("malformed", Reply::Rejected(Rejection::Malformed)),
         ("other-version", Reply::Rejected(Rejection::OtherVersion)),
         ("other-cluster", Reply::Rejected(Rejection::OtherCluster)),

@@ -16,8 +16,9 @@ use crate::api::client::EntityClient;
 use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey};
 use crate::operator::export::decode;
-use crate::store::Change;
+use crate::store::batch::BackupSize;
 use crate::store::control::{Row, START};
+use crate::store::{Change, disk};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
 use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, is_unknown_call};
@@ -201,7 +202,8 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// As for [`suspend`](Self::suspend) and [`verify`], or if the backup exceeds the log store's limit.
+    /// As for [`suspend`](Self::suspend) and [`verify`], or if the backup exceeds the log store's limit or a node's disk. Nothing has
+    /// changed then.
     ///
     /// # Cancel safety
     ///
@@ -215,8 +217,10 @@ impl EntityClient {
         let mut report = |phase, done, total| progress(Progress { phase, done, total });
         input.rewind()?;
         let mut is_new = false;
+        let mut file_bytes = 0;
         let summary = check(&mut input, |row, done| {
             is_new = is_new || needs_sections(row);
+            file_bytes += disk::file_bytes(row);
             report("records verified", done, None);
         })?;
         if is_new {
@@ -225,6 +229,17 @@ impl EntityClient {
                 true => Error::invalid(BACKUP_TOO_NEW),
                 false => error,
             })?;
+        }
+        let size = BackupSize {
+            rows: summary.records,
+            bytes: summary.bytes,
+            file_bytes: Some(file_bytes),
+        };
+        // An owner of an earlier release makes its own estimate when the restore begins.
+        if let Err(error) = self.step::<()>(Operation::CheckRoom(size)).await
+            && !is_unknown_call(&error)
+        {
+            return Err(error.into());
         }
         input.rewind()?;
         let (mut reader, replaces) = (Reader::new(input)?, existing == IfNotEmpty::Replace);

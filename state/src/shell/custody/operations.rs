@@ -17,6 +17,7 @@ use crate::shell::gateway::Gateway;
 use crate::shell::gateway::features::SECTIONS_VERSION;
 use crate::shell::node::Node;
 use crate::shell::shards::Shards;
+use crate::store::batch::BackupSize;
 use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
 use crate::store::{Change, StoreError};
 use crate::types::error::{Error, ErrorKind};
@@ -148,9 +149,30 @@ impl Operations {
                 bytes,
                 replaces,
             } => {
-                self.gateway.check_room(rows, bytes).await?;
+                let size = BackupSize {
+                    rows,
+                    bytes,
+                    file_bytes: None,
+                };
+                self.gateway.check_room(cluster, size).await?;
                 let begun = self.begin_restore(cluster, &origin, replaces, random);
                 return Ok(encode(&begun.await?));
+            }
+            Operation::CheckRoom(size) => {
+                return self
+                    .gateway
+                    .check_room(cluster, size)
+                    .await
+                    .map(|()| Bytes::new());
+            }
+            Operation::ListReplicas => {
+                return Ok(encode(&(
+                    self.gateway.replicas(cluster)?,
+                    cluster.shard_map().shards(),
+                )));
+            }
+            Operation::Compact { node, id } => {
+                return Ok(encode(&self.gateway.compact(cluster, &node, id).await?));
             }
             Operation::RequireSections => {
                 return self.require_sections(cluster).await.map(|()| Bytes::new());

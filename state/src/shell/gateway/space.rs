@@ -2,6 +2,8 @@
 
 use funk::ShardId;
 
+use funk::{Cluster, NodeId};
+
 use super::Gateway;
 use crate::engine::ReplyBudget;
 use crate::engine::schedule::Id;
@@ -9,7 +11,9 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::shell::node::metrics::LogUsage;
+use crate::store::batch::BackupSize;
 use crate::store::log::LogStore;
+use crate::store::log::members::{self, Stage};
 use crate::store::{Scan, Store};
 use crate::types::error::Error;
 
@@ -35,11 +39,39 @@ impl Gateway {
     }
 
     /// Fails if a backup of this size cannot be restored.
-    pub(crate) async fn check_room(&self, rows: u64, bytes: u64) -> Result<(), Error> {
+    pub(crate) async fn check_room(
+        &self,
+        cluster: &Cluster,
+        size: BackupSize,
+    ) -> Result<(), Error> {
         match &self.log {
-            Some(log) => log.check_room(rows, bytes).await,
+            Some(log) => log.check_room(cluster, size).await,
             None => Ok(()),
         }
+    }
+
+    /// The nodes whose files a compaction rewrites. After a move to another store, they may still hold deleted entities.
+    pub(crate) fn replicas(&self, cluster: &Cluster) -> Result<Vec<NodeId>, Error> {
+        if self.log.is_none() && self.replica.is_unused() {
+            return Err(Error::invalid(
+                "the entities are not in the log store, so the nodes have nothing to compact; in PostgreSQL, run VACUUM FULL",
+            ));
+        }
+        Ok(members::with_log(cluster)
+            .into_iter()
+            .map(|member| member.node)
+            .collect())
+    }
+
+    /// Begins or continues the compaction of one of these nodes.
+    pub(crate) async fn compact(
+        &self,
+        cluster: &Cluster,
+        node: &NodeId,
+        id: u64,
+    ) -> Result<Stage, Error> {
+        self.replicas(cluster)?;
+        members::compact(cluster, node, id).await
     }
 
     /// Fails if a node's disk is too full for more rows.

@@ -1,63 +1,93 @@
-//! The file of the entities: one table of redb, in [`blocks`] that are verified. All functions block.
+//! The file of the entities: tables of redb, in blocks that are verified. Functions block, unless they only return a status.
 //!
-//! A stored value is a 0 and the row's bytes, or a 1, the time at which it is due (eight bytes, little-endian) and its bytes.
+//! | module | job |
+//! | --- | --- |
+//! | [`blocks`] | the file's layout, its checksums and its holes |
+//! | [`tables`] | the rows, and their rewrite |
+//! | [`value`], [`pieces`] | the stored form of small and large values |
+//! | [`release`], [`free_list`], [`block_set`] | returns unused blocks to the file system |
 
+mod block_set;
 mod blocks;
+mod free_list;
+mod pieces;
+mod release;
+mod tables;
+mod value;
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use funk::wal::volume::{Volume, VolumeFile};
-use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
-use serde::{Deserialize, Serialize};
+use funk::mutants::{Mutant, mutated};
+use funk::wal::volume::{UPDATE_VERSION, Volume, VolumeFile};
+use redb::ReadableDatabase;
 
-use super::Change;
+use super::batch::row_bytes;
+use crate::lock;
 use blocks::{Backend, Blocks};
+pub(super) use release::Effort;
+use tables::{Layout, ReadTables, WriteTables};
+pub(crate) use value::file_bytes;
+pub(super) use value::{Detail, Digest, Value, digest};
 
 /// Redb's cache. Behind it is that of the operating system, which gives its memory back when it is needed.
 const CACHE_BYTES: usize = 32 << 20;
-const TABLE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("entities");
 
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Value {
-    pub(super) bytes: Bytes,
-    pub(super) due_ms: Option<u64>,
+type Result<T> = std::result::Result<T, redb::Error>;
+
+fn malformed() -> redb::Error {
+    redb::Error::Corrupted("a row is malformed".to_owned())
 }
 
-impl Value {
-    pub(super) fn new(bytes: Bytes, due_ms: Option<u64>) -> Self {
-        Self { bytes, due_ms }
-    }
-
-    pub(super) fn of(change: &Change) -> Option<Self> {
-        Some(Self::new(change.value.clone()?, change.due_ms))
-    }
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.clear();
-        out.push(self.due_ms.is_some().into());
-        out.extend(self.due_ms.map(u64::to_le_bytes).into_iter().flatten());
-        out.extend_from_slice(&self.bytes);
-    }
-
-    fn decode(stored: &[u8]) -> Option<Self> {
-        let (due_ms, bytes) = match stored.split_first()? {
-            (0, bytes) => (None, bytes),
-            (1, rest) => rest
-                .split_first_chunk()
-                .map(|(due, bytes)| (Some(*due), bytes))?,
-            _ => return None,
-        };
-        let bytes = Bytes::copy_from_slice(bytes);
-        Some(Self::new(bytes, due_ms.map(u64::from_le_bytes)))
-    }
+/// The free space that a commit may need for changes of this size. Each row may copy two blocks, however small it is (rule D16).
+pub(super) fn commit_cost(bytes: usize, rows: usize) -> u64 {
+    2 * (bytes as u64 + rows as u64 * blocks::BLOCK)
 }
 
+/// What a write is for.
+#[derive(Clone, Copy)]
+pub(super) enum Commit {
+    /// A part of a draft. The file must not be opened again in this state, because that would read all of it.
+    Part,
+    /// A state from which the node can start. It continues a rewrite up to this [cost](commit_cost).
+    Checkpoint { rewrite_cost: u64 },
+}
+
+/// An open file. The caller runs one write or release at a time.
 pub(super) struct Database {
     redb: redb::Database,
     blocks: Arc<Blocks>,
+    /// Never held while the disk is read or written.
+    status: Mutex<Status>,
+}
+
+#[derive(Default)]
+struct Status {
+    /// `None` in format 1.
+    layout: Option<Layout>,
+    /// Counts the writes. The content of an opened file counts as one.
+    commits: u64,
+    /// Each reader that may still exist, with the commit that it reads.
+    readers: Vec<(u64, Weak<()>)>,
+    is_rewrite_requested: bool,
+    /// The size of the rows that the current rewrite has moved.
+    moved_bytes: u64,
+    /// The commit that has ended a rewrite, until the blocks of all earlier commits are erased.
+    unerased: Option<u64>,
+    /// The free space inside the file, if the file system cannot take it back.
+    trapped_bytes: Option<u64>,
+}
+
+/// How far the compaction of a file has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Compaction {
+    Rewriting {
+        moved_bytes: u64,
+    },
+    /// The old blocks are erased as soon as no reader needs them.
+    Erasing,
 }
 
 impl Drop for Database {
@@ -93,7 +123,11 @@ impl Database {
             );
             Self::check(file)?;
         }
-        Self::on(blocks, false)?.reader().map(Some)
+        let database = Self::on(blocks, false)?;
+        lock(&database.status).commits = 1;
+        let reader = database.reader()?;
+        lock(&database.status).layout = reader.0.tables.layout.clone();
+        Ok(Some(reader))
     }
 
     /// Verifies every block that is in use, and that it is the one that its parent refers to. Leaves the file unchanged.
@@ -108,36 +142,111 @@ impl Database {
             .set_check_integrity_on_open(checks_all)
             .create_with_backend(Backend(blocks.clone()));
         let redb = opened.map_err(|error| convert(blocks.volume(), error))?;
-        Ok(Arc::new(Self { redb, blocks }))
+        Ok(Arc::new(Self {
+            redb,
+            blocks,
+            status: Mutex::default(),
+        }))
     }
 
     fn error(&self, error: impl Into<redb::Error>) -> io::Error {
         convert(self.blocks.volume(), error)
     }
 
-    /// Applies the changes atomically and durably. Unless it `is_checkpoint`, the file must not be opened again in this state, because
-    /// that would read all of it.
+    /// Rule D7.
+    fn may_have_format_2(&self) -> bool {
+        self.blocks.volume().version() >= UPDATE_VERSION || mutated(Mutant::FormatRaisedEarly)
+    }
+
+    /// Has the following checkpoints rewrite all rows, and then erase the unused blocks (rule D18).
+    pub(super) fn request_compaction(&self) {
+        lock(&self.status).is_rewrite_requested = true;
+    }
+
+    /// The compaction that needs further checkpoints, if any. The migration to format 2 is one, too.
+    pub(super) fn compaction(&self) -> Option<Compaction> {
+        let status = lock(&self.status);
+        match &status.layout {
+            None => self
+                .may_have_format_2()
+                .then_some(Compaction::Rewriting { moved_bytes: 0 }),
+            Some(layout) if layout.unmoved.is_some() || status.is_rewrite_requested => {
+                Some(Compaction::Rewriting {
+                    moved_bytes: status.moved_bytes,
+                })
+            }
+            Some(_) => status.unerased.map(|_| Compaction::Erasing),
+        }
+    }
+
+    /// Applies the changes atomically and durably.
     pub(super) fn write(
         &self,
         changes: &mut dyn Iterator<Item = (&Bytes, Option<&Value>)>,
-        is_checkpoint: bool,
+        commit: Commit,
     ) -> io::Result<()> {
-        let mut write = || -> Result<(), redb::Error> {
-            let mut transaction = self.redb.begin_write()?;
-            transaction.set_quick_repair(is_checkpoint);
-            let (mut table, mut encoded) = (transaction.open_table(TABLE)?, Vec::new());
-            for (key, value) in &mut *changes {
-                if let Some(value) = value {
-                    value.encode(&mut encoded);
-                    table.insert(&key[..], &encoded[..])?;
-                } else {
-                    table.remove(&key[..])?;
-                }
-            }
-            drop(table);
-            Ok(transaction.commit()?)
+        self.try_write(changes, commit)
+            .map_err(|error| self.error(error))
+    }
+
+    fn try_write(
+        &self,
+        changes: &mut dyn Iterator<Item = (&Bytes, Option<&Value>)>,
+        commit: Commit,
+    ) -> Result<()> {
+        let mut status = lock(&self.status);
+        if status.layout.is_none() && self.may_have_format_2() {
+            status.layout = Some(Layout::default());
+            status.is_rewrite_requested |= status.commits > 0;
+        }
+        let mut layout = status.layout.clone();
+        let idle = layout
+            .as_mut()
+            .filter(|layout| status.is_rewrite_requested && layout.unmoved.is_none());
+        let format = if status.layout.is_some() { 2 } else { 1 };
+        drop(status);
+
+        self.blocks.begin_commit(format);
+        let mut transaction = self.redb.begin_write()?;
+        transaction.set_quick_repair(matches!(commit, Commit::Checkpoint { .. }));
+        let begins_rewrite = idle
+            .map(|layout| layout.begin_rewrite(&transaction))
+            .transpose()?
+            .is_some();
+        let is_rewriting = |layout: &Option<Layout>| {
+            layout
+                .as_ref()
+                .is_some_and(|layout| layout.unmoved.is_some())
         };
-        write().map_err(|error| self.error(error))
+        let was_rewriting = is_rewriting(&layout);
+        let mut tables = WriteTables::open(&transaction, layout)?;
+        for (key, value) in changes {
+            tables.set(key, value)?;
+            self.blocks.limit_pending()?;
+        }
+        let mut moved_bytes = 0;
+        let mut moved_rows = 0;
+        while matches!(commit, Commit::Checkpoint { rewrite_cost } if commit_cost(moved_bytes, moved_rows) < rewrite_cost)
+            && let Some((key, value)) = tables.move_row()?
+        {
+            moved_bytes += row_bytes(&key, &value.bytes);
+            // Small rows move in order, and copy no further block.
+            moved_rows += usize::from(!value::is_small(&key, value.bytes.len()));
+            self.blocks.limit_pending()?;
+        }
+        let layout = tables.close()?;
+        transaction.commit()?;
+
+        let mut status = lock(&self.status);
+        status.commits += 1;
+        status.is_rewrite_requested &= !begins_rewrite;
+        status.moved_bytes += moved_bytes as u64;
+        if was_rewriting && !is_rewriting(&layout) {
+            status.unerased = Some(status.commits);
+            status.moved_bytes = 0;
+        }
+        status.layout = layout;
+        Ok(())
     }
 
     /// Makes a draft the volume's file.
@@ -148,49 +257,57 @@ impl Database {
     /// The content as of the latest write.
     pub(super) fn reader(self: &Arc<Self>) -> io::Result<Reader> {
         let transaction = self.redb.begin_read().map_err(|error| self.error(error))?;
-        let table = transaction.open_table(TABLE);
-        let table = table.map_err(|error| self.error(error))?;
-        Ok(Reader(Arc::new((table, self.clone()))))
+        let tables = ReadTables::open(&transaction).map_err(|error| self.error(error))?;
+        let reader = Arc::new(ReaderState {
+            tables,
+            database: self.clone(),
+            alive: Arc::default(),
+        });
+        let status = &mut *lock(&self.status);
+        status
+            .readers
+            .retain(|(_, reader)| reader.strong_count() > 0);
+        status
+            .readers
+            .push((status.commits, Arc::downgrade(&reader.alive)));
+        Ok(Reader(reader))
     }
 }
 
-type ReadTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
+struct ReaderState {
+    tables: ReadTables,
+    database: Arc<Database>,
+    /// Dropped after the tables, and so after redb has let their blocks go.
+    alive: Arc<()>,
+}
 
 /// A file at one point in time. While a clone exists, later writes reuse none of the blocks that they free.
 #[derive(Clone)]
-pub(super) struct Reader(Arc<(ReadTable, Arc<Database>)>);
+pub(super) struct Reader(Arc<ReaderState>);
 
 impl Reader {
     pub(super) fn database(&self) -> &Arc<Database> {
-        &self.0.1
+        &self.0.database
     }
 
     pub(super) fn corrupt(&self, what: &str) -> io::Error {
         self.database().blocks.volume().corrupt(0, what)
     }
 
-    fn value(&self, stored: &[u8]) -> io::Result<Value> {
-        Value::decode(stored).ok_or_else(|| self.corrupt("a row is malformed"))
-    }
-
     pub(super) fn get(&self, key: &[u8]) -> io::Result<Option<Value>> {
-        let found = self.0.0.get(key);
-        let found = found.map_err(|error| self.database().error(error))?;
-        found.map(|stored| self.value(stored.value())).transpose()
+        self.0
+            .tables
+            .get(key)
+            .map_err(|error| self.database().error(error))
     }
 
     pub(super) fn range<'a>(
         &'a self,
         range: &Range<Bytes>,
+        detail: Detail,
     ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<(Bytes, Value)>> + use<'a>> {
-        let rows = self.0.0.range(&range.start[..]..&range.end[..]);
-        let rows = rows.map_err(|error| self.database().error(error))?;
-        Ok(rows.map(|row| {
-            let (key, stored) = row.map_err(|error| self.database().error(error))?;
-            Ok((
-                Bytes::copy_from_slice(key.value()),
-                self.value(stored.value())?,
-            ))
-        }))
+        let convert = |error| self.database().error(error);
+        let rows = self.0.tables.range(range, detail).map_err(convert)?;
+        Ok(rows.map(move |row| row.map_err(convert)))
     }
 }

@@ -46,6 +46,23 @@ impl<'a> Entry<'a> {
         batch_rows(batches).chain(swap.into_iter().flat_map(swap_rows))
     }
 
+    /// The changes that took effect when it was applied with these results, except for the key that a swap compares.
+    pub(super) fn writes(&self, results: &[bool]) -> Vec<(ShardId, &Change)> {
+        match self {
+            Self::Commit(batches) | Self::Deliver(batches, _) => {
+                let applied = batches
+                    .iter()
+                    .zip(results)
+                    .filter(|(_, is_applied)| **is_applied);
+                applied.flat_map(|(batch, _)| batch.writes()).collect()
+            }
+            Self::Swap(swap) if results == [true] => {
+                swap.rows.iter().map(|(shard, row)| (*shard, row)).collect()
+            }
+            Self::Swap(_) | Self::Claim(_) => Vec::new(),
+        }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![FORMAT]).expect("plain data always encodes")
     }

@@ -6,38 +6,53 @@
 //! | module | job |
 //! | --- | --- |
 //! | [`entry`] | the encoding of entries and snapshots |
-//! | [`replica`] | applies entries, and writes checkpoints to the file |
+//! | [`replica`] | applies entries and snapshots |
+//! | [`checkpoints`] | writes the changes to the file |
 //! | [`unapplied`] | commits that return before they are applied here, and the reads that must wait for them |
-//! | [`transfer`] | sends and receives the table in pages |
-//! | [`space`] | limits, and disks that fill up |
+//! | [`update`], [`transfer`] | bring the table to a member: in place, or as a new file |
+//! | [`progress`], [`pace`] | report a transfer, and slow down the writes that outrun it |
+//! | [`space`], [`hold`] | limits, disks that fill up, and the views that make the file grow |
+//! | [`review`] | tells the other members of this one's disk and transfers, and learns of theirs |
+//! | [`members`], [`compaction`] | an operator's requests to each member: its room, and the compaction of its files |
 //! | [`inspect`](mod@inspect) | checks a data directory offline |
 
+mod checkpoints;
+mod compaction;
 mod entry;
+mod hold;
 pub(crate) mod inspect;
+pub(crate) mod members;
+mod pace;
+mod progress;
 mod replica;
+mod review;
 mod space;
 #[cfg(test)]
 mod tests;
 mod transfer;
 mod unapplied;
+mod update;
 
 use std::future::ready;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
 use funk::internal::extension_state::Urgency;
+use funk::mutants::{Mutant, mutated};
 use funk::wal::volume::{Lane, Volume};
 use funk::{Cluster, ProposeError, Proposed, ShardId};
 
-use super::control::{Control, Inspection, Position, Row, Snapshot, Swap};
-use super::table::{Read, Table, View};
+use super::batch::counted_bytes;
+use super::control::{Control, Inspection, Position, Snapshot, Swap};
+use super::disk::Database;
+use super::table::{Read, Table};
 use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::lock;
 use entry::{Entry, decode_response};
-use space::{Hold, Space};
-use transfer::Progress;
+use hold::{Backup, Hold};
+use space::Space;
 use unapplied::{Scope, Unapplied};
 
 /// The tag of nodes whose program can apply the entries of this store.
@@ -53,10 +68,17 @@ struct Shared {
     file_end: Mutex<u64>,
     /// Never held while the disk is read or written.
     table: Mutex<Table>,
-    checkpoint_ended: Condvar,
+    checkpoints: checkpoints::Checkpoints,
     /// `None` until raft has started, and on a non-member.
     volume: RwLock<Option<Volume>>,
-    transfer: Mutex<Option<Progress>>,
+    /// Locked only under `file_end`.
+    session: Mutex<Option<update::Session>>,
+    receiving: progress::Receiving,
+    watchers: update::Watchers,
+    pace: pace::Pace,
+    holds: Mutex<Vec<Weak<Hold>>>,
+    review: review::Review,
+    compaction: Mutex<Option<compaction::Job>>,
     unapplied: Mutex<Unapplied>,
     space: Space,
     node: OnceLock<Watched>,
@@ -77,6 +99,7 @@ impl LogStore {
 
     pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool, on_delivery: OnDelivery) {
         _ = self.0.on_delivery.set(on_delivery);
+        cluster.extend(members::SERVICE, Arc::new(self.clone()));
         if self.0.node.set(cluster.watch()).is_ok() && is_used && !cluster.is_durable() {
             tracing::warn!(
                 node = %cluster.node_id(),
@@ -85,9 +108,14 @@ impl LogStore {
         }
     }
 
-    /// The transfer that this node is receiving.
-    pub(crate) fn transfer(&self) -> Option<Progress> {
-        *lock(&self.0.transfer)
+    /// Whether it has never held entities.
+    pub(crate) fn is_unused(&self) -> bool {
+        lock(&self.0.table).is_unused()
+    }
+
+    /// The file, if the table has one.
+    fn database(&self) -> Option<Arc<Database>> {
+        Some(lock(&self.0.table).base().disk.as_ref()?.database().clone())
     }
 
     fn opened_volume(&self) -> Option<Volume> {
@@ -113,12 +141,21 @@ impl LogStore {
         scope: Scope<'_>,
         begin: impl FnOnce(&Table) -> Read<T> + Send + 'a,
     ) -> Pending<'a, T> {
+        // The control record is exact even in a partial table.
+        let needs_exact = !matches!(scope, Scope::Rows([])) && !mutated(Mutant::PartialTableRead);
         let missing = self.unapplied().begin_read(scope);
         Box::pin(async move {
             if let Some(index) = missing {
                 self.catch_up(index).await?;
             }
-            let read = begin(&lock(&self.0.table));
+            let read = match &*lock(&self.0.table) {
+                table if needs_exact && table.partial().is_some() => {
+                    return Err(StoreError::NotApplied(
+                        "this node is still receiving the entities".to_owned(),
+                    ));
+                }
+                table => begin(table),
+            };
             self.finish(lane, read).await
         })
     }
@@ -179,7 +216,7 @@ impl LogStore {
 
     /// A node whose program has no entities would pass their entries to the application's own state.
     fn check_members(&self) -> Result<(), StoreError> {
-        if !lock(&self.0.table).is_unused() {
+        if !self.is_unused() {
             return Ok(());
         }
         match self.cluster()?.member_without_tag(TAG) {
@@ -207,6 +244,16 @@ impl Store for LogStore {
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
         Box::pin(async {
+            self.0
+                .pace
+                .wait(|| {
+                    batches
+                        .iter()
+                        .flat_map(Batch::writes)
+                        .map(|(_, change)| counted_bytes(change))
+                        .sum()
+                })
+                .await;
             // Near the limit, each change must be judged by the size that the previous one has left.
             if self.lacks_room_for(unapplied::MAX_BYTES)
                 || self.unapplied().urgency(batches) == Urgency::Immediate
@@ -293,30 +340,11 @@ impl Control for LogStore {
     fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>> {
         Box::pin(async {
             self.claim(&[]).await?;
-            let view = Mutex::new(Some(lock(&self.0.table).view()));
-            let (store, hold) = (self.clone(), self.hold());
-            Ok(Box::new(Backup { store, view, hold }) as _)
+            let hold = self.hold(&lock(&self.0.table));
+            Ok(Box::new(Backup {
+                store: self.clone(),
+                hold,
+            }) as _)
         })
-    }
-}
-
-/// The table for a backup.
-struct Backup {
-    store: LogStore,
-    /// `None` once its hold has ended.
-    view: Mutex<Option<View>>,
-    hold: Hold,
-}
-
-impl Snapshot for Backup {
-    fn page(&self, after: Position, bytes: usize) -> Pending<'_, Vec<Row>> {
-        let mut view = lock(&self.view);
-        view.take_if(|_| self.hold.must_end());
-        let Some(view) = &*view else {
-            let reason = "the backup was abandoned, because it makes the store's file grow and the disk is nearly full; free some space";
-            return Box::pin(ready(Err(StoreError::NotApplied(reason.to_owned()))));
-        };
-        self.store
-            .finish(Lane::Background, view.page(&after, bytes))
     }
 }

@@ -1,99 +1,62 @@
-//! How much the log store may hold, and whether every member has room for more (rule D9).
+//! How much the log store may hold, and how full this node's disk is (rule D9).
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::wal::files::Space as DiskSpace;
 use funk::wal::volume::Lane;
-use funk::{Cluster, MemberKind, MemberState};
 
 use super::LogStore;
-use crate::lock;
-use crate::store::batch::ROW_OVERHEAD_BYTES;
 use crate::store::table::Totals;
-use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{DEFAULT_LOG_LIMIT_BYTES, MAX_LOG_LIMIT_BYTES};
 
 /// The default limit of a node that keeps the table in memory.
 const DEFAULT_MEMORY_LIMIT_BYTES: u64 = 256 << 20;
 /// Replies get a quarter of the limit in addition to it, up to this size. Of a large store they get a sixteenth.
 const REPLY_BUDGET_BYTES: u64 = 64 << 20;
-/// What stays free on a disk for the log and for deletions, or a quarter of a smaller disk.
-const RESERVE_BYTES: u64 = 1 << 30;
-/// What stays free even if the file has room, or half of a smaller reserve.
-const FLOOR_BYTES: u64 = 256 << 20;
-/// The tag of a member that has no room. Its value is [`DISK`] or [`MEMORY`].
-const FULL_TAG: &str = "funk.entities.full";
-const DISK: &str = "disk";
-const MEMORY: &str = "memory";
-const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Requests read it without a lock.
+/// The log store's size and its limit.
+///
+/// The counters are atomic, so requests can check for a full store without a lock.
 #[derive(Default)]
 pub(super) struct Space {
     explicit_limit: Option<u64>,
-    is_on_disk: AtomicBool,
+    pub(super) is_on_disk: AtomicBool,
     state_bytes: AtomicU64,
     reply_bytes: AtomicU64,
-    reusable_bytes: AtomicU64,
     has_warned: AtomicBool,
-    is_member_full: AtomicBool,
-    shortage: Mutex<Option<String>>,
-    /// As of the latest review.
-    disk: Mutex<Option<DiskSpace>>,
+    /// Whether this member or another has no room for more.
+    pub(super) is_member_full: AtomicBool,
 }
 
-/// About the disk space that rows of this size take.
+/// The disk space that rows of this counted size usually take at most (rule D15).
 pub(super) fn on_disk(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 4)
+    bytes.saturating_add(bytes / 10 * 3)
 }
 
-fn reserve(disk: DiskSpace) -> u64 {
-    (disk.total / 4).min(RESERVE_BYTES)
+/// Whether the disk is so near its reserve that the file must not keep any free block.
+pub(super) fn is_tight(disk: DiskSpace) -> bool {
+    disk.available < disk.reserve() / 4 * 5
 }
 
-fn is_below_floor(disk: DiskSpace) -> bool {
-    disk.available < (reserve(disk) / 2).min(FLOOR_BYTES)
-}
-
-/// A backup's or a transfer's read transaction. While it lasts, each checkpoint enlarges the file, even if it only replaces rows.
-pub(super) struct Hold {
-    store: LogStore,
-    at_start: Option<DiskSpace>,
-}
-
-impl Hold {
-    /// Whether it endangers the disk. One that takes little may continue on a full disk, because a backup is a way out of that.
-    pub(super) fn must_end(&self) -> bool {
-        let Some(now) = *lock(&self.store.0.space.disk) else {
-            return false;
-        };
-        let taken = self
-            .at_start
-            .unwrap_or(now)
-            .available
-            .saturating_sub(now.available);
-        let reserve = reserve(now);
-        is_below_floor(now) || (now.available < reserve / 2 * 3 && taken > reserve / 8)
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Disk {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) enum Disk {
+    #[default]
     Ample,
+    /// Less than twice the reserve is free.
     Low,
+    /// Less than the reserve is free.
     Full,
+    /// Less than the floor is free.
+    Exhausted,
 }
 
 impl Disk {
-    /// The file never shrinks. Half of what was deleted counts as free, because not every gap fits a new row.
-    fn judge(space: DiskSpace, reusable_bytes: u64) -> Self {
-        let reserve = reserve(space);
-        match space.available + reusable_bytes / 2 {
-            room if room < reserve || is_below_floor(space) => Self::Full,
-            room if room < 2 * reserve => Self::Low,
+    /// `room` is the result of [`LogStore::room`].
+    pub(super) fn judge(space: DiskSpace, room: u64) -> Self {
+        match room {
+            _ if space.available < space.floor() => Self::Exhausted,
+            room if room < space.reserve() => Self::Full,
+            room if room < 2 * space.reserve() => Self::Low,
             _ => Self::Ample,
         }
     }
@@ -107,7 +70,7 @@ impl Space {
         }
     }
 
-    fn disk_limit(&self) -> u64 {
+    pub(super) fn disk_limit(&self) -> u64 {
         self.explicit_limit.unwrap_or(DEFAULT_LOG_LIMIT_BYTES)
     }
 
@@ -124,11 +87,9 @@ impl Space {
         self.state_bytes
             .store(totals.bytes - totals.reply_bytes, Relaxed);
         self.reply_bytes.store(totals.reply_bytes, Relaxed);
-        self.reusable_bytes
-            .store(totals.peak_bytes - totals.bytes, Relaxed);
     }
 
-    fn warn_once(&self) {
+    pub(super) fn warn_once(&self) {
         let (bytes, limit) = (self.state_bytes.load(Relaxed), self.limit());
         if bytes < limit / 2 {
             self.has_warned.store(false, Relaxed);
@@ -159,120 +120,36 @@ impl LogStore {
         (self.0.space.reply_bytes.load(Relaxed), budget)
     }
 
-    pub(super) fn hold(&self) -> Hold {
-        Hold {
-            store: self.clone(),
-            at_start: *lock(&self.0.space.disk),
-        }
-    }
-
-    /// Fails if some member has no room for more, whatever the limit is.
-    pub(crate) fn check_members_have_room(&self) -> Result<(), Error> {
-        match self
-            .shortage()
-            .filter(|_| self.0.space.is_member_full.load(Relaxed))
-        {
-            Some(shortage) => Err(Error::new(ErrorKind::Full, shortage)),
-            None => Ok(()),
-        }
-    }
-
     pub(super) fn lacks_room_for(&self, bytes: u64) -> bool {
         self.bytes() + bytes >= self.limit_bytes() || self.0.space.is_member_full.load(Relaxed)
     }
 
-    /// Describes a member that has no room, or this node's disk if it has little.
-    pub(crate) fn shortage(&self) -> Option<String> {
-        lock(&self.0.space.shortage).clone()
+    /// The space into which rows can grow. On a file system without holes, half of the file's free blocks count, too.
+    pub(super) fn room(&self, disk: DiskSpace) -> u64 {
+        disk.available + self.database().map_or(0, |file| file.trapped_bytes() / 2)
     }
 
-    /// Fails if a backup does not fit. That of a full store must, with its replies and the commits that have passed the limit.
-    pub(crate) async fn check_room(&self, rows: u64, bytes: u64) -> Result<(), Error> {
-        let needed = bytes.saturating_add(rows.saturating_mul(ROW_OVERHEAD_BYTES as u64));
-        let (disk, limit) = (self.disk_space().await, self.limit_bytes());
-        let reusable = self.0.space.reusable_bytes.load(Relaxed) + self.bytes();
-        let message = match disk.map(|disk| disk.available.saturating_sub(reserve(disk))) {
-            _ if needed > limit.saturating_add(limit / 8 + self.reply_bytes().1) => {
-                format!("the log store's limit is {limit}; raise it, or restore into PostgreSQL")
-            }
-            Some(available) if on_disk(needed) > available + on_disk(reusable) => {
-                format!("the disk has {available} to spare; enlarge the disks of all nodes")
-            }
-            _ => return Ok(()),
-        };
-        let message = format!("the backup needs {needed} bytes, and {message}");
-        Err(Error::new(ErrorKind::Full, message))
+    /// Asks the file system for its free space, and reacts at once if that runs out. Blocks.
+    pub(super) fn measure_disk(&self) -> Option<DiskSpace> {
+        let disk = self.volume().space()?;
+        self.limit_holds(disk);
+        self.0.review.hasten(Disk::judge(disk, self.room(disk)));
+        Some(disk)
     }
 
     /// `None` unless the table belongs on a disk whose size is known.
-    async fn disk_space(&self) -> Option<DiskSpace> {
-        let volume = self.opened_volume().filter(|volume| volume.wants_file())?;
-        self.0.space.is_on_disk.store(true, Relaxed);
-        let asked = volume.clone();
-        volume.read(Lane::Background, move || asked.space()).await?
-    }
-
-    /// The task that tells the other members when this one has no room, and learns it of them.
-    pub(crate) async fn watch_space(self) {
-        let mut published = None;
-        while let Ok(cluster) = self.cluster() {
-            let full = self.review(&cluster).await;
-            if full != published && cluster.set_tag(FULL_TAG, full).await.is_ok() {
-                published = full;
-            }
-            let pause = cluster.environment().sleep(REVIEW_INTERVAL);
-            drop(cluster);
-            pause.await;
-        }
-        // The node has stopped, which ends this task.
-        std::future::pending().await
-    }
-
-    /// Returns the value for this node's tag.
-    async fn review(&self, cluster: &Cluster) -> Option<&'static str> {
-        let (space, found) = (&self.0.space, self.disk_space().await);
-        *lock(&space.disk) = found;
-        let reusable = space.reusable_bytes.load(Relaxed);
-        let disk = found.map_or(Disk::Ample, |found| Disk::judge(found, reusable));
-        let is_on_disk = space.is_on_disk.load(Relaxed);
-        let members = cluster.members().into_iter().filter(|member| {
-            let is_running = !matches!(member.state, MemberState::Left | MemberState::Failed);
-            is_running && member.kind != MemberKind::NonMember && member.node != *cluster.node_id()
-        });
-        let mut others = members.filter_map(|member| match member.tags.get(FULL_TAG)? {
-            DISK => Some(format!(
-                "the disk of {} is nearly full; free some space there, or delete entities",
-                member.node
-            )),
-            // A node that keeps the table in memory has the same limit itself.
-            _ if !is_on_disk => None,
-            _ => Some(format!(
-                "{} has no data directory, and no room for more; set --data-dir there",
-                member.node
-            )),
-        });
-        let other = others
-            .next()
-            .filter(|_| !mutated(Mutant::FullMemberIgnored));
-        space
-            .is_member_full
-            .store(disk == Disk::Full || other.is_some(), Relaxed);
-        let free = found.map_or(0, |found| found.available >> 20);
-        let own = format!(
-            "this node's disk has only {free} MiB free; free some space, or delete entities"
-        );
-        *lock(&space.shortage) = match (disk, other) {
-            (Disk::Full, _) => Some(format!("the entities cannot grow: {own}")),
-            (_, Some(other)) => Some(format!("the entities cannot grow: {other}")),
-            (Disk::Low, None) => Some(own),
-            (Disk::Ample, None) => None,
-        };
-        space.warn_once();
-        let has_lower_limit = !cluster.is_durable() && space.limit() < space.disk_limit();
-        match disk {
-            Disk::Full => Some(DISK),
-            _ => (has_lower_limit && self.bytes() >= space.limit()).then_some(MEMORY),
-        }
+    pub(super) async fn disk_space(&self) -> Option<DiskSpace> {
+        let volume = self.opened_volume()?;
+        let store = self.clone();
+        // Also without a file, because the log's size depends on the result (rule D16).
+        let disk = volume
+            .read(Lane::Background, move || store.measure_disk())
+            .await?;
+        self.0
+            .space
+            .is_on_disk
+            .fetch_or(volume.wants_file(), Relaxed);
+        disk.filter(|_| volume.wants_file())
     }
 }
 
@@ -284,7 +161,10 @@ mod tests {
     fn a_disk_warns_before_it_is_full_and_deleting_makes_room() {
         let judge = |available: u64, total: u64, deleted: u64| {
             let (available, total) = (available << 20, total << 20);
-            Disk::judge(DiskSpace { available, total }, deleted << 20)
+            Disk::judge(
+                DiskSpace { available, total },
+                available + (deleted << 20) / 2,
+            )
         };
         assert_eq!(judge(2_048, 100_000, 0), Disk::Ample);
         assert_eq!(judge(2_047, 100_000, 0), Disk::Low);
@@ -292,33 +172,13 @@ mod tests {
         assert_eq!(judge(1_000, 100_000, 48), Disk::Low);
         assert_eq!(
             judge(255, 100_000, 50_000),
-            Disk::Full,
+            Disk::Exhausted,
             "the log needs room"
         );
         assert_eq!(judge(512, 1_024, 0), Disk::Ample, "a small disk");
         assert_eq!(judge(255, 1_024, 0), Disk::Full);
         assert_eq!(judge(128, 1_024, 700), Disk::Low);
-        assert_eq!(judge(127, 1_024, 700), Disk::Full);
-    }
-
-    #[test]
-    fn a_hold_ends_before_it_fills_the_disk() {
-        let must_end = |at_start: u64, now: u64| {
-            let store = LogStore::new(None);
-            let set = |mib: u64| {
-                *lock(&store.0.space.disk) = Some(DiskSpace {
-                    available: mib << 20,
-                    total: 1 << 40,
-                })
-            };
-            set(at_start);
-            let hold = store.hold();
-            set(now);
-            hold.must_end()
-        };
-        assert!(!must_end(50_000, 1_600) && must_end(50_000, 1_500));
-        assert!(!must_end(900, 800) && must_end(900, 700));
-        assert!(must_end(200, 200));
+        assert_eq!(judge(127, 1_024, 700), Disk::Exhausted);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The table as a sequence of pages, for a member that is new or far behind (rule D3).
+//! The table as a sequence of pages, from which a new file is written: for a member under protocol version 6 (rule D3), and
+//! for a saved directory.
 //!
 //! A page is the postcard encoding of a list of keys and values, in order. Its cursor is the last key of the previous page.
 
@@ -12,10 +13,11 @@ use funk::limits::MAX_STATE_BYTES;
 use funk::wal::volume::Volume;
 
 use super::LogStore;
-use super::space::{Hold, on_disk};
+use super::hold::Hold;
+use super::progress::Progress;
 use crate::lock;
 use crate::store::batch::row_bytes;
-use crate::store::disk::{Database, Value};
+use crate::store::disk::{Commit, Database, Value};
 use crate::store::table::{Table, Totals, View, keys};
 
 /// A page ends with the row with which it reaches this size. Smaller stores have more pages than they need, so that simulations, too,
@@ -25,45 +27,43 @@ const MIN_PAGES: u64 = 8;
 
 type Rows = Vec<(Bytes, Value)>;
 
-/// How much of a transfer has arrived, in the bytes that count against the limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Progress {
-    received: u64,
-    total: u64,
+/// The size of the pages of a table of this size.
+pub(super) fn page_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / MIN_PAGES).clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end())
 }
 
-impl Progress {
-    fn percent(&self) -> u64 {
-        self.received.min(self.total) * 100 / self.total.max(1)
+/// Fails before a node without a data directory exhausts its memory.
+pub(super) fn check_fits_memory(volume: &Volume, bytes: u64) -> io::Result<()> {
+    if volume.is_durable() || bytes <= MAX_STATE_BYTES as u64 {
+        return Ok(());
     }
-}
-
-impl std::fmt::Display for Progress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (percent, mib) = (self.percent(), self.total.div_ceil(1 << 20));
-        write!(f, "receiving the entities: {percent} % of {mib} MiB")
-    }
+    let mib = bytes.div_ceil(1 << 20);
+    Err(io::Error::other(format!(
+        "the cluster has {mib} MiB of entities, which is too much for a node without a data directory (--data-dir)"
+    )))
 }
 
 pub(super) struct Outgoing {
-    view: View,
     totals: Totals,
-    hold: Hold,
+    hold: Arc<Hold>,
 }
 
 impl Outgoing {
-    pub(super) fn new(table: &Table, hold: Hold) -> Self {
+    pub(super) fn new(table: &Table, hold: Arc<Hold>) -> Self {
         Self {
-            view: table.view(),
             totals: table.totals,
             hold,
         }
     }
 
     /// The rows that follow a cursor, and the next cursor.
-    fn rows(&self, cursor: &[u8], is_received: bool) -> io::Result<(Rows, Option<Bytes>)> {
-        let page_bytes =
-            (self.totals.bytes / MIN_PAGES).clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end());
+    fn rows(
+        &self,
+        view: View,
+        cursor: &[u8],
+        is_received: bool,
+    ) -> io::Result<(Rows, Option<Bytes>)> {
+        let page_bytes = page_bytes(self.totals.bytes);
         let start = match cursor {
             [] => keys::TOTALS,
             cursor => keys::after(cursor),
@@ -72,9 +72,7 @@ impl Outgoing {
             is_received,
             ..self.totals
         };
-        self.view
-            .clone()
-            .with_totals(totals)
+        view.with_totals(totals)
             .read(&(start..keys::END), false, |found| {
                 let (mut rows, mut bytes) = (Rows::new(), 0);
                 for (key, value) in found {
@@ -92,7 +90,11 @@ impl Outgoing {
 fn write(database: &Database, rows: &Rows, is_last: bool) -> io::Result<()> {
     database.write(
         &mut rows.iter().map(|(key, value)| (key, Some(value))),
-        is_last,
+        if is_last {
+            Commit::Checkpoint { rewrite_cost: 0 }
+        } else {
+            Commit::Part
+        },
     )
 }
 
@@ -102,10 +104,10 @@ impl Export for Outgoing {
     }
 
     fn page(&self, cursor: &[u8]) -> io::Result<Option<Page>> {
-        if self.hold.must_end() {
+        let Some(view) = self.hold.view() else {
             return Ok(None);
-        }
-        let (rows, next) = self.rows(cursor, true)?;
+        };
+        let (rows, next) = self.rows(view, cursor, true)?;
         let bytes = postcard::to_extend(&rows, Vec::new()).map_err(io::Error::other)?;
         let bytes = bytes.into();
         Ok(Some(Page { bytes, next }))
@@ -114,8 +116,11 @@ impl Export for Outgoing {
     fn save(&self, volume: &Volume) -> io::Result<()> {
         let (database, mut next) = (Database::create(volume)?, Some(Bytes::new()));
         while let Some(cursor) = next {
+            let view = self.hold.view().ok_or_else(|| {
+                io::Error::other("this node's entities are incomplete, or its disk is nearly full")
+            })?;
             let rows;
-            (rows, next) = self.rows(&cursor, self.totals.is_received)?;
+            (rows, next) = self.rows(view, &cursor, self.totals.is_received)?;
             write(&database, &rows, next.is_none())?;
         }
         database.publish()
@@ -144,24 +149,19 @@ impl Incoming {
         })
     }
 
-    /// Fails before the disk or the memory is exhausted.
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
-        let mib = bytes.div_ceil(1 << 20);
-        if !self.volume.is_durable() && bytes > MAX_STATE_BYTES as u64 {
-            return Err(io::Error::other(format!(
-                "the cluster has {mib} MiB of entities, which is too much for a node without a data directory (--data-dir)"
-            )));
+    /// Whether the disk has room for a second file. In format 1, a row takes up to twice its size.
+    fn has_room(&self, bytes: u64) -> io::Result<bool> {
+        check_fits_memory(&self.volume, bytes)?;
+        let missing = self.volume.space().map_or(0, |space| {
+            bytes
+                .saturating_mul(2)
+                .saturating_add(space.floor())
+                .saturating_sub(space.available)
+        });
+        if missing > 0 {
+            self.store.0.receiving.report_lack_of_room(missing);
         }
-        match self.volume.space() {
-            Some(space) if space.available < on_disk(bytes) => {
-                let mib = on_disk(bytes).div_ceil(1 << 20);
-                let what = format!(
-                    "receiving the cluster's entities takes about {mib} MiB beside it, unless the node rejoins with an empty directory"
-                );
-                Err(io::Error::new(io::ErrorKind::StorageFull, what))
-            }
-            _ => Ok(()),
-        }
+        Ok(missing == 0)
     }
 
     /// Returns `false` if the rows do not add up to their totals.
@@ -176,6 +176,7 @@ impl Incoming {
             self.draft.publish()?;
             *file_end = table.totals.end;
             self.store.replace_table(table);
+            self.store.0.receiving.finish();
         }
         Ok(true)
     }
@@ -189,26 +190,22 @@ impl Import for Incoming {
         if self.announced.is_none() {
             let first = rows.first().filter(|(key, _)| *key == keys::TOTALS);
             self.announced = first.and_then(|(_, value)| Totals::decode(value));
-            self.check_room(self.announced.map_or(0, |totals| totals.bytes))?;
+            if !self.has_room(self.announced.map_or(0, |totals| totals.bytes))? {
+                return Ok(false);
+            }
         }
         let Some(announced) = self.announced else {
             return Ok(false);
         };
-        let progress = |counted: &Totals| Progress {
-            received: counted.bytes,
-            total: announced.bytes,
-        };
-        let before = progress(&self.counted);
         for (key, value) in &rows {
             if let Some((_, key)) = keys::parse_row(key) {
                 self.counted.add(&key, value);
             }
         }
-        let after = progress(&self.counted);
-        if before.received == 0 || before.percent() / 10 < after.percent() / 10 {
-            tracing::info!("{after}");
-        }
-        *lock(&self.store.0.transfer) = Some(after);
+        self.store.0.receiving.report(Progress {
+            done: self.counted.bytes,
+            total: announced.bytes,
+        });
         write(&self.draft, &rows, page.next.is_none())?;
         match page.next {
             Some(_) => Ok(true),
@@ -219,6 +216,9 @@ impl Import for Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        *lock(&self.store.0.transfer) = None;
+        // A transfer that lacks room keeps saying so.
+        if self.counted.bytes > 0 {
+            self.store.0.receiving.clear();
+        }
     }
 }

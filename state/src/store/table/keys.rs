@@ -3,6 +3,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | 0 | the [totals](super::Totals) |
+//! | 0, 0 | only while the table is [partial](super::Partial): how far it is |
 //! | 1, shard | its fence |
 //! | 2, time, shard, key | nothing: the row is due at that time |
 //! | 3, shard, key | the row |
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use funk::ShardId;
 
 pub(in crate::store) const TOTALS: Bytes = Bytes::from_static(&[0]);
+pub(super) const PARTIAL: Bytes = Bytes::from_static(&[0, 0]);
 const FENCE: u8 = 1;
 const DUE: u8 = 2;
 const ROW: u8 = 3;
@@ -24,7 +26,7 @@ pub(super) fn fence(shard: ShardId) -> Bytes {
     [&[FENCE][..], &shard.0.to_be_bytes()].concat().into()
 }
 
-pub(super) fn row(shard: ShardId, key: &[u8]) -> Bytes {
+pub(in crate::store) fn row(shard: ShardId, key: &[u8]) -> Bytes {
     [&[ROW][..], &shard.0.to_be_bytes(), key].concat().into()
 }
 
@@ -43,8 +45,13 @@ pub(in crate::store) fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-pub(super) fn rows_of(shard: ShardId) -> Range<Bytes> {
+pub(in crate::store) fn rows_of(shard: ShardId) -> Range<Bytes> {
     row(shard, b"")..row(ShardId(shard.0.saturating_add(1)), b"")
+}
+
+/// The rows of all shards but the control shard.
+pub(in crate::store) fn data() -> Range<Bytes> {
+    row(ShardId(0), b"")..row(crate::store::control::SHARD, b"")
 }
 
 pub(super) fn due_until(until_ms: u64) -> Range<Bytes> {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::chunks::Chunks;
 use super::due::Front;
 use crate::store::batch::row_bytes;
-use crate::store::disk::{Reader, Value};
+use crate::store::disk::{Detail, Reader, Value, commit_cost};
 
 #[derive(Clone, Default)]
 struct Cell {
@@ -26,6 +26,7 @@ pub(in crate::store) struct Layer {
     cells: Chunks<Cell>,
     /// About the memory that it takes.
     bytes: usize,
+    rows: usize,
 }
 
 impl Layer {
@@ -35,9 +36,11 @@ impl Layer {
         let old = self.cells.get(&key);
         let hides = old.map_or(exists, |old| old.hides);
         self.bytes -= old.map_or(0, size);
+        self.rows -= usize::from(old.is_some());
         if value.is_some() || hides {
             let cell = Cell { value, hides };
             self.bytes += size(&cell);
+            self.rows += 1;
             self.cells.insert(key, cell);
         } else if old.is_some() {
             self.cells.remove(&key);
@@ -51,6 +54,11 @@ impl Layer {
 
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The free space that writing it may need.
+    pub(super) fn cost(&self) -> u64 {
+        commit_cost(self.bytes, self.rows)
     }
 
     /// In the order of the keys.
@@ -69,12 +77,21 @@ impl Layer {
         cells.filter_map(|(key, cell)| cell.value.is_some().then_some(key))
     }
 
-    fn source<'a>(&'a self, range: &'a Range<Bytes>) -> impl DoubleEndedIterator<Item = Item> {
+    fn source<'a>(
+        &'a self,
+        range: &'a Range<Bytes>,
+        detail: Detail,
+    ) -> impl DoubleEndedIterator<Item = Item> {
         let (start, end) = (&range.start[..], &range.end[..]);
         let cells = self
             .cells
             .range(Bound::Included(start), Bound::Excluded(end));
-        cells.map(|(key, cell)| Ok((key.clone(), cell.value.clone())))
+        cells.map(move |(key, cell)| {
+            Ok((
+                key.clone(),
+                cell.value.clone().map(|value| value.with(detail, key)),
+            ))
+        })
     }
 }
 
@@ -99,6 +116,7 @@ impl Base {
 pub(in crate::store) struct View {
     pub(super) top: Layer,
     pub(super) base: Arc<Base>,
+    detail: Detail,
 }
 
 type Item = io::Result<(Bytes, Option<Value>)>;
@@ -118,9 +136,18 @@ impl View {
     pub(super) fn new(top: &Layer, base: &Arc<Base>, range: &Range<Bytes>) -> Self {
         let cells = top.cells.slice(&range.start, &range.end);
         Self {
-            top: Layer { cells, bytes: 0 },
+            top: Layer {
+                cells,
+                ..Layer::default()
+            },
             base: base.clone(),
+            detail: Detail::Whole,
         }
+    }
+
+    /// Chooses how much of each value is read.
+    pub(in crate::store) fn with(self, detail: Detail) -> Self {
+        Self { detail, ..self }
     }
 
     pub(super) fn set(&mut self, key: Bytes, value: Value) {
@@ -141,10 +168,13 @@ impl View {
     ) -> io::Result<T> {
         let mut sources = Vec::new();
         if !range.is_empty() {
-            sources.push(directed(self.top.source(range), is_reverse));
-            sources.push(directed(self.base.frozen.source(range), is_reverse));
+            sources.push(directed(self.top.source(range, self.detail), is_reverse));
+            sources.push(directed(
+                self.base.frozen.source(range, self.detail),
+                is_reverse,
+            ));
             if let Some(disk) = &self.base.disk {
-                let rows = disk.range(range)?;
+                let rows = disk.range(range, self.detail)?;
                 let rows = rows.map(|row| row.map(|(key, value)| (key, Some(value))));
                 sources.push(directed(rows, is_reverse));
             }

@@ -5,6 +5,7 @@
 //! | [`keys`] | the key space that all layers share |
 //! | [`layers`], [`chunks`] | the layers, and their merged view |
 //! | [`reads`], [`due`] | loads and scans |
+//! | [`partial`] | rows that come from another node instead of the log |
 //! | [`inline`] | the encoding of a whole table in a snapshot |
 
 mod chunks;
@@ -12,6 +13,7 @@ mod due;
 mod inline;
 pub(super) mod keys;
 mod layers;
+mod partial;
 mod reads;
 
 use std::collections::BTreeMap;
@@ -25,11 +27,12 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::row_bytes;
 use super::control::{SHARD, Swap};
-use super::disk::{Reader, Value};
+use super::disk::{Detail, Reader, Value};
 use super::{Batch, Change, Fence};
 use crate::format::record::budgeted_bytes;
 use layers::Layer;
 pub(super) use layers::{Base, View};
+pub(super) use partial::{Ending, Partial};
 pub(super) use reads::Read;
 
 /// Stored with each checkpoint, so that a start need not count. How a row is counted is therefore a part of the format.
@@ -40,7 +43,7 @@ pub(super) struct Totals {
     pub(super) bytes: u64,
     /// The part of `bytes` that recorded replies take.
     pub(super) reply_bytes: u64,
-    /// The most that `bytes` has been in this file. The difference can be reused.
+    /// The most that `bytes` has been in this file. Only release 0.1.2 uses it.
     pub(super) peak_bytes: u64,
     /// Whether it came from another node, and may therefore be ahead of this one's log.
     pub(super) is_received: bool,
@@ -76,6 +79,7 @@ pub(super) struct Table {
     pub(super) totals: Totals,
     /// As of `base`.
     base_totals: Totals,
+    partial: Option<Partial>,
 }
 
 /// The rows that these batches may change.
@@ -195,13 +199,18 @@ impl Table {
         let totals = disk.get(&keys::TOTALS)?.as_ref().and_then(Totals::decode);
         let totals = totals.ok_or_else(malformed)?;
         let mut fences = BTreeMap::new();
-        for row in disk.range(&keys::FENCES)? {
+        for row in disk.range(&keys::FENCES, Detail::Whole)? {
             let (key, value) = row?;
             let fence = keys::parse_fence(&key).zip(postcard::from_bytes(&value.bytes).ok());
             fences.extend([fence.ok_or_else(malformed)?]);
         }
+        let partial = disk
+            .get(&keys::PARTIAL)?
+            .map(|value| postcard::from_bytes(&value.bytes));
+        let partial = partial.transpose().map_err(|_| malformed())?;
         let (frozen, disk) = (Layer::default(), Some(disk));
         Ok(Self {
+            partial,
             top: Layer::default(),
             base: Base::new(frozen, disk),
             fences,
@@ -219,14 +228,19 @@ impl Table {
         self.top.bytes()
     }
 
+    /// The free space that a checkpoint of the changes may need.
+    pub(super) fn changed_cost(&self) -> u64 {
+        self.top.cost()
+    }
+
     /// By how much it has shrunk since the latest checkpoint began.
     pub(super) fn freed_bytes(&self) -> u64 {
         self.base_totals.bytes.saturating_sub(self.totals.bytes)
     }
 
-    /// Whether it includes an entry for which no checkpoint has begun.
+    /// Whether it includes an entry or a change for which no checkpoint has begun.
     pub(super) fn has_changed(&self) -> bool {
-        self.totals.end > self.base_totals.end
+        self.totals.end > self.base_totals.end || self.top.bytes() > 0
     }
 
     /// Whether a checkpoint has begun, and not ended.
@@ -252,7 +266,12 @@ impl Table {
 
     /// The whole table as it is now.
     pub(super) fn view(&self) -> View {
-        View::new(&self.top, &self.base, &(keys::TOTALS..keys::END))
+        self.view_of(&(keys::TOTALS..keys::END))
+    }
+
+    /// A range of the table as it is now.
+    pub(super) fn view_of(&self, range: &std::ops::Range<Bytes>) -> View {
+        View::new(&self.top, &self.base, range)
     }
 }
 

@@ -9,7 +9,7 @@ use funk::ShardId;
 use super::layers::{Rows, View};
 use super::{Known, Table, keys};
 use crate::store::control::{Inspection, MAX_PAGE_ROWS, Position, Row, SHARD};
-use crate::store::disk::Value;
+use crate::store::disk::{Detail, Value};
 use crate::store::{Change, Scan, Scanned};
 
 /// A read whose result is fixed, but may still have to be fetched.
@@ -77,9 +77,12 @@ impl Table {
     fn range<T: 'static>(
         &self,
         range: Range<Bytes>,
+        detail: Detail,
         read: impl FnOnce(Rows<'_>) -> T + Send + 'static,
     ) -> Read<T> {
-        View::new(&self.top, &self.base, &range).into_read(range, read)
+        View::new(&self.top, &self.base, &range)
+            .with(detail)
+            .into_read(range, read)
     }
 
     fn values<'a>(
@@ -165,19 +168,21 @@ impl Table {
         limit: usize,
     ) -> Read<Vec<Bytes>> {
         let range = keys::after(&keys::row(shard, after))..keys::rows_of(shard).end;
-        self.range(range, move |found| {
+        self.range(range, Detail::Nothing, move |found| {
             rows(found).take(limit).map(|(_, row)| row.key).collect()
         })
     }
 
     pub(in crate::store) fn inspect(&self, shards: &[ShardId], now_ms: u64) -> Read<Inspection> {
         let fences = shards.iter().map(|shard| self.fence(*shard)).collect();
-        self.range(keys::rows_of(SHARD), move |found| Inspection {
-            rows: rows(found)
-                .filter_map(|(_, row)| Some((row.key, row.value?)))
-                .collect(),
-            fences,
-            now_ms,
+        self.range(keys::rows_of(SHARD), Detail::Whole, move |found| {
+            Inspection {
+                rows: rows(found)
+                    .filter_map(|(_, row)| Some((row.key, row.value?)))
+                    .collect(),
+                fences,
+                now_ms,
+            }
         })
     }
 
@@ -187,7 +192,7 @@ impl Table {
         limit: usize,
     ) -> Read<Vec<Position>> {
         let range = following(after)..keys::rows_of(SHARD).start;
-        self.range(range, move |found| {
+        self.range(range, Detail::Nothing, move |found| {
             let rows = rows(found).take(limit);
             rows.map(|(shard, row)| (shard, row.key)).collect()
         })

@@ -231,6 +231,7 @@ impl File for Counted<Box<dyn File>> {
 fn counted(disk: &SimDisk) -> (Replica, Arc<Counts>) {
     let (store, counts) = (LogStore::new(None), Arc::<Counts>::default());
     let volume = Volume::offline(Arc::new(Counted(disk.clone(), counts.clone())));
+    volume.raise_version(UPDATE_VERSION);
     ExtensionState::open(&store, volume, LogIndex(u64::MAX)).unwrap();
     (Replica(store), counts)
 }
@@ -288,4 +289,22 @@ fn neither_a_checkpoint_nor_a_start_after_a_kill_reads_the_whole_file() {
             );
         }
     }
+}
+
+/// `Counted` punches no holes.
+#[test]
+fn d18_a_file_system_without_holes_gets_zeros_and_counts_its_free_blocks() {
+    let disk = SimDisk::new();
+    let (replica, _) = counted(&disk);
+    for value in [Some(b"secret".repeat(50_000)), None] {
+        replica.put([(key(1), value)]);
+        replica.checkpoint().unwrap();
+    }
+    assert!(space::holds_secret(&disk));
+    let file = replica.0.database().unwrap();
+    file.request_compaction();
+    replica.finish_compaction().unwrap();
+    assert!(!space::holds_secret(&disk));
+    assert!(file.trapped_bytes() >= 300_000);
+    Replica::verify(&disk);
 }

@@ -3,6 +3,7 @@
 use std::io::Read as _;
 
 use funk::internal::extension_state::Page;
+use funk::wal::sim_disk::Unsynced;
 use funk::wal::volume::FILE;
 use proptest::prelude::*;
 
@@ -79,21 +80,74 @@ fn golden_bytes_of_deliveries() {
     );
 }
 
-/// The file is what `Replica::on(_, 60)` wrote in release 0.1.2. It must always open, also after an upgrade of redb.
-#[test]
-fn a_file_of_format_1_opens_whole_and_accepts_changes() {
-    let (packed, mut file) = (include_bytes!("format-1.gz"), Vec::new());
-    flate2::read::GzDecoder::new(&packed[..])
+fn unpack(packed: &[u8]) -> SimDisk {
+    let mut file = Vec::new();
+    flate2::read::GzDecoder::new(packed)
         .read_to_end(&mut file)
         .unwrap();
     let disk = SimDisk::new();
     disk.put(FILE, &file);
-    let replica = Replica::open(&disk).unwrap();
+    disk
+}
+
+/// The file is what `Replica::on(_, 60)` wrote in release 0.1.2. It must always open, also after an upgrade of redb.
+#[test]
+fn d7_a_file_of_format_1_opens_whole_and_keeps_its_format_until_the_upgrade() {
+    let disk = unpack(include_bytes!("format-1.gz"));
+    let replica = Replica::open_under(UPDATE_VERSION - 1, &disk, 60).unwrap();
     assert_eq!(replica.end(), 60);
     replica.assert_exact();
     replica.advance(90).unwrap();
     replica.checkpoint().unwrap();
     replica.assert_exact();
+    assert_eq!(disk.look(FILE).unwrap()[8], 1);
+    let before = disk.allocated();
+
+    replica.0.volume().raise_version(UPDATE_VERSION);
+    replica.finish_compaction().unwrap();
+    assert_eq!(disk.look(FILE).unwrap()[8], 2);
+    assert!(disk.allocated() < before / 3 * 2);
+    Replica::open(&disk).unwrap().assert_exact();
+}
+
+/// The file is that of format 1 after the first checkpoint of its migration by release 0.1.3, so both tables have rows.
+#[test]
+fn a_file_of_format_2_opens_whole_and_accepts_changes() {
+    let replica = Replica::open(&unpack(include_bytes!("format-2.gz"))).unwrap();
+    assert_eq!(replica.end(), 60);
+    assert!(replica.0.database().unwrap().compaction().is_some());
+    replica.assert_exact();
+    replica.advance(90).unwrap();
+    replica.finish_compaction().unwrap();
+    replica.assert_exact();
+}
+
+#[test]
+fn a_migration_under_writes_survives_a_power_cut_at_any_operation() {
+    let old = unpack(include_bytes!("format-1.gz"));
+    let migrate = |disk: &SimDisk| {
+        let replica = Replica::open(disk)?;
+        for end in [63, 66] {
+            replica.advance(end)?;
+            replica.checkpoint()?;
+        }
+        replica.finish_compaction()
+    };
+    for operation in 0.. {
+        let disk = old.copy();
+        // So little room makes the steps small, and releases blocks after each.
+        disk.resize(64 << 20);
+        disk.leave_free(1 << 20);
+        disk.end_power_at(operation);
+        let is_done = migrate(&disk).is_ok();
+        disk.cut_power(Unsynced::Torn(operation));
+        Replica::verify(&disk);
+        migrate(&disk).unwrap();
+        Replica::open(&disk).unwrap().assert_exact();
+        if is_done {
+            return assert!(operation > 50);
+        }
+    }
 }
 
 #[test]
@@ -101,12 +155,12 @@ fn a_file_of_a_later_format_is_rejected_unchanged() {
     let disk = SimDisk::new();
     drop(Replica::on(&disk, 10));
     let mut file = disk.look(FILE).unwrap();
-    file[8] = 2;
+    file[8] = 3;
     let checksum = crc32c::crc32c(&[&file[..12], &file[16..512]].concat());
     file[12..16].copy_from_slice(&checksum.to_le_bytes());
     disk.put(FILE, &file);
     let error = Replica::open(&disk).err().unwrap().to_string();
-    assert!(error.contains("has format version 2"), "{error}");
+    assert!(error.contains("has format version 3"), "{error}");
     assert!(disk.look(FILE) == Some(file));
 }
 

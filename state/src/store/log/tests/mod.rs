@@ -3,6 +3,8 @@
 mod faults;
 mod formats;
 mod rules;
+mod space;
+mod updates;
 
 use std::io;
 use std::time::Duration;
@@ -11,10 +13,11 @@ use funk::ids::LogIndex;
 use funk::internal::extension_state::ExtensionState;
 use funk::transport::memory::MemoryNetwork;
 use funk::wal::sim_disk::SimDisk;
+use funk::wal::volume::UPDATE_VERSION;
 use funk::{Applied, Epoch, Storage};
 
 use super::*;
-use crate::store::control::{SHARD, START};
+use crate::store::control::{Row, SHARD, START};
 use crate::store::{Change, conformance};
 
 const SHARDS: [ShardId; 3] = [ShardId(0), ShardId(1), ShardId(2)];
@@ -81,8 +84,14 @@ impl Replica {
     }
 
     fn open_beside_log(disk: &SimDisk, log_end: u64) -> io::Result<Self> {
+        Self::open_under(UPDATE_VERSION, disk, log_end)
+    }
+
+    /// One whose cluster has this protocol version.
+    fn open_under(version: u8, disk: &SimDisk, log_end: u64) -> io::Result<Self> {
         let store = LogStore::new(None);
         let volume = Volume::offline(Arc::new(disk.clone()));
+        volume.raise_version(version);
         ExtensionState::open(&store, volume, LogIndex(log_end))?;
         Ok(Self(store))
     }
@@ -129,6 +138,34 @@ impl Replica {
         self.0
             .begin_checkpoint(true)
             .map_or(Ok(()), |write| write())
+    }
+
+    /// Applies one batch with these rows, of which those without a value are deleted.
+    fn put(&self, rows: impl IntoIterator<Item = (Bytes, Option<Vec<u8>>)>) {
+        self.advance(1).unwrap();
+        let changes = rows
+            .into_iter()
+            .map(|(key, value)| Change::new(key, value.map(Bytes::from), None));
+        let (shard, fence) = lock(&self.0.0.table).fences()[0];
+        let entry = Entry::commit(&[Batch::new(shard, fence, changes.collect())]).encode();
+        assert_eq!(self.apply(self.end(), &entry).unwrap(), [1][..]);
+    }
+
+    /// Writes checkpoints until the migration or the compaction has ended.
+    fn finish_compaction(&self) -> io::Result<()> {
+        for _ in 0..1_000 {
+            if self.0.database().unwrap().compaction().is_none() {
+                return Ok(());
+            }
+            self.checkpoint()?;
+        }
+        panic!("it does not end");
+    }
+
+    /// Reads every block that the file uses.
+    fn verify(disk: &SimDisk) {
+        let file = Volume::offline(Arc::new(disk.copy())).open().unwrap();
+        Database::check(Arc::new(file.unwrap())).unwrap();
     }
 
     fn snapshot(&self) -> Bytes {

@@ -109,7 +109,7 @@ fn a_transfer_reports_progress_and_leaves_nothing_if_it_is_abandoned() {
     let replica = Replica::open(&disk).unwrap();
     let mut import = replica.0.import().unwrap();
     assert!(import.push(&export.page(b"").unwrap().unwrap()).unwrap());
-    let progress = replica.0.transfer().unwrap().to_string();
+    let progress = replica.0.transfer().unwrap();
     assert!(
         progress.ends_with("% of 1 MiB") && !progress.contains(" 0 %"),
         "{progress}"
@@ -119,10 +119,9 @@ fn a_transfer_reports_progress_and_leaves_nothing_if_it_is_abandoned() {
 
     let mut import = replica.0.import().unwrap();
     disk.limit(Some(disk.used() + 1_000));
-    let error = import
-        .push(&export.page(b"").unwrap().unwrap())
-        .unwrap_err();
-    assert!(error.to_string().contains("takes about 1 MiB"), "{error}");
+    assert!(!import.push(&export.page(b"").unwrap().unwrap()).unwrap());
+    let status = replica.0.transfer().unwrap();
+    assert!(status.contains("free at least 1 MiB"), "{status}");
 }
 
 #[test]

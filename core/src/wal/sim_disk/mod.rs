@@ -8,7 +8,9 @@
 //! Faults are driven by a seed or an operation count: power loss at the n-th operation, an fsync that fails or lies, a full disk,
 //! flipped bits, a slow disk, a restored backup. A process exit ([`SimDisk::end_process`]) leaves the cache intact.
 
-use std::collections::BTreeMap;
+mod file;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,9 +20,12 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::files::{File, Files, Lock, Space};
+use file::SimFile;
 
 /// The unit that is lost or kept atomically.
 pub const BLOCK_BYTES: usize = 512;
+/// The unit in which files take space on a disk with a [size](SimDisk::resize).
+const PAGE_BYTES: usize = 4_096;
 
 /// What happens to unsynced data when the power is cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +71,8 @@ struct Contents {
     /// The contents that readers see, including unsynced writes.
     bytes: Vec<u8>,
     durable: Vec<u8>,
+    /// The pages that take space. The others are holes.
+    pages: BTreeSet<usize>,
     unsynced: Vec<Change>,
     /// Its length without trailing zeros at the latest sync, and at the one before it.
     synced: usize,
@@ -91,6 +98,10 @@ struct State {
     sync_fails_at: Option<u64>,
     /// The limit on the total size of all files.
     capacity: Option<usize>,
+    /// The size of the file system, in which files take whole pages.
+    size: Option<usize>,
+    /// The part of `size` that other programs take.
+    occupied: usize,
     sync_lies: bool,
     sync_dir_lies: bool,
     delay: Duration,
@@ -129,6 +140,27 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
+    /// Gives the disk a size. Files then take blocks of 4 KiB, except for their holes, and a write that does not fit fails.
+    ///
+    /// Unlike a [`limit`](Self::limit), the size is no fault: [`mend`](Self::mend) keeps it, and [`faults`](Self::faults) does not count it.
+    pub fn resize(&self, bytes: usize) {
+        self.state().size = Some(bytes);
+    }
+
+    /// Lets other programs take all of the disk's [size](Self::resize) but so many bytes, until [`mend`](Self::mend).
+    pub fn leave_free(&self, bytes: usize) {
+        let mut state = self.state();
+        state.occupied = state
+            .size
+            .unwrap_or(0)
+            .saturating_sub(state.allocated().saturating_add(bytes));
+    }
+
+    /// The bytes in the blocks that the files take.
+    pub fn allocated(&self) -> usize {
+        self.state().allocated()
+    }
+
     /// Sets whether syncing a file silently does nothing.
     pub fn lie(&self, lies: bool) {
         self.state().sync_lies = lies;
@@ -150,6 +182,7 @@ impl SimDisk {
         state.power_ends_at = None;
         state.sync_fails_at = None;
         state.capacity = None;
+        state.occupied = 0;
     }
 
     /// The number of operations that failed because of an injected fault: no power, no space, or a failed sync.
@@ -206,6 +239,7 @@ impl SimDisk {
         let contents = Contents {
             bytes: bytes.to_vec(),
             durable: bytes.to_vec(),
+            pages: pages_with_data(bytes),
             ..Contents::default()
         };
         state.files.insert(file, contents);
@@ -330,6 +364,17 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
     bytes[offset..end].copy_from_slice(new);
 }
 
+fn pages_with_data(bytes: &[u8]) -> BTreeSet<usize> {
+    let pages = bytes.chunks(PAGE_BYTES).enumerate();
+    let mut found = BTreeSet::new();
+    found.extend(
+        pages
+            .filter(|(_, page)| **page != [0; PAGE_BYTES])
+            .map(|(number, _)| number),
+    );
+    found
+}
+
 impl Contents {
     /// Applies a power loss.
     fn settle(&mut self, chance: &mut Chance) {
@@ -359,6 +404,7 @@ impl Contents {
             }
         }
         self.bytes = self.durable.clone();
+        self.pages = pages_with_data(&self.bytes);
         self.bound_synced();
     }
 
@@ -393,6 +439,18 @@ fn off() -> io::Error {
 }
 
 impl State {
+    fn allocated(&self) -> usize {
+        let files = self.names.values().filter_map(|file| self.files.get(file));
+        files
+            .map(|contents| contents.pages.len() * PAGE_BYTES)
+            .sum()
+    }
+
+    /// What is left of the disk's size, if it has one.
+    fn available(&self) -> Option<usize> {
+        Some(self.size?.saturating_sub(self.allocated() + self.occupied))
+    }
+
     fn used(&self) -> usize {
         self.names
             .values()
@@ -533,8 +591,12 @@ impl Files for SimDisk {
 
     fn space(&self) -> Option<Space> {
         let state = self.state();
-        state.capacity.map(|total| Space {
-            available: total.saturating_sub(state.used()) as u64,
+        let (available, total) = match state.capacity {
+            Some(total) => (total.saturating_sub(state.used()), total),
+            None => state.available().zip(state.size)?,
+        };
+        Some(Space {
+            available: available as u64,
             total: total as u64,
         })
     }
@@ -554,84 +616,6 @@ impl Drop for SimLock {
         if state.boot == self.boot {
             state.locked = false;
         }
-    }
-}
-
-#[derive(Debug)]
-struct SimFile {
-    disk: SimDisk,
-    file: FileId,
-    boot: u64,
-}
-
-impl File for SimFile {
-    fn len(&self) -> io::Result<u64> {
-        let mut state = self.disk.state();
-        Ok(state.contents(self.file, self.boot)?.bytes.len() as u64)
-    }
-
-    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let mut state = self.disk.state();
-        let bytes = &state.contents(self.file, self.boot)?.bytes;
-        let from = bytes.len().min(offset as usize);
-        let to = bytes.len().min(from.saturating_add(len));
-        Ok(bytes[from..to].to_vec())
-    }
-
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write_at(self.len()?, bytes)
-    }
-
-    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let (mut state, offset) = (self.disk.state(), offset as usize);
-        let len = state.contents(self.file, self.boot)?.bytes.len();
-        state.operate()?;
-        let free = state.capacity.map(|most| most.saturating_sub(state.used()));
-        let limit = len.saturating_add(free.unwrap_or(usize::MAX));
-        let fits = bytes.len().min(limit.saturating_sub(offset));
-        if offset <= limit {
-            let contents = state.contents(self.file, self.boot)?;
-            write_at(&mut contents.bytes, offset, &bytes[..fits]);
-            contents.unsynced.push(Change::Write {
-                offset,
-                bytes: bytes[..fits].to_vec(),
-            });
-        }
-        if fits < bytes.len() {
-            state.faults += 1;
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "no space left on the simulated disk",
-            ));
-        }
-        Ok(())
-    }
-
-    fn truncate(&mut self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
-        state.contents(self.file, self.boot)?;
-        state.operate()?;
-        let contents = state.contents(self.file, self.boot)?;
-        contents.bytes.truncate(len as usize);
-        contents.bound_synced();
-        let len = len as usize;
-        contents.unsynced.push(Change::Truncate { len });
-        Ok(())
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        let mut state = self.disk.state();
-        state.contents(self.file, self.boot)?;
-        let operation = state.operate()?;
-        let lies = state.sync_lies;
-        let checked = state.check_sync(operation);
-        let contents = state.contents(self.file, self.boot)?;
-        if checked.is_err() {
-            contents.unsynced.clear();
-        } else if !lies {
-            contents.sync();
-        }
-        checked
     }
 }
 

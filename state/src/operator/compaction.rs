@@ -1,0 +1,159 @@
+//! Shrinks the files of the log store and erases deleted data from them, as `funk state compact` does. See `docs/operating/erasure.md`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::runtime::Environment;
+use funk::{NodeId, ShardId};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+
+use super::parts::Address;
+use super::usage::KeyUsage;
+use crate::api::client::EntityClient;
+use crate::format::key_type::KeyType;
+use crate::format::keys::prefixed;
+use crate::store::log::members::Stage;
+use crate::types::error::{Error, ErrorKind};
+use crate::wire::{Operation, is_unknown_call};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SHARDS_IN_FLIGHT: usize = 8;
+
+/// The result of [`EntityClient::compact`].
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// Each node that has a copy of the store.
+    pub nodes: Vec<CompactedNode>,
+    /// The keys without an entity that had receipts or waiting messages when the compaction began. Their bytes were not erased.
+    pub remaining: Vec<KeyUsage>,
+    /// The size of the messages that waited for existing entities. A deleted entity may have sent them.
+    pub other_message_bytes: u64,
+}
+
+/// The result for one node.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct CompactedNode {
+    /// Its name.
+    pub node: NodeId,
+    /// What its file `entities` took on the disk before, in bytes. 0 after an error.
+    pub bytes_before: u64,
+    /// What that file takes now. 0 after an error.
+    pub bytes_after: u64,
+    /// Why the node was not compacted, and so may still hold deleted data.
+    pub error: Option<String>,
+}
+
+impl EntityClient {
+    /// Compacts the files of one node after the other, while the cluster serves. They then hold nothing that was deleted before the
+    /// call, except for what the report names.
+    ///
+    /// `progress` gets a description of the current step. It needs an operator's certificate, and may be cancelled and repeated.
+    ///
+    /// # Errors
+    ///
+    /// If the entities are not in the log store, or that is unavailable. The failure of one node is in [`CompactedNode::error`].
+    pub async fn compact(&self, mut progress: impl FnMut(&str)) -> Result<Report, Error> {
+        let listed = self
+            .step::<(Vec<NodeId>, u32)>(Operation::ListReplicas)
+            .await;
+        let (nodes, shards) = listed.map_err(|error| match is_unknown_call(&error) {
+            true => Error::invalid("a compaction needs 0.1.3 on all nodes; finish the upgrade"),
+            false => error,
+        })?;
+        let all_shards = || stream::iter(0..shards).map(ShardId);
+        progress("waiting until deleted collections are removed, which a suspension prevents");
+        let sweeps = all_shards().map(|shard| self.await_sweeps(shard));
+        sweeps
+            .buffer_unordered(SHARDS_IN_FLIGHT)
+            .try_collect::<()>()
+            .await?;
+
+        // Before the files are rewritten, because a receipt that expires afterwards stays in them.
+        let mut report = Report::default();
+        let mut usages = all_shards()
+            .map(|shard| self.usage(shard))
+            .buffered(SHARDS_IN_FLIGHT)
+            .enumerate();
+        while let Some((done, usage)) = usages.next().await {
+            progress(&format!(
+                "looking for receipts and messages of deleted entities: {} %",
+                done * 100 / shards as usize
+            ));
+            for key in usage?.keys {
+                match key.space.state_bytes + key.space.row_bytes {
+                    0 => report.remaining.push(key),
+                    _ => report.other_message_bytes += key.space.message_bytes,
+                }
+            }
+        }
+        for node in nodes {
+            let compacted = self.compact_node(&node, &mut progress).await;
+            report
+                .nodes
+                .push(compacted.unwrap_or_else(|error| CompactedNode {
+                    node,
+                    bytes_before: 0,
+                    bytes_after: 0,
+                    error: Some(error.to_string()),
+                }));
+        }
+        Ok(report)
+    }
+
+    /// Returns once the rows of the collections that are deleted now have left the shard.
+    async fn await_sweeps(&self, shard: ShardId) -> Result<(), Error> {
+        let list = async || {
+            let pages = self.pages(
+                Address::Shard(shard),
+                prefixed(Bytes::from_static(&[KeyType::Garbage as u8])),
+            );
+            let rows = pages.boxed().try_concat().await?;
+            Ok::<_, Error>(BTreeSet::from_iter(rows.into_iter().map(|(key, _)| key)))
+        };
+        let mut awaited = list().await?;
+        while !awaited.is_empty() {
+            Environment::current().sleep(POLL_INTERVAL).await;
+            awaited = &awaited & &list().await?;
+        }
+        Ok(())
+    }
+
+    async fn compact_node(
+        &self,
+        node: &NodeId,
+        progress: &mut impl FnMut(&str),
+    ) -> Result<CompactedNode, Error> {
+        let id = Environment::current().next_seed();
+        loop {
+            let step = match self
+                .step(Operation::Compact {
+                    node: node.clone(),
+                    id,
+                })
+                .await?
+            {
+                Stage::Queued => "waiting for another compaction".to_owned(),
+                Stage::ErasingLog => "removing the old log".to_owned(),
+                Stage::Rewriting { percent } => format!("rewriting the entities: {percent} %"),
+                Stage::ErasingBlocks => {
+                    "erasing the old blocks, once no backup reads them".to_owned()
+                }
+                Stage::Done { before, after } => {
+                    return Ok(CompactedNode {
+                        node: node.clone(),
+                        bytes_before: before,
+                        bytes_after: after,
+                        error: None,
+                    });
+                }
+                Stage::Failed(reason) => return Err(Error::new(ErrorKind::Unavailable, reason)),
+            };
+            progress(&format!("{node}: {step}"));
+            Environment::current().sleep(POLL_INTERVAL).await;
+        }
+    }
+}
