@@ -141,7 +141,7 @@ struct Execution {
 pub struct Ledger {
     /// Whether large replies may exceed their budget.
     pub may_drop_replies: bool,
-    /// Whether a disk was made nearly full, after which the log store may reject growth (rule D9).
+    /// Whether a disk was made nearly full, so that the log store may reject growth (rule D9). The recovery clears it (I16).
     pub has_full_disk: bool,
     requests: Vec<Progress>,
     executions: Vec<Execution>,

@@ -283,7 +283,7 @@ pub(super) fn look(sim: &mut SimCluster, names: &[NodeId], shared: &Shared) {
     }
 }
 
-/// Counts migrations and transfers. Only a transfer's draft outlasts a step.
+/// Counts migrations and transfers. Only a transfer's draft or mark outlasts a step.
 pub(super) fn count_entity_files(
     sim: &SimCluster,
     names: &[NodeId],
@@ -333,7 +333,12 @@ fn tell(
     };
     if !is_clear {
         let what = format!("{name} has stopped although its disk works: {reason}");
-        record.note(Err(Violation::new(NODE_RUNS, what)));
+        let invariant = if reason.contains("no space left") {
+            "I15"
+        } else {
+            NODE_RUNS
+        };
+        record.note(Err(Violation::new(invariant, what)));
         return None;
     }
     let (fault, down) = (disk.fault.take(), disk.down);

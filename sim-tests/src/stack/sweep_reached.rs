@@ -70,6 +70,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "entity replies withheld from other callers",
     "entity requests left in doubt",
     "entity timers fired",
+    "entity disks nearly filled",
     "entity stores migrated",
     "entity transfers begun",
     "queries compared with the states",

@@ -11,6 +11,7 @@ mod repairs;
 mod rooms;
 mod settled;
 mod shop;
+mod space;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,6 +54,8 @@ pub(super) struct EntityRecord {
     /// The requests with an idempotency key.
     repeatable: Vec<RequestId>,
     large_replies: usize,
+    /// Whether the plan's [`CrowdedDisk`](space::CrowdedDisk) has begun.
+    has_crowded_disk: bool,
     /// Each request of the load with its node. The token lives until the request has an outcome, or its node crashes.
     in_flight: Vec<(RequestId, Option<usize>, Weak<()>)>,
     /// No request that is sent after this may fail.
@@ -167,6 +170,7 @@ impl World {
     /// Waits until every entity has accepted a change (I8). From then on no request may fail.
     pub(super) fn recover_entities(&mut self) -> Result<(), Failure> {
         if let Some(plan) = self.plan.entities {
+            self.recover_space()?;
             self.replace_older_programs()?;
             let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
             // The requests that an outage has queued set many timers at once, behind which a nested call would time out.

@@ -7,6 +7,7 @@ use funk_state::store::StoreFaults;
 use serde::{Deserialize, Serialize};
 
 use super::Drill;
+use super::space::CrowdedDisk;
 use crate::stack::carts::Carts;
 use crate::stack::plan::{Fault, Load, Moment, NodePlan, Plan, Strike, Target};
 use crate::stack::plan_swarm::{self, KINDS, ms};
@@ -112,6 +113,12 @@ pub struct EntityPlan {
     /// Whether each node first runs a release that keeps entities in memory. They move to their file once all have restarted (rule D7).
     #[serde(default)]
     pub migrates: bool,
+    /// Whether the release before the migration has a file of format 1 instead.
+    #[serde(default)]
+    pub migrates_format: bool,
+    /// A disk that is nearly full.
+    #[serde(default)]
+    pub crowded_disk: Option<CrowdedDisk>,
     /// What ends the run.
     pub drill: Option<Drill>,
 }
@@ -167,6 +174,9 @@ impl EntityPlan {
                 && !has_only_pauses
                 && drill.is_none()
                 && seed % 3 != 1,
+            migrates_format: seed % 3 == 2,
+            crowded_disk: (store.faults().is_none() && !has_only_pauses && seed % 3 == 1)
+                .then(|| CrowdedDisk::of(seed)),
             drill,
         }
     }

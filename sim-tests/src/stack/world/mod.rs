@@ -67,6 +67,11 @@ const BEFORE_DISK_STORE: VersionRange = VersionRange {
     oldest: 1,
     newest: 5,
 };
+/// Those of the release whose file had format 1.
+const BEFORE_FORMAT_2: VersionRange = VersionRange {
+    oldest: 1,
+    newest: 6,
+};
 
 /// A release and its configuration.
 #[derive(Clone)]
@@ -125,9 +130,10 @@ impl World {
         let shared = Shared::new(count, trace.then(Trace::default));
         let replicas = Arc::new(Mutex::new(vec![Replica::default(); count]));
         let installed = Installed {
-            versions: match plan.entities.is_some_and(|plan| plan.migrates) {
-                true => BEFORE_DISK_STORE,
-                false => VersionRange::SPOKEN,
+            versions: match plan.entities.filter(|plan| plan.migrates) {
+                Some(plan) if plan.migrates_format => BEFORE_FORMAT_2,
+                Some(_) => BEFORE_DISK_STORE,
+                None => VersionRange::SPOKEN,
             },
             timing: plan.timing.clone(),
             app_version: "v1",
@@ -260,6 +266,9 @@ impl World {
     /// One step, and every invariant that can be checked at a moment.
     pub fn step(&mut self) -> Result<(), Failure> {
         self.strike();
+        if let Some(plan) = self.plan.entities {
+            self.size_disks(plan);
+        }
         let stepped = self.watchdog.watch(|| self.sim.step());
         self.shared.lock().now = self.sim.elapsed();
         if let Err(failure) = stepped {
