@@ -9,8 +9,6 @@ use funk::wal::disk::Disk;
 use funk::wal::files::{Files, STEP_BYTES};
 use indicatif::ProgressFinish;
 
-/// A node rejects growth with less free space than this, or than a quarter of a smaller disk (rule D9).
-const RESERVE_BYTES: u64 = 1 << 30;
 /// A longer pipe is copied to a temporary file.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
@@ -47,7 +45,7 @@ fn copy_to_temporary(mut input: impl Read, file: &mut File) -> io::Result<()> {
     let (disk, mut step) = (Disk::open(&std::env::temp_dir())?, Vec::new());
     while input.by_ref().take(STEP_BYTES).read_to_end(&mut step)? > 0 {
         if disk.space().is_some_and(|space| {
-            space.available < (space.total / 4).min(RESERVE_BYTES) + STEP_BYTES
+            space.available < space.reserve() + STEP_BYTES
         }) {
             return Err(io::Error::other("that disk would be nearly full"));
         }

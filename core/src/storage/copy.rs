@@ -10,8 +10,6 @@ use crate::wal::volume;
 
 /// The smallest hole that common file systems have.
 const BLOCK_BYTES: usize = 4 << 10;
-/// A node rejects growth with less free space than this, or than a quarter of a smaller disk (rule D9).
-const RESERVE_BYTES: u64 = 1 << 30;
 
 /// Whether a copy includes the entities, which a recovery does not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,7 +75,7 @@ impl Demand {
     /// Whether the entities are copied. Fails if the files that must be copied do not fit.
     fn includes(&self, entities: Entities, space: Space) -> io::Result<bool> {
         let all = self.log_bytes + self.entity_bytes;
-        let reserve = (space.total / 4).min(RESERVE_BYTES);
+        let reserve = space.reserve();
         let (needed, is_included) = match entities {
             Entities::Required if self.shares_volume => (all + reserve, true),
             Entities::Required => (all, true),
