@@ -331,7 +331,7 @@ pub enum Output {
     ChangeMembers(MemberChange),
     /// Transfer leadership to this member.
     TransferLeadership(RaftId),
-    /// Tell a node, which may be this one, which shards it is about to get; complete with [`Input::Prepared`] (rule D1).
+    /// Tell a node, which may be this one, which shards it is about to get; complete with [`Input::Prepared`] (rule T1).
     Prepare {
         /// The node.
         to: Instance,

@@ -590,7 +590,7 @@ impl Engine {
     /// Rule M10: gossips that the services are not ready after `unready_after`, and that they are ready again immediately.
     fn publish_readiness(&mut self) {
         let ready = !self.is_unready_at_once && self.unready_at().is_none_or(|at| self.now < at);
-        // Rule D2: its shards are not served any more, so they must not wait for a preparation.
+        // Rule T2: its shards are not served any more, so they must not wait for a preparation.
         let is_urgent = self.has_released() && self.config.tags.get(PREPARES_TAG).is_some();
         self.membership.set_ready(self.now, ready && !is_urgent);
     }

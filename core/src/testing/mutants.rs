@@ -309,23 +309,23 @@ mutants! {
     SubscribersMissTakeover = "subscribers-miss-takeover",
     /// A job can commit after it was cancelled or restarted (rule E19).
     StaleJobCommits = "stale-job-commits",
-    /// The leader proposes planned moves without waiting for their preparation (rule D1).
+    /// The leader proposes planned moves without waiting for their preparation (rule T1).
     MovesUnprepared = "moves-unprepared",
-    /// The leader waits for a preparation for ever (rule D1).
+    /// The leader waits for a preparation for ever (rule T1).
     PreparationWithoutTimeout = "preparation-without-timeout",
-    /// A service is not told that a prepared move is called off (rule D1).
+    /// A service is not told that a prepared move is called off (rule T1).
     PreparationNeverCancelled = "preparation-never-cancelled",
-    /// The shards of a dead owner wait for the preparation of other moves (rule D2).
+    /// The shards of a dead owner wait for the preparation of other moves (rule T2).
     UrgentMovesWait = "urgent-moves-wait",
-    /// A slow final transfer continues although a dead owner's shards wait for it (rule D2).
+    /// A slow final transfer continues although a dead owner's shards wait for it (rule T2).
     TransferDelaysFailover = "transfer-delays-failover",
-    /// State counts as current although its sender was not the preceding owner (rule D3).
+    /// State counts as current although its sender was not the preceding owner (rule T3).
     StateOfAnyOwner = "state-of-any-owner",
-    /// State counts as current although a later proposal gave the shard back to its sender (rule D3).
+    /// State counts as current although a later proposal gave the shard back to its sender (rule T3).
     StateOfVoidProposal = "state-of-void-proposal",
-    /// Changes are exported against a bulk from before the shard was released and acquired again (rule D3).
+    /// Changes are exported against a bulk from before the shard was released and acquired again (rule T3).
     ChangesAcrossRelease = "changes-across-release",
-    /// D3: the owner sends the bulk without pauses.
+    /// T3: the owner sends the bulk without pauses.
     BulkUnpaced = "bulk-unpaced",
     /// A node serves entities from another store than the cluster's (rule O1).
     StoreNotRemembered = "store-not-remembered",
@@ -353,11 +353,11 @@ mutants! {
     ImportKeepsJobs = "import-keeps-jobs",
     /// An import with messages does not wait for other imports (rule O8).
     ImportsOverlap = "imports-overlap",
-    /// Shards are placed without regard to the application's versions (rule D4).
+    /// Shards are placed without regard to the application's versions (rule T4).
     RolloutIgnored = "rollout-ignored",
-    /// The nodes of the incoming version get any number of shards (rule D4).
+    /// The nodes of the incoming version get any number of shards (rule T4).
     RolloutWithoutBound = "rollout-without-bound",
-    /// Rebalancing waits for as long as versions differ (rule D5).
+    /// Rebalancing waits for as long as versions differ (rule T5).
     RolloutWithoutTimeout = "rollout-without-timeout",
     /// A leaving node that prepares releases its shards as soon as its lease expires (rule S7).
     BriefExpiryDropsState = "brief-expiry-drops-state",
@@ -375,7 +375,7 @@ mutants! {
     FailingHookKeepsShards = "failing-hook-keeps-shards",
     /// A node reports the cluster as settled before it serves its shards (rule M21).
     SettledBeforeAcquire = "settled-before-acquire",
-    /// The first node of a new version gets no shard (rule D4).
+    /// The first node of a new version gets no shard (rule T4).
     RolloutWithoutTrial = "rollout-without-trial",
     /// Work under a resumable guard is polled while the lease is out (rule S6b).
     HeldWorkRuns = "held-work-runs",

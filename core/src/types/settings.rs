@@ -49,9 +49,9 @@ pub struct Settings {
     pub capacity: u32,
     /// How many shards are rebalanced at a time, at least 1; `None`: unlimited (rule M8).
     pub max_moves: Option<u32>,
-    /// How long a planned move waits for its preparation (rule D1).
+    /// How long a planned move waits for its preparation (rule T1).
     pub prepare_timeout: Duration,
-    /// How long rebalancing waits for the next step of a rollout (rule D5).
+    /// How long rebalancing waits for the next step of a rollout (rule T5).
     pub rollout_timeout: Duration,
     /// What the leader balances by.
     pub balance: Balance,

@@ -14,9 +14,9 @@ use super::limits::{MAX_TAG_NAME_BYTES, MAX_TAG_VALUE_BYTES, MAX_TAGS, MAX_TAGS_
 pub const ENDPOINT_PREFIX: &str = "ep.";
 /// Name of the tag for a node's failure domain: a rack, a building, a region. Voters are spread over zones (rule M3).
 pub const ZONE_TAG: &str = "zone";
-/// Name of the tag for the application's version (rule D4).
+/// Name of the tag for the application's version (rule T4).
 pub(crate) const VERSION_TAG: &str = "funk.version";
-/// Name of the tag of a node whose services prepare or transfer shards (rule D1).
+/// Name of the tag of a node whose services prepare or transfer shards (rule T1).
 pub(crate) const PREPARES_TAG: &str = "funk.prepares";
 /// Name of the tag of a node that cannot do its work (rule M19).
 pub(crate) const CONDITION_TAG: &str = "funk.condition";

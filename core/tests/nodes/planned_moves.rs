@@ -1,4 +1,4 @@
-//! Rules D1 to D5: preparing shards, transferring their state, and rollouts.
+//! Rules T1 to T5: preparing shards, transferring their state, and rollouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -182,7 +182,7 @@ fn follower(world: &World) -> u16 {
 }
 
 #[test]
-fn d1_a_move_waits_for_its_preparation_while_the_owner_serves() {
+fn t1_a_move_waits_for_its_preparation_while_the_owner_serves() {
     simulate(async {
         let mut world = cluster_of(3, &Memory::default(), |builder| builder).await;
         let joiner = Memory::default();
@@ -204,7 +204,7 @@ fn d1_a_move_waits_for_its_preparation_while_the_owner_serves() {
 }
 
 #[test]
-fn d1_a_move_goes_ahead_if_its_preparation_hangs_fails_or_panics() {
+fn t1_a_move_goes_ahead_if_its_preparation_hangs_fails_or_panics() {
     for preparing in [Preparing::Hangs, Preparing::Fails, Preparing::Panics] {
         simulate(async {
             let mut world = cluster_of(3, &Memory::default(), |builder| builder).await;
@@ -223,7 +223,7 @@ fn d1_a_move_goes_ahead_if_its_preparation_hangs_fails_or_panics() {
 }
 
 #[test]
-fn d1_a_service_is_told_when_a_move_is_called_off() {
+fn t1_a_service_is_told_when_a_move_is_called_off() {
     for preparing in [Preparing::Hangs, Preparing::TakesASecond] {
         simulate(async {
             let mut world = cluster_of(3, &Memory::default(), |builder| builder).await;
@@ -240,7 +240,7 @@ fn d1_a_service_is_told_when_a_move_is_called_off() {
 }
 
 #[test]
-fn d2_the_shards_of_a_dead_owner_do_not_wait_for_a_preparation() {
+fn t2_the_shards_of_a_dead_owner_do_not_wait_for_a_preparation() {
     // With a capacity of 2 the joiner still has other shards to prepare when the dead node's have moved.
     for capacity in [1, 2] {
         simulate(async {
@@ -295,7 +295,7 @@ impl Service for Stuck {
 }
 
 #[test]
-fn d2_a_slow_transfer_gives_way_to_a_failover() {
+fn t2_a_slow_transfer_gives_way_to_a_failover() {
     simulate(async {
         let stuck = Stuck::default();
         let timing = Timing {
@@ -318,7 +318,7 @@ fn d2_a_slow_transfer_gives_way_to_a_failover() {
 }
 
 #[test]
-fn d3_a_transfer_that_hangs_ends_before_the_drain_timeout() {
+fn t3_a_transfer_that_hangs_ends_before_the_drain_timeout() {
     simulate(async {
         let with = |builder: Builder| builder.service(Stuck::default());
         let mut world = cluster_of(3, &Memory::default(), with).await;
@@ -369,7 +369,7 @@ impl Service for Bulky {
 }
 
 #[test]
-fn d3_a_bulk_pauses_unless_the_preparation_would_time_out() {
+fn t3_a_bulk_pauses_unless_the_preparation_would_time_out() {
     simulate(async {
         let bulky = Bulky::default();
         let with = |builder: Builder| builder.service(bulky.clone());
@@ -388,7 +388,7 @@ fn d3_a_bulk_pauses_unless_the_preparation_would_time_out() {
 }
 
 #[test]
-fn d3_a_shard_that_does_not_drain_keeps_its_state() {
+fn t3_a_shard_that_does_not_drain_keeps_its_state() {
     simulate(async {
         let world = cluster_of(3, &Memory::default(), |builder| builder).await;
         let cluster = &world.node(1).cluster;
@@ -417,7 +417,7 @@ fn d3_a_shard_that_does_not_drain_keeps_its_state() {
 }
 
 #[test]
-fn d3_state_of_another_type_is_missing() {
+fn t3_state_of_another_type_is_missing() {
     struct Other(Memory);
 
     impl Keeper for Other {
@@ -495,7 +495,7 @@ async fn roll(steps: &[(u16, Option<&'static str>)]) -> f64 {
 }
 
 #[test]
-fn d4_a_rollout_in_place_keeps_all_state_and_moves_the_minimum() {
+fn t4_a_rollout_in_place_keeps_all_state_and_moves_the_minimum() {
     simulate(async {
         let steps: Vec<_> = (1..=5).flat_map(|n| [(n, None), (n, Some("v2"))]).collect();
         assert_eq!(roll(&steps).await, 1.4);
@@ -503,7 +503,7 @@ fn d4_a_rollout_in_place_keeps_all_state_and_moves_the_minimum() {
 }
 
 #[test]
-fn d4_a_rollout_with_a_surge_node_moves_each_shard_once() {
+fn t4_a_rollout_with_a_surge_node_moves_each_shard_once() {
     simulate(async {
         let steps: Vec<_> = (1..=5)
             .flat_map(|n| [(n + 10, Some("v2")), (n, None)])
@@ -513,7 +513,7 @@ fn d4_a_rollout_with_a_surge_node_moves_each_shard_once() {
 }
 
 #[test]
-fn d4_a_rollback_moves_only_the_shards_of_the_new_version() {
+fn t4_a_rollback_moves_only_the_shards_of_the_new_version() {
     simulate(async {
         let there = [(6, Some("v2")), (1, None), (7, Some("v2")), (2, None)];
         let back = [(1, Some("v1")), (6, None), (2, Some("v1")), (7, None)];
@@ -522,7 +522,7 @@ fn d4_a_rollback_moves_only_the_shards_of_the_new_version() {
 }
 
 #[test]
-fn d5_a_canary_gets_its_share_after_the_timeout() {
+fn t5_a_canary_gets_its_share_after_the_timeout() {
     simulate(async {
         let (memory, timeout) = (Memory::default(), SECOND * 10);
         let mut world = cluster_of(3, &memory, |builder| builder.rollout_timeout(timeout)).await;

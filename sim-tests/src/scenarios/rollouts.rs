@@ -254,12 +254,12 @@ fn play(world: &mut World) -> Result<Outcome, Failure> {
     );
     if is_peaceful(world.plan.seed) {
         let missing = world.count("states that were missing");
-        world.expect("D3", missing == 0, || format!("{missing} states were lost"))?;
+        world.expect("T3", missing == 0, || format!("{missing} states were lost"))?;
         let (shards, moved) = (SHARDS as usize, rollout.moved);
         let least = shards + if has_surge { 0 } else { 2 * shards / nodes };
         // The trial shard may come from another node than the one that the surge node replaces.
         let most = least + usize::from(has_surge);
-        world.expect("D4", ending > 0 || (least..=most).contains(&moved), || {
+        world.expect("T4", ending > 0 || (least..=most).contains(&moved), || {
             format!("{moved} moves where {least} would do")
         })?;
     }

@@ -172,11 +172,11 @@ pub(super) struct LeaderState {
     settled_for: Option<balance::SettledFor>,
     /// `settled_for` may be stale, so the placement must run again.
     reconsider: bool,
-    /// The next map, while nodes prepare for it (rule D1).
+    /// The next map, while nodes prepare for it (rule T1).
     preparation: Option<preparation::Preparation>,
     /// How many rounds of lists it has sent to nodes that prepare.
     preparation_rounds: u64,
-    /// Set while the eligible nodes have different versions (rule D4).
+    /// Set while the eligible nodes have different versions (rule T4).
     rollout: Option<rollout::Rollout>,
     /// Until when owners that are not ready keep their shards, because recently no node worked (rule M12).
     outage_until: Time,

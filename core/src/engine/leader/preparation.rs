@@ -1,4 +1,4 @@
-//! Holding the next map back while its new owners prepare (rules D1, D2).
+//! Holding the next map back while its new owners prepare (rules T1, T2).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Recognising a rollout, and the nodes that should get shards in it (rules D4, D5).
+//! Recognising a rollout, and the nodes that should get shards in it (rules T4, T5).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ fn version<'a>(cx: &'a Context<'_>, instance: &Instance) -> Option<&'a str> {
     cx.tag(instance, VERSION_TAG)
 }
 
-/// Rule D4: gives one shard to each version that has none, so that its hooks have run before the next node is stopped.
+/// Rule T4: gives one shard to each version that has none, so that its hooks have run before the next node is stopped.
 pub(super) fn add_trial_shards(
     cx: &Context<'_>,
     mut assignment: Assignment,

@@ -1,4 +1,4 @@
-//! The transfer of the bulk: the next owner fetches it while the shards are still served (rule D3).
+//! The transfer of the bulk: the next owner fetches it while the shards are still served (rule T3).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The transfer of the final state: the owner sends it between the drain and the release (rules D2, D3).
+//! The transfer of the final state: the owner sends it between the drain and the release (rules T2, T3).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub(crate) async fn send(
     node.record_phase(Phase::Transfer, environment.now().since(started_at));
 }
 
-/// Rule D2: completes when an owner seems to be dead, after the time for which its shards have to wait anyway.
+/// Rule T2: completes when an owner seems to be dead, after the time for which its shards have to wait anyway.
 async fn delays_failover(node: &Node, lease: Duration) {
     node.environment.sleep(lease).await;
     let is_owner_dead = |_: &u64| {

@@ -1,5 +1,5 @@
 //! A node's record of the shards that move to it: which to prepare, which preparations to cancel, and whether received state is
-//! current (rules D1, D3).
+//! current (rules T1, T3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -331,7 +331,7 @@ impl Ledger {
         }
     }
 
-    /// Rule D3: each service's final state of a gained shard, if that is complete and current.
+    /// Rule T3: each service's final state of a gained shard, if that is complete and current.
     pub(super) fn current_state(&self, owned: OwnedShard) -> BTreeMap<String, Transferred> {
         let OwnedShard { shard, epoch } = owned;
         let gain = self.gained.get(&shard).filter(|gain| gain.epoch == epoch);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_state_outlasts_a_proposal_that_is_repeated_and_is_used_once() {
+    fn t3_state_outlasts_a_proposal_that_is_repeated_and_is_used_once() {
         let mut ledger = ledger();
         deliver(&mut ledger, 1, 5, None);
         propose(&mut ledger, 5, ME);
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_state_is_missing_if_its_sender_may_have_served_again() {
+    fn t3_state_is_missing_if_its_sender_may_have_served_again() {
         let mut ledger = ledger();
         propose(&mut ledger, 5, ME);
         propose(&mut ledger, 6, OTHER);
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_state_is_missing_after_a_snapshot() {
+    fn t3_state_is_missing_after_a_snapshot() {
         let mut ledger = ledger();
         propose(&mut ledger, 5, ME);
         deliver(&mut ledger, 1, 5, None);
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_state_of_an_earlier_owner_is_missing() {
+    fn t3_state_of_an_earlier_owner_is_missing() {
         let mut ledger = ledger();
         propose(&mut ledger, 3, THIRD);
         commit(&mut ledger);
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_a_mark_ends_with_the_release_of_its_shard() {
+    fn t3_a_mark_ends_with_the_release_of_its_shard() {
         let (mut ledger, shards) = (ledger(), [(SHARD, Epoch(1))]);
         ledger.hold(&shards);
         let (holding, bytes) = (ledger.holding(SHARD).unwrap(), "mark".into());
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_changes_need_the_bulk_that_they_refer_to() {
+    fn t3_changes_need_the_bulk_that_they_refer_to() {
         for is_prepared_again in [false, true] {
             let mut ledger = ledger();
             let mut rounds = (1..).map(|count| (Term(1), count));

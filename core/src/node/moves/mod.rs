@@ -1,4 +1,4 @@
-//! Planned moves on a node: preparing shards before they come, and transferring their state (rules D1 to D3).
+//! Planned moves on a node: preparing shards before they come, and transferring their state (rules T1 to T3).
 //!
 //! - `ledger`: what is wanted, prepared and received, and whether that is current. No IO.
 //! - [`prepare`]: the leader's lists, and the task that runs the `prepare` and `cancel_prepare` hooks.

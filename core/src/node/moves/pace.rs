@@ -1,4 +1,4 @@
-//! Limits the bulk that is in flight, and its share of the time (rule D3). Both ends of a stream count the same bytes.
+//! Limits the bulk that is in flight, and its share of the time (rule T3). Both ends of a stream count the same bytes.
 
 use crate::node::Node;
 use crate::runtime::Environment;

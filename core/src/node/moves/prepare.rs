@@ -1,4 +1,4 @@
-//! Preparing shards: the leader's lists, and the task that runs the services' hooks for them (rule D1).
+//! Preparing shards: the leader's lists, and the task that runs the services' hooks for them (rule T1).
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

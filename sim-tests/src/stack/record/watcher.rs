@@ -138,7 +138,7 @@ impl Record {
         self.pins |= engine.config().settings.balance == Balance::Measured;
         let orders = engine.orders();
         let is_ordered = orders.frozen || !orders.pins.is_empty();
-        // Rules D2 and D4 put the balance off. The scenario counts the moves of a whole rollout.
+        // Rules T2 and T4 put the balance off. The scenario counts the moves of a whole rollout.
         let is_planned = ["funk.version", "funk.prepares"]
             .iter()
             .any(|tag| engine.config().tags.get(tag).is_some());

@@ -1,4 +1,4 @@
-//! Placement during a rollout: only shards that have lost their owner move (rule D4).
+//! Placement during a rollout: only shards that have lost their owner move (rule T4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn d4_only_shards_without_an_owner_move_and_they_go_to_the_incoming_version() {
+    fn t4_only_shards_without_an_owner_move_and_they_go_to_the_incoming_version() {
         assert_eq!(step("a b c", "a b c x", "x").unwrap(), [40, 40, 40, 0]);
         assert_eq!(step("a b c", "b c x", "x").unwrap(), [40, 40, 40]);
         assert_eq!(
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn d4_no_node_gets_more_than_one_and_a_half_shares() {
+    fn t4_no_node_gets_more_than_one_and_a_half_shares() {
         assert_eq!(step("a b c d", "b c d", "d").unwrap(), [30, 30, 60]);
         assert_eq!(step("a b c d e", "b c d e", "e").unwrap(), [30; 4]);
         assert_eq!(step("a b", "a b x y", "x y"), None);
