@@ -44,9 +44,10 @@ fn buffer(mut pipe: impl Read, max_bytes: u64) -> io::Result<Box<dyn Input>> {
 fn copy_to_temporary(mut input: impl Read, file: &mut File) -> io::Result<()> {
     let (disk, mut step) = (Disk::open(&std::env::temp_dir())?, Vec::new());
     while input.by_ref().take(STEP_BYTES).read_to_end(&mut step)? > 0 {
-        if disk.space().is_some_and(|space| {
-            space.available < space.reserve() + STEP_BYTES
-        }) {
+        if disk
+            .space()
+            .is_some_and(|space| space.available < space.reserve() + STEP_BYTES)
+        {
             return Err(io::Error::other("that disk would be nearly full"));
         }
         file.write_all(&step)?;

@@ -7,11 +7,10 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::Timing;
+use crate::types::versions::since;
 
 /// How long a node must have been unused.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
-/// From this protocol version on, the lowest bit of the latency in a pong says whether its sender is idle.
-const IDLE_SINCE_VERSION: u8 = 4;
 
 pub(super) fn reports_idle(latency: Duration) -> bool {
     latency.subsec_nanos() & 1 == 1
@@ -36,7 +35,7 @@ impl Engine {
 
     pub(super) fn is_idle(&self) -> bool {
         self.config.settings.timing.adaptive
-            && self.cluster_version() >= IDLE_SINCE_VERSION
+            && self.cluster_version() >= since::IDLE_BIT
             && self
                 .unused_since
                 .is_some_and(|since| self.now >= since + IDLE_AFTER)

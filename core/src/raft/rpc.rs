@@ -12,8 +12,7 @@ use super::extension_state::Page;
 use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::types::ids::{ClusterId, LogIndex, RaftId};
-use crate::types::versions::FIRST;
-use crate::wal::volume::{FILE_VERSION, UPDATE_VERSION};
+use crate::types::versions::{FIRST, since};
 
 /// Version of the encoding. A request in another version is rejected, and the reply's first byte carries this one.
 pub(super) const RPC_VERSION: u8 = 1;
@@ -108,9 +107,9 @@ impl Call {
     /// The protocol version that introduced this call.
     pub(super) fn version(&self) -> u8 {
         match self {
-            Self::RollbackCheck(_) => 2,
-            Self::Transfer(_) => FILE_VERSION,
-            Self::Update(_) => UPDATE_VERSION,
+            Self::RollbackCheck(_) => since::ROLLBACK_CHECK,
+            Self::Transfer(_) => since::ENTITY_FILE,
+            Self::Update(_) => since::UPDATES_IN_PLACE,
             _ => FIRST,
         }
     }
@@ -194,7 +193,7 @@ impl Rejection {
     /// The closest rejection that exists in this protocol version.
     pub(super) fn for_version(self, version: u8) -> Self {
         match self {
-            Self::Busy if version < 2 => Self::Stopped,
+            Self::Busy if version < since::BUSY_REJECTION => Self::Stopped,
             rejection => rejection,
         }
     }

@@ -20,7 +20,7 @@ use super::types::{RpcError, Vote};
 use crate::runtime::Environment;
 use crate::types::ids::{LogIndex, RaftId};
 use crate::types::time::Time;
-use crate::wal::volume::UPDATE_VERSION;
+use crate::types::versions::since;
 
 /// The updates that a lost connection has interrupted, each with the time of that. Clones share them.
 #[derive(Clone, Default)]
@@ -42,7 +42,7 @@ impl Transfers {
     /// Whether members get an update instead of a new file.
     pub(super) fn are_in_place(&self) -> bool {
         let Checkpoints { state, volume, .. } = &self.checkpoints;
-        volume.version() >= UPDATE_VERSION && state.stored_bytes().is_some()
+        volume.version() >= since::UPDATES_IN_PLACE && state.stored_bytes().is_some()
     }
 
     /// Returns once the member has durably stored a state that includes the entries before `snapshot_end`.
@@ -123,7 +123,7 @@ impl Transfers {
     pub(super) async fn receive_update(&self, part: UpdatePart) -> io::Result<Option<Reply>> {
         let Checkpoints { state, volume, .. } = &self.checkpoints;
         // Only a cluster with this version sends updates, and the member may lack the entry that says so.
-        volume.raise_version(UPDATE_VERSION);
+        volume.raise_version(since::UPDATES_IN_PLACE);
         if !volume.delay().is_zero() {
             Environment::current().sleep(volume.delay()).await;
         }

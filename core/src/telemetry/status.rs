@@ -14,7 +14,7 @@ use crate::types::ids::{
     BootId, ClusterId, ClusterName, LogIndex, MemberKind, NodeId, Term, WorkerId,
 };
 use crate::types::orders::Orders;
-use crate::types::versions::VersionRange;
+use crate::types::versions::{VersionRange, since};
 use crate::wire::{decode, encode};
 
 /// A node's status at one moment, with its view of the other nodes. Those may see things differently.
@@ -219,7 +219,7 @@ pub(crate) const REQUEST: u8 = 1;
 /// Encodes only the fields that the sender of `request` and its protocol `version` know. Later versions append fields, which
 /// encode as zero bytes when empty, so they are emptied and cut off.
 pub(crate) fn encode_for(mut status: NodeStatus, version: u8, request: &[u8]) -> Bytes {
-    if version >= 5 && !request.is_empty() {
+    if version >= since::STATUS_CONDITIONS && !request.is_empty() {
         return encode(&status);
     }
     let unknown = clear_fields_after(version, &mut status);
@@ -230,11 +230,11 @@ pub(crate) fn encode_for(mut status: NodeStatus, version: u8, request: &[u8]) ->
 /// Empties the fields that `version` does not know, and returns their encoded size.
 fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     status.failover = None;
-    if version >= 5 {
+    if version >= since::STATUS_CONDITIONS {
         return BYTES_OF_FAILOVER;
     }
     status.conditions.clear();
-    if version >= 4 {
+    if version >= since::STATUS_FAULT_TOLERANCE {
         return BYTES_SINCE_VERSION_5;
     }
     status.fault_tolerance = None;
@@ -242,7 +242,7 @@ fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
     status.entities = None;
     status.unhealthy = None;
     status.app_versions.clear();
-    if version >= 2 {
+    if version >= since::STATUS_WARNINGS {
         return BYTES_SINCE_VERSION_4;
     }
     status.waits_for = None;

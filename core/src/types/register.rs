@@ -1,8 +1,9 @@
 //! The cluster's register: one small value in the log, in which `funk-state` remembers its store (rule P8).
 //!
 //! A write is an application entry that is guarded by [`SHARD`], with the expected revision as its epoch. Older releases reject such an
-//! entry as stale, and so does this one until the cluster has reached [`SINCE_VERSION`].
+//! entry as stale, and so does this one until the cluster has reached [`since::REGISTER`].
 
+use crate::types::versions::since;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,6 @@ use super::ids::{Epoch, ShardId};
 use super::shard_map::StaleEpoch;
 
 pub(crate) const SHARD: ShardId = ShardId(u32::MAX);
-pub(crate) const SINCE_VERSION: u8 = 5;
 
 /// A value with its revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -22,6 +22,59 @@ pub const OLDEST: u8 = 1;
 /// understand.
 pub const NEWEST: u8 = 7;
 
+/// The protocol version that has brought each feature.
+#[doc(hidden)]
+pub mod since {
+    /// The datagrams of leases carry a duration (rule L7).
+    pub const DURATIONS_IN_DATAGRAMS: u8 = 2;
+    /// Calls have ids.
+    pub const EXACT_CALLS: u8 = 2;
+    /// Leaders accept orders.
+    pub const ORDERS: u8 = 2;
+    /// The log has entries for orders, and for the first epoch after a recovery.
+    pub const ORDER_AND_EPOCH_ENTRIES: u8 = 2;
+    /// Members compare their logs after a restart (rule P6).
+    pub const ROLLBACK_CHECK: u8 = 2;
+    /// A follower can reject entries as busy.
+    pub const BUSY_REJECTION: u8 = 2;
+    /// The status has warnings and endpoints.
+    pub const STATUS_WARNINGS: u8 = 2;
+    /// A change of the map has a shorter encoding.
+    pub const SHORT_DELTAS: u8 = 3;
+    /// Nodes accept `MAX_STREAMS_TO_PEER` byte streams besides calls.
+    pub const MANY_STREAMS: u8 = 4;
+    /// The lowest bit of the latency in a pong says whether its sender is idle.
+    pub const IDLE_BIT: u8 = 4;
+    /// Gossip has `Packet::Replaced`.
+    pub const REPLACED_PACKETS: u8 = 4;
+    /// Streams prepare moves and transfer state.
+    pub const PLANNED_MOVES: u8 = 4;
+    /// Calls are relayed. Origin, relay and target must all have this version.
+    pub const RELAYS: u8 = 4;
+    /// The status has fault tolerance, health and entities.
+    pub const STATUS_FAULT_TOLERANCE: u8 = 4;
+    /// Gossip has `Packet::Rival`.
+    pub const RIVAL_PACKETS: u8 = 5;
+    /// The cluster has a register (rule P8).
+    pub const REGISTER: u8 = 5;
+    /// The status has conditions.
+    pub const STATUS_CONDITIONS: u8 = 5;
+    /// Entities have rows: collections, messages and jobs.
+    pub const ENTITY_ROWS: u8 = 5;
+    /// Nodes with entities compare their wall clocks.
+    pub const CLOCK_COMPARISON: u8 = 5;
+    /// A leader serves many proposals on one stream.
+    pub const POOLED_PROPOSALS: u8 = 6;
+    /// Records have sections: indexes, steps and repeating timers.
+    pub const ENTITY_SECTIONS: u8 = 6;
+    /// A node with the log store needs no call to notice its messages.
+    pub const WAKES_FROM_LOG: u8 = 6;
+    /// The log store may be in a file (rule D7).
+    pub const ENTITY_FILE: u8 = 6;
+    /// The log store's file has format 2. It is updated and compacted in place (rules D13 and D18).
+    pub const UPDATES_IN_PLACE: u8 = 7;
+}
+
 /// The protocol versions that a node speaks: `oldest` to `newest`, both included.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct VersionRange {

@@ -11,16 +11,13 @@ use tokio::sync::Notify;
 use super::files::{File, Files, Space};
 use super::{StorageError, sync_dir};
 use crate::runtime::{Environment, Worker};
+use crate::types::versions::since;
 
 /// The file's name. It has no store id, so that a recovery can keep the file.
 pub const FILE: &str = "entities";
 const DRAFT_SUFFIX: &str = ".new";
 /// An empty file that exists while [`FILE`] may hold an incomplete update (rule D12).
 pub const PARTIAL_MARK: &str = "entities.partial";
-/// The protocol version from which the state may be in a file.
-pub(crate) const FILE_VERSION: u8 = 6;
-/// The protocol version from which the file has format 2, and a member's file is updated in place.
-pub const UPDATE_VERSION: u8 = 7;
 
 /// Whether the directory has the [`PARTIAL_MARK`].
 pub(crate) fn is_partial(files: &dyn Files) -> io::Result<bool> {
@@ -121,12 +118,12 @@ impl Volume {
 
     /// Whether the state should move to a file: the volume is durable, and no node can go back to an older release (rule D7).
     pub fn wants_file(&self) -> bool {
-        self.0.is_durable && self.version() >= FILE_VERSION
+        self.0.is_durable && self.version() >= since::ENTITY_FILE
     }
 
     /// Notes that all nodes can keep the state in a file.
     pub fn set_upgraded(&self) {
-        self.raise_version(FILE_VERSION);
+        self.raise_version(since::ENTITY_FILE);
     }
 
     /// The cluster's protocol version, as far as it is known.
@@ -136,7 +133,7 @@ impl Volume {
 
     /// Notes that the cluster has at least this protocol version. A new version may call for a migration, which is a checkpoint.
     pub fn raise_version(&self, version: u8) {
-        if self.0.version.fetch_max(version, Relaxed) < version && version >= FILE_VERSION {
+        if self.0.version.fetch_max(version, Relaxed) < version && version >= since::ENTITY_FILE {
             self.request_checkpoint();
         }
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::message::Message;
 use crate::types::limits::MAX_DATAGRAM_BYTES;
-use crate::types::versions::VersionRange;
+use crate::types::versions::{VersionRange, since};
 
 /// Kind bytes. A value is never reused, even after its kind is removed. 0 is never used.
 const GOSSIP: u8 = 1;
@@ -82,12 +82,8 @@ fn body(kind: u8, version: u8, body: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(body, header(kind, version)).expect("plain data always encodes")
 }
 
-/// From this protocol version on, pings and pongs end with a duration in nanoseconds, from which peers scale their timeouts (rule
-/// L7).
-const DURATION_SINCE_VERSION: u8 = 2;
-
 fn with_duration(mut message: Vec<u8>, version: u8, duration: Duration) -> Vec<u8> {
-    if version >= DURATION_SINCE_VERSION {
+    if version >= since::DURATIONS_IN_DATAGRAMS {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         message.extend_from_slice(&nanos.to_le_bytes());
     }
@@ -99,7 +95,7 @@ fn parse_with_duration<'a, T: Deserialize<'a>>(
     content: &'a [u8],
     version: u8,
 ) -> Result<(T, Duration), WireError> {
-    if version < DURATION_SINCE_VERSION {
+    if version < since::DURATIONS_IN_DATAGRAMS {
         return Ok((parse(content)?, Duration::ZERO));
     }
     let Some((content, nanos)) = content.split_last_chunk() else {

@@ -23,7 +23,7 @@ pub use datagram::{WireError, decode_datagram, encode_datagram};
 pub(crate) use frame::{Content, write_frame_after};
 pub use frame::{FrameError, read_frame, write_frame};
 pub(crate) use permits::Permit;
-pub(crate) use pool::{POOLED_PROPOSALS_VERSION, PooledStream, is_last};
+pub(crate) use pool::{PooledStream, is_last};
 pub use pool::{StreamPool, serve_all};
 pub use rpc::{
     Lost, NotSent, Rpc, RpcError, ask, is_abandoned, read_request, respond, respond_on, serve,

@@ -18,14 +18,13 @@ use crate::transport::{Peer, Stream};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
+use crate::types::versions::since;
 
 /// How long a stream is reused. Bounded so that streams move to a better connection when there is one, and so that streams to
 /// unused peers are closed.
 pub const STREAM_LIFETIME: Duration = Duration::from_secs(5);
 /// How long the server waits for another request. Longer than [`STREAM_LIFETIME`], so that the caller closes the stream.
 pub const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The protocol version from which a leader serves many proposals on one stream.
-pub(crate) const POOLED_PROPOSALS_VERSION: u8 = 6;
 /// Maximum number of idle streams per peer.
 const MAX_IDLE: usize = 64;
 /// Both sides close a call's stream after a message of this size. Transports limit how many large call messages are in flight,
@@ -159,8 +158,7 @@ impl StreamPool {
 
     /// Wraps a stream that was just opened, directly or through a relay.
     pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
-        let serves_one =
-            self.kind == StreamKind::Propose && peer.version < POOLED_PROPOSALS_VERSION;
+        let serves_one = self.kind == StreamKind::Propose && peer.version < since::POOLED_PROPOSALS;
         PooledStream {
             peer,
             kind: self.kind,

@@ -14,9 +14,7 @@ use super::servers::{Reach, Servers};
 use crate::node::routing::clients::{
     ClientRequest, ClientResponse, ClientTicket, MAX_CALL_DURATION, TimedResponse,
 };
-use crate::node::routing::{
-    CallId, EXACT_CALLS_VERSION, SERVICE_REGISTRATION_TIMEOUT, query_clock,
-};
+use crate::node::routing::{CallId, SERVICE_REGISTRATION_TIMEOUT, query_clock};
 use crate::node::rpc::observe::KnownMap;
 use crate::telemetry::spans::CallStats;
 use crate::testing::mutants::{Mutant, mutated};
@@ -26,6 +24,7 @@ use crate::types::ids::{ClusterId, Epoch, PeerAddr};
 use crate::types::key::shard_of;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
+use crate::types::versions::since;
 use crate::wire::{
     self, Encoded, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
 };
@@ -402,7 +401,7 @@ impl Shared {
         loop {
             let line = self.calls.checkout(to).await?;
             let (version, now) = (line.peer.version, self.environment.now());
-            if version < EXACT_CALLS_VERSION {
+            if version < since::EXACT_CALLS {
                 self.check(delivery, None)?;
                 let timeout = match request.idempotent {
                     true => slice,
@@ -527,7 +526,7 @@ impl Shared {
             Err(RpcError::NotSent(_)) if is_used => return Ok(None),
             response => response?,
         };
-        let decoded = if line.peer.version < EXACT_CALLS_VERSION {
+        let decoded = if line.peer.version < since::EXACT_CALLS {
             decode(&response)
         } else {
             wire::decode_shared(&response).map(|(reading, response): TimedResponse| {

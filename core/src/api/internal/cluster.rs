@@ -24,12 +24,11 @@ use crate::types::events::MemberState;
 use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
+use crate::types::versions::since;
 use crate::wire::encode;
 
 /// Buffer size in each direction of a stream from a node to itself.
 const PIPE_BYTES: usize = 64 << 10;
-/// The first protocol version whose nodes accept [`MAX_STREAMS_TO_PEER`] byte streams besides calls.
-const MANY_STREAMS_VERSION: u8 = 4;
 /// How long a node that has left the raft group is expected to restart.
 const RESTART_GRACE: Duration = Duration::from_secs(60);
 
@@ -105,7 +104,7 @@ impl Cluster {
     /// This node's copy of the cluster's register (rule P8). `None` until all nodes speak protocol version 5.
     pub fn register(&self) -> Option<Register> {
         let status = self.node().status.load();
-        (status.cluster_version >= register::SINCE_VERSION).then(|| status.register.clone())
+        (status.cluster_version >= since::REGISTER).then(|| status.register.clone())
     }
 
     /// Sets the register if it has this revision. Either way, this node's copy is current afterwards. It needs a node with a log.
@@ -286,7 +285,7 @@ fn stream_peer(node: &Node, peer: &NodeId) -> Option<(SocketAddr, usize)> {
     let status = node.status.load();
     let member = status.members.get(peer)?;
     let limit = match node.versions.common(member.versions) {
-        Ok(MANY_STREAMS_VERSION..) => MAX_STREAMS_TO_PEER,
+        Ok(since::MANY_STREAMS..) => MAX_STREAMS_TO_PEER,
         _ => MAX_CALLS_TO_SERVICE,
     };
     Some((member.addr, limit))

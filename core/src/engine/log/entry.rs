@@ -12,7 +12,7 @@ use crate::types::ids::{Epoch, Instance, LogIndex, NodeId, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_LOG_MESSAGE_BYTES};
 use crate::types::orders::StandingOrder;
 use crate::types::timing::LeaseSpans;
-use crate::types::versions::{FIRST, VersionRange};
+use crate::types::versions::{FIRST, VersionRange, since};
 
 /// Maximum length of a proposal's reason, in bytes. A longer one is truncated.
 pub const MAX_REASON_BYTES: usize = 256;
@@ -173,8 +173,6 @@ enum Body {
 const TYPES: u8 = 9;
 /// The type bytes that version 1 lacks: [`Body::VersionRaised`], [`Body::EpochsBegin`] and [`Body::Ordered`].
 const TYPES_AFTER_VERSION_1: [u8; 3] = [4, 7, 8];
-/// The version that introduced [`Body::EpochsBegin`] and [`Body::Ordered`].
-const VERSION_2: u8 = 2;
 
 impl LogMessage {
     /// The first protocol version that supports this entry. It must not be proposed while a member supports only older ones.
@@ -186,7 +184,7 @@ impl LogMessage {
             | Self::NodeCordoned { .. }
             | Self::EarlierLeasesLapsed { .. } => FIRST,
             Self::ProposedShardMap { assignment, .. } => encoding::version_of(assignment),
-            Self::EpochsBegin { .. } | Self::Ordered(_) => VERSION_2,
+            Self::EpochsBegin { .. } | Self::Ordered(_) => since::ORDER_AND_EPOCH_ENTRIES,
             Self::VersionRaised { version } => *version,
         }
     }

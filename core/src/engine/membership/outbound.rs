@@ -1,5 +1,6 @@
 //! What this node gossips about itself: profile changes and leave notices.
 
+use crate::types::versions::since;
 use foca::{Header, Member as SwimMember, Message};
 use rand::RngExt;
 
@@ -9,8 +10,6 @@ use super::{MemberState, Membership};
 
 /// How many members receive a leave notice directly in each round.
 const LEAVE_NOTICE_FAN_OUT: usize = 16;
-/// First protocol version with [`Packet::Replaced`].
-const REPLACED_SINCE: u8 = 4;
 
 impl Membership {
     /// Gossips the profile if it has changed. Each change restarts SWIM's probing, so except for urgent changes callers wait
@@ -68,7 +67,7 @@ impl Membership {
         let own = self.swim.identity().clone();
         let peer = to.peer_addr();
         if let Some(by) = self.replaced_by
-            && to.profile.versions.newest >= REPLACED_SINCE
+            && to.profile.versions.newest >= since::REPLACED_PACKETS
         {
             self.send(peer.clone(), &Packet::Replaced(own.clone(), by));
         }

@@ -9,9 +9,8 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::ClusterId;
 pub(crate) use crate::types::peer::Rival;
 use crate::types::time::Time;
+use crate::types::versions::since;
 
-/// First protocol version with [`Packet::Rival`].
-const RIVALS_VERSION: u8 = 5;
 /// How long a rival counts after it was last met: many rounds of join requests, and at least several dial backoffs.
 const EXPIRY_PROBES: u32 = 100;
 const MIN_EXPIRY: Duration = Duration::from_secs(30);
@@ -94,7 +93,7 @@ impl Membership {
 
     fn send_rival(&mut self, to: &Identity, rival: Rival) {
         let version = self.profile.versions.common(to.profile.versions);
-        if matches!(version, Ok(RIVALS_VERSION..)) && to.node != self.instance.node {
+        if matches!(version, Ok(since::RIVAL_PACKETS..)) && to.node != self.instance.node {
             self.send(
                 to.peer_addr(),
                 &Packet::Rival(self.swim.identity().clone(), rival),

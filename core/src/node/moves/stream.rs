@@ -24,10 +24,9 @@ use crate::transport::Stream;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES, STREAM_DEADLINE};
 use crate::types::moves::Exported;
+use crate::types::versions::since;
 use crate::wire::{self, StreamKind, decode, encode};
 
-/// The first protocol version with these streams.
-const MOVES_VERSION: u8 = 4;
 /// Largest frame without state: a mark and its header.
 const MAX_MESSAGE_BYTES: usize = MAX_MARK_BYTES + 64;
 
@@ -107,7 +106,7 @@ pub(super) async fn open(
     if peer.instance != *to {
         return Err("it has restarted".into());
     }
-    if peer.version < MOVES_VERSION {
+    if peer.version < since::PLANNED_MOVES {
         return Ok(None);
     }
     wire::open_with(

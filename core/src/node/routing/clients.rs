@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::access::rejection;
 use super::call_ids::CallId;
 use super::clocks::ClockReading;
-use super::messages::EXACT_CALLS_VERSION;
 use super::outgoing::{ClientCall, Delivered, Delivery, Progress, deliver};
 use crate::node::Node;
 use crate::transport::Peer;
@@ -20,6 +19,7 @@ use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::context::{Caller, Metadata};
 use crate::types::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId};
 use crate::types::time::Time;
+use crate::types::versions::since;
 use crate::wire::{Encoded, decode, decode_shared, encode};
 
 /// Upper bound on how long a client's call is retried and remembered, since it holds a task and a permit for that time.
@@ -142,7 +142,7 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
         name: from.instance.node.clone(),
         kind: from.kind,
     };
-    if from.version < EXACT_CALLS_VERSION {
+    if from.version < since::EXACT_CALLS {
         let request: ClientRequest = decode(request)?;
         if let Some(response) = rejection(node, from, &request.service, &request.body) {
             return Some(encode(&response).into());

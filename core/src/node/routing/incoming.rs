@@ -13,7 +13,7 @@ use tracing::Instrument;
 
 use super::clocks::latest_after;
 use super::dedup::Arrival;
-use super::messages::{CallRequest, CallResponse, CallTicket, EXACT_CALLS_VERSION, TimedResponse};
+use super::messages::{CallRequest, CallResponse, CallTicket, TimedResponse};
 use crate::api::guard::ShardGuard;
 use crate::api::handle::Cluster;
 use crate::api::service::{ErasedService, ServiceError, ServiceRequest};
@@ -26,6 +26,7 @@ use crate::types::context::{Caller, Context, Metadata};
 use crate::types::ids::{Epoch, NodeId, ShardId};
 use crate::types::limits::MAX_REQUEST_BYTES;
 use crate::types::time::Time;
+use crate::types::versions::since;
 use crate::types::work::Worked;
 use crate::wire::{Encoded, decode, decode_shared, encode};
 
@@ -36,7 +37,7 @@ const SHARD_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Serves one call from a peer. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Encoded> {
     let sender = &from.instance.node;
-    if from.version < EXACT_CALLS_VERSION {
+    if from.version < since::EXACT_CALLS {
         let request: CallRequest = decode(request)?;
         let left = Duration::from_micros(request.time_left_us);
         let until = node.environment.now() + left;

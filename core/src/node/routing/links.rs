@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 
-use super::relay::{self, Purpose, RELAY_VERSION, SETUP_TIMEOUT};
-use super::{EXACT_CALLS_VERSION, query_clock};
+use super::query_clock;
+use super::relay::{self, Purpose, SETUP_TIMEOUT};
 use crate::engine::membership::Member;
 use crate::node::Node;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::TransportError;
 use crate::types::events::MemberState;
 use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::versions::since;
 use crate::wire::{NotSent, RpcError};
 
 /// How long a request may wait for a response before its link is checked. Shorter than a client's timeout for one attempt.
@@ -96,7 +97,7 @@ pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
 async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
     let (peer, stream) = node.rpc.connect(to).await?;
     // Protocol version 1 has no clock query, so a successful connection counts as a response.
-    if peer.version >= EXACT_CALLS_VERSION {
+    if peer.version >= since::EXACT_CALLS {
         query_clock(stream, &peer).await?;
     }
     Ok(())
@@ -188,7 +189,7 @@ async fn find_relay<'a>(
 fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let (own, target) = (&node.instance.node, &peer.instance.node);
     let supports_relays =
-        |member: &Member| node.versions.common(member.versions).unwrap_or(0) >= RELAY_VERSION;
+        |member: &Member| node.versions.common(member.versions).unwrap_or(0) >= since::RELAYS;
     if !supports_relays(peer) || mutated(Mutant::NeverRelays) {
         return Vec::new();
     }

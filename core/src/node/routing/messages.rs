@@ -12,9 +12,6 @@ use super::clocks::ClockReading;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::time::Time;
 
-/// The first protocol version in which calls have ids.
-pub(crate) const EXACT_CALLS_VERSION: u8 = 2;
-
 /// One attempt of a call, as sent to the owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CallRequest<'a> {

@@ -15,11 +15,9 @@ use crate::node::Node;
 use crate::transport::{Peer, PeerKind, Stream};
 use crate::types::ids::{Instance, NodeId, PeerAddr};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
-use crate::types::versions::VersionRange;
+use crate::types::versions::{VersionRange, since};
 use crate::wire::{self, FrameError, StreamKind, decode, encode, read_frame, write_frame};
 
-/// The first protocol version with relays. Origin, relay and target must all support it.
-pub(super) const RELAY_VERSION: u8 = 4;
 /// Timeout for setting up a relayed stream, which may need a new connection on each of its two legs.
 pub(super) const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of an encoded [`Confirmation`].
@@ -108,7 +106,7 @@ async fn open(
     };
     let connected = node.rpc.connect_as_call(to).await;
     let (peer, mut stream) = connected.map_err(|error| error.to_string())?;
-    if peer.version < RELAY_VERSION {
+    if peer.version < since::RELAYS {
         return Err(format!("{} is too old to relay", peer.instance.node));
     }
     let opened = wire::open_with(&mut stream, kind, peer.version, request).await;
@@ -188,7 +186,7 @@ pub(crate) async fn accept(
 ) -> Result<Option<(Peer, StreamKind, Stream)>, String> {
     let (origin, request): RelayedRequest = decode(request).ok_or("invalid relayed request")?;
     let version = node.versions.common(request.versions).ok();
-    let version = version.filter(|version| *version >= RELAY_VERSION);
+    let version = version.filter(|version| *version >= since::RELAYS);
     let version = version.ok_or("no protocol version in common with the origin")?;
     if request.target != node.instance.node || origin.node == node.instance.node {
         return Err("the relayed stream is not for this node".to_owned());

@@ -21,10 +21,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
-use super::routing::{self, EXACT_CALLS_VERSION, relay};
+use super::routing::{self, relay};
 use super::{Node, moves};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
+use crate::types::versions::since;
 use crate::wire::{self, Encoded, FrameError, StreamKind, decode, encode};
 pub(crate) use send::query_with;
 pub(crate) use tags::pull_tags;
@@ -196,8 +197,8 @@ async fn respond(
     let response = response.content();
     let is_last = wire::is_last(kind, request.len()) || wire::is_last(kind, response.len());
     let is_pooled = match kind {
-        StreamKind::Propose => from.version >= wire::POOLED_PROPOSALS_VERSION,
-        _ => is_call && from.version >= EXACT_CALLS_VERSION,
+        StreamKind::Propose => from.version >= since::POOLED_PROPOSALS,
+        _ => is_call && from.version >= since::EXACT_CALLS,
     };
     let is_reused = is_pooled && !is_last;
     let send = async {

@@ -16,6 +16,7 @@ use crate::node::{Command, Node};
 use crate::transport::{Peer, PeerKind};
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::types::orders::{Order, OrderError, Progress};
+use crate::types::versions::since;
 use crate::wire::{Rpc, StreamKind, decode, encode};
 
 /// Timeout for an order to complete: 60 s, enough to drain a node whose guards are held for too long.
@@ -27,9 +28,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of one request to the leader, or to a node that should leave.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The first protocol version in which leaders accept orders.
-const ORDERS_VERSION: u8 = 2;
 
 /// Submits an order and waits until it is complete.
 pub(crate) async fn give(node: &Arc<Node>, order: Order) -> Result<(), OrderError> {
@@ -70,7 +68,7 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
                 }
                 let members = &node.status.load().members;
                 let version = members.get(leader).map(|member| member.versions.newest);
-                if version.is_some_and(|version| version < ORDERS_VERSION) {
+                if version.is_some_and(|version| version < since::ORDERS) {
                     return Err(OrderError::OlderNodes);
                 }
                 match routes.addrs.get(leader) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
+use funk::versions::since;
 use funk::{Cluster, ShardId};
 
 use super::check::{for_operator, read, replacement};
@@ -14,7 +15,6 @@ use crate::format::index::CATALOG_KEY;
 use crate::format::record::shard_of;
 use crate::lock;
 use crate::shell::gateway::Gateway;
-use crate::shell::gateway::features::SECTIONS_VERSION;
 use crate::shell::node::Node;
 use crate::shell::shards::Shards;
 use crate::store::batch::BackupSize;
@@ -325,7 +325,7 @@ impl Operations {
     async fn require_sections(&self, cluster: &Cluster) -> Result<(), Error> {
         let environment = self.node.environment();
         let begun = environment.now();
-        while cluster.cluster_version() < SECTIONS_VERSION {
+        while cluster.cluster_version() < since::ENTITY_SECTIONS {
             if environment.now().since(begun) >= SWITCH_TIMEOUT {
                 return Err(Error::invalid(BACKUP_TOO_NEW));
             }

@@ -1,16 +1,10 @@
 //! What the store and the cluster support, and how the stores differ.
 
 use funk::Cluster;
+use funk::versions::since;
 
 use super::Gateway;
 use crate::types::error::{Error, ErrorKind};
-
-/// The version of the protocol from which all nodes know rows.
-const ROWS_VERSION: u8 = 5;
-/// The version from which they know indexes, steps, and the other sections of a record.
-pub(crate) const SECTIONS_VERSION: u8 = 6;
-/// The protocol version from which a node with the log store needs no call to notice its messages.
-const WAKES_ITSELF_VERSION: u8 = 6;
 
 impl Gateway {
     /// Whether reads go to a copy on this node. They are then cheap and need no quorum, but may lag behind other nodes' commits.
@@ -30,7 +24,7 @@ impl Gateway {
 
     /// Whether each node learns of its messages from the store, without a call from their sender.
     pub(crate) fn reports_deliveries(&self, cluster: &Cluster) -> bool {
-        self.log.is_some() && cluster.cluster_version() >= WAKES_ITSELF_VERSION
+        self.log.is_some() && cluster.cluster_version() >= since::WAKES_FROM_LOG
     }
 
     /// Whether the store has never opened, because it waits for a rollout (rule V2).
@@ -43,13 +37,13 @@ impl Gateway {
     pub(crate) fn check_rows(&self) -> Result<(), Error> {
         self.check_version(
             "collections, expiry, durable messages and jobs",
-            ROWS_VERSION,
+            since::ENTITY_ROWS,
         )
     }
 
     /// Fails unless the store has rows, and all nodes can read the sections of a record. `what` names the feature, in the plural.
     pub(crate) fn check_sections(&self, what: &str) -> Result<(), Error> {
-        self.check_version(what, SECTIONS_VERSION)
+        self.check_version(what, since::ENTITY_SECTIONS)
     }
 
     /// Fails unless the store and all nodes have indexes.

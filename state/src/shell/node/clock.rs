@@ -13,6 +13,7 @@ use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::status::MemberStatus;
 use funk::transport::{BoxFuture, Stream};
+use funk::versions::since;
 use funk::{Cluster, MemberState, NodeId, Role, ServiceError, ServiceRequest};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -23,8 +24,6 @@ use crate::engine::clock::{Reading, agree, is_confirmed, next_estimate};
 
 /// A stream to this extension returns two big-endian `i64`: the wall clock and the estimate, in milliseconds since 1970.
 const EXTENSION: &str = "funk.clock";
-/// The first protocol version whose nodes have the extension.
-const VERSION: u8 = 5;
 /// In place of an estimate before the first comparison.
 const UNKNOWN: i64 = i64::MIN;
 /// Bounds the requests of each node, whatever the size of the cluster.
@@ -145,7 +144,9 @@ fn panel(cluster: &Cluster) -> Option<Vec<MemberStatus>> {
     members.retain(|member| {
         let is_gone =
             matches!(member.state, MemberState::Failed | MemberState::Left) && !votes(member);
-        member.kind != MemberKind::NonMember && member.versions.newest >= VERSION && !is_gone
+        member.kind != MemberKind::NonMember
+            && member.versions.newest >= since::CLOCK_COMPARISON
+            && !is_gone
     });
     members.sort_by_key(|member| !votes(member));
     members.truncate(MAX_PANEL);

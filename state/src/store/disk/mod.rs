@@ -21,7 +21,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use funk::mutants::{Mutant, mutated};
-use funk::wal::volume::{UPDATE_VERSION, Volume, VolumeFile};
+use funk::versions::since;
+use funk::wal::volume::{Volume, VolumeFile};
 use redb::ReadableDatabase;
 
 use super::batch::row_bytes;
@@ -155,7 +156,8 @@ impl Database {
 
     /// Rule D7.
     fn may_have_format_2(&self) -> bool {
-        self.blocks.volume().version() >= UPDATE_VERSION || mutated(Mutant::FormatRaisedEarly)
+        self.blocks.volume().version() >= since::UPDATES_IN_PLACE
+            || mutated(Mutant::FormatRaisedEarly)
     }
 
     /// Has the following checkpoints rewrite all rows, and then erase the unused blocks (rule D18).

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use funk::internal::extension::Extension;
 use funk::mutants::{Mutant, mutated};
 use funk::transport::{BoxFuture, Stream};
-use funk::wal::volume::{Lane, UPDATE_VERSION};
+use funk::versions::since;
+use funk::wal::volume::Lane;
 use funk::{Cluster, MemberInfo, MemberKind, MemberState, NodeId, ServiceError, ServiceRequest};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
@@ -79,7 +80,7 @@ async fn ask<T: DeserializeOwned>(
 
 /// Begins or continues the compaction of one member.
 pub(crate) async fn compact(cluster: &Cluster, member: &NodeId, id: u64) -> Result<Stage, Error> {
-    if cluster.cluster_version() < UPDATE_VERSION {
+    if cluster.cluster_version() < since::UPDATES_IN_PLACE {
         return Err(Error::new(
             ErrorKind::Unavailable,
             "a compaction needs 0.1.3 on all nodes; finish the upgrade",
@@ -95,8 +96,8 @@ impl LogStore {
         cluster: &Cluster,
         size: BackupSize,
     ) -> Result<(), Error> {
-        let asks_all =
-            cluster.cluster_version() >= UPDATE_VERSION && !mutated(Mutant::RestoreChecksOneDisk);
+        let asks_all = cluster.cluster_version() >= since::UPDATES_IN_PLACE
+            && !mutated(Mutant::RestoreChecksOneDisk);
         let mut members = with_log(cluster);
         members.retain(|member| {
             member.node == *cluster.node_id() || asks_all && member.state != MemberState::Failed
@@ -130,7 +131,7 @@ impl LogStore {
             ));
         }
         let disk = disk?;
-        let needed = match self.volume().version() >= UPDATE_VERSION {
+        let needed = match self.volume().version() >= since::UPDATES_IN_PLACE {
             true => size.file_bytes.unwrap_or(on_disk(counted)),
             false => counted.saturating_mul(2),
         };

@@ -6,14 +6,13 @@ use super::abandon::is_outdated;
 use super::{Delivery, Owner};
 use crate::node::Node;
 use crate::node::routing::call_ids::CallId;
-use crate::node::routing::messages::{
-    CallRequest, CallResponse, CallTicket, EXACT_CALLS_VERSION, TimedResponse,
-};
+use crate::node::routing::messages::{CallRequest, CallResponse, CallTicket, TimedResponse};
 use crate::node::routing::query_clock;
 use crate::node::routing::relay::{self, Purpose};
 use crate::node::routing::timeouts::CLOCK_QUERY_TIMEOUT;
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
+use crate::types::versions::since;
 use crate::wire::{Content, Encoded, PooledStream, RpcError, decode, decode_shared, encode};
 
 pub(super) struct Exchange<'a> {
@@ -68,11 +67,11 @@ impl Exchange<'_> {
             let (peer, is_used) = (pooled.peer.clone(), pooled.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
-                Some(client) if peer.version >= EXACT_CALLS_VERSION => client.left,
+                Some(client) if peer.version >= since::EXACT_CALLS => client.left,
                 _ => delivery.until.since(now),
             };
             message.time_left_us = left.as_micros() as u64;
-            if peer.version < EXACT_CALLS_VERSION {
+            if peer.version < since::EXACT_CALLS {
                 self.is_exact = false;
                 let request = encode(&message);
                 let response = pooled.ask(Content::Plain(&request), MAX_FRAME_BYTES, self.is_sent);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::Routes;
 use crate::node::Node;
-use crate::node::routing::{EXACT_CALLS_VERSION, FINAL_RESPONSE_TIMEOUT};
+use crate::node::routing::FINAL_RESPONSE_TIMEOUT;
 use crate::raft::{AppendError, Urgency};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
@@ -25,7 +25,8 @@ use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
 use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
-use crate::wire::{Content, NotSent, POOLED_PROPOSALS_VERSION, RpcError, decode, encode};
+use crate::types::versions::since;
+use crate::wire::{Content, NotSent, RpcError, decode, encode};
 pub(crate) use fences::settle;
 pub(crate) use open_writes::OpenWrites;
 use open_writes::{Write, WriteId};
@@ -52,8 +53,8 @@ impl ProposeRequest {
             urgency,
         } = self;
         match version {
-            POOLED_PROPOSALS_VERSION.. => encode(&(guard, bytes, id, urgency)),
-            EXACT_CALLS_VERSION.. => encode(&(guard, bytes, id)),
+            since::POOLED_PROPOSALS.. => encode(&(guard, bytes, id, urgency)),
+            since::EXACT_CALLS.. => encode(&(guard, bytes, id)),
             _ => encode(&(guard, bytes)),
         }
     }
@@ -61,8 +62,8 @@ impl ProposeRequest {
     fn decode(request: &[u8], version: u8) -> Option<Self> {
         let ((guard, bytes), rest) = postcard::take_from_bytes(request).ok()?;
         let (id, urgency) = match version {
-            POOLED_PROPOSALS_VERSION.. => decode(rest)?,
-            EXACT_CALLS_VERSION.. => (decode(rest)?, Urgency::Immediate),
+            since::POOLED_PROPOSALS.. => decode(rest)?,
+            since::EXACT_CALLS.. => (decode(rest)?, Urgency::Immediate),
             _ => rest.is_empty().then_some((None, Urgency::Immediate))?,
         };
         Some(Self {
@@ -198,7 +199,7 @@ async fn send(
         loop {
             let mut stream = node.proposal_streams.checkout(to).await?;
             let (version, is_used) = (stream.peer.version, stream.is_used());
-            if version < EXACT_CALLS_VERSION && request.id.is_some_and(|id| id.is_fence) {
+            if version < since::EXACT_CALLS && request.id.is_some_and(|id| id.is_fence) {
                 return Ok(None);
             }
             let request = request.encode(version);

@@ -231,7 +231,7 @@ impl File for Counted<Box<dyn File>> {
 fn counted(disk: &SimDisk) -> (Replica, Arc<Counts>) {
     let (store, counts) = (LogStore::new(None), Arc::<Counts>::default());
     let volume = Volume::offline(Arc::new(Counted(disk.clone(), counts.clone())));
-    volume.raise_version(UPDATE_VERSION);
+    volume.raise_version(since::UPDATES_IN_PLACE);
     ExtensionState::open(&store, volume, LogIndex(u64::MAX)).unwrap();
     (Replica(store), counts)
 }

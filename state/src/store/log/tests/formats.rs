@@ -94,7 +94,7 @@ fn unpack(packed: &[u8]) -> SimDisk {
 #[test]
 fn d7_a_file_of_format_1_opens_whole_and_keeps_its_format_until_the_upgrade() {
     let disk = unpack(include_bytes!("format-1.gz"));
-    let replica = Replica::open_under(UPDATE_VERSION - 1, &disk, 60).unwrap();
+    let replica = Replica::open_under(since::UPDATES_IN_PLACE - 1, &disk, 60).unwrap();
     assert_eq!(replica.end(), 60);
     replica.assert_exact();
     replica.advance(90).unwrap();
@@ -103,7 +103,7 @@ fn d7_a_file_of_format_1_opens_whole_and_keeps_its_format_until_the_upgrade() {
     assert_eq!(disk.look(FILE).unwrap()[8], 1);
     let before = disk.allocated();
 
-    replica.0.volume().raise_version(UPDATE_VERSION);
+    replica.0.volume().raise_version(since::UPDATES_IN_PLACE);
     replica.finish_compaction().unwrap();
     assert_eq!(disk.look(FILE).unwrap()[8], 2);
     assert!(disk.allocated() < before / 3 * 2);

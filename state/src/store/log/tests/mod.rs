@@ -12,8 +12,8 @@ use std::time::Duration;
 use funk::ids::LogIndex;
 use funk::internal::extension_state::ExtensionState;
 use funk::transport::memory::MemoryNetwork;
+use funk::versions::since;
 use funk::wal::sim_disk::SimDisk;
-use funk::wal::volume::UPDATE_VERSION;
 use funk::{Applied, Epoch, Storage};
 
 use super::*;
@@ -84,7 +84,7 @@ impl Replica {
     }
 
     fn open_beside_log(disk: &SimDisk, log_end: u64) -> io::Result<Self> {
-        Self::open_under(UPDATE_VERSION, disk, log_end)
+        Self::open_under(since::UPDATES_IN_PLACE, disk, log_end)
     }
 
     /// One whose cluster has this protocol version.
