@@ -45,6 +45,8 @@ pub mod internal;
 pub mod key;
 mod layer;
 mod message;
+#[doc(hidden)]
+pub mod mutants;
 mod origin;
 mod overload;
 mod owner;

@@ -30,6 +30,8 @@ mod headers;
 mod health;
 mod hooks;
 mod leaving;
+#[doc(hidden)]
+pub mod mutants;
 mod output_path;
 mod overload;
 mod reserved;

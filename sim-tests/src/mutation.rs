@@ -82,7 +82,7 @@ pub use with_mutants::{run, switch_on};
 
 #[cfg(funk_mutants)]
 mod with_mutants {
-    use funk::mutants::{Mutant, set_mutant};
+    use funk::mutants::set_mutant;
     use funk_sim::runner::Sweep;
 
     use super::{Caught, Row, Trials};
@@ -96,13 +96,23 @@ mod with_mutants {
 
     /// Switches one on for this thread.
     pub fn switch_on(name: &str) -> Result<(), String> {
-        set_mutant(Some(find(name)?.0));
+        set_mutant(Some(find(name)?));
         Ok(())
     }
 
-    fn find(name: &str) -> Result<(Mutant, &'static str), String> {
-        let found = Mutant::ALL.iter().find(|(_, known)| *known == name);
-        let names: Vec<_> = Mutant::ALL.iter().map(|(_, known)| *known).collect();
+    /// The faults of the crates that simulations run.
+    fn names() -> Vec<&'static str> {
+        [
+            funk::mutants::Mutant::NAMES,
+            funk_http::mutants::Mutant::NAMES,
+            funk_state::mutants::Mutant::NAMES,
+        ]
+        .concat()
+    }
+
+    fn find(name: &str) -> Result<&'static str, String> {
+        let names = names();
+        let found = names.iter().find(|known| **known == name);
         found
             .copied()
             .ok_or_else(|| format!("no deliberate fault {name:?}; there are {names:?}"))
@@ -116,12 +126,12 @@ mod with_mutants {
     ) -> Result<Vec<Row>, String> {
         let faults = match only {
             Some(name) => vec![find(name)?],
-            None => Mutant::ALL.to_vec(),
+            None => names(),
         };
-        let tried = faults.into_iter().map(|(mutant, fault)| {
+        let tried = faults.into_iter().map(|fault| {
             let row = Row {
                 fault,
-                caught: catch(mutant, trials),
+                caught: catch(fault, trials),
             };
             each(&row);
             row
@@ -129,7 +139,7 @@ mod with_mutants {
         Ok(tried.collect())
     }
 
-    fn catch(mutant: Mutant, trials: Trials) -> Option<(Caught, Violation)> {
+    fn catch(mutant: &'static str, trials: Trials) -> Option<(Caught, Violation)> {
         let by_engine = |seed| {
             let failure = engine_world::run(seed, false).err()?;
             Some(failure.violation)
@@ -168,7 +178,7 @@ mod with_mutants {
         caught
     }
 
-    fn against_rules(mutant: Mutant) -> Option<(Caught, Violation)> {
+    fn against_rules(mutant: &'static str) -> Option<(Caught, Violation)> {
         set_mutant(Some(mutant));
         let broken = |rule: &rules::Rule| {
             let seen = rule.play().err()?;
@@ -181,7 +191,7 @@ mod with_mutants {
 
     /// The first seed at which the fault shows.
     fn first(
-        mutant: Mutant,
+        mutant: &'static str,
         most: u64,
         run: impl Fn(u64) -> Option<Violation> + Sync,
     ) -> Option<(u64, Violation)> {

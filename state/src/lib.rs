@@ -67,6 +67,8 @@ mod format;
 mod http;
 #[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
+pub mod mutants;
 mod operator;
 mod shell;
 pub mod store;

@@ -1,17 +1,20 @@
 //! Deliberate faults, which show that the tests and simulators detect real errors.
 //!
-//! Each fault breaks one rule of `docs/internals/protocol.md` or one guarantee of the storage. The code asks `mutated(Mutant::..)` where
-//! the fault applies. That is the constant `false` unless the crate is built with `--cfg funk_mutants`. In such a build at most
-//! one fault is active on a thread, chosen by `set_mutant` or by its name in the environment variable `FUNK_MUTANT`.
+//! Each fault breaks one rule of `docs/internals/`. The code asks `mutated(Mutant::..)` where the fault applies. That is the constant
+//! `false` unless the crate is built with `--cfg funk_mutants`. In such a build at most one fault is active on a thread, chosen by
+//! `set_mutant` or by its name in the environment variable `FUNK_MUTANT`.
 //!
 //! `.ci/mutants.txt` names the seed, scenario or test that catches each fault. `.ci/mutants` verifies that this check passes
 //! without the fault and fails with it. To add a fault:
 //!
-//! 1. Describe it below, with the rule that it breaks.
+//! 1. Describe it in the `mutants.rs` of its crate, with the rule that it breaks.
 //! 2. Write it as an override beside the real code, so that the rule still reads straight through.
 //! 3. Add its line to `.ci/mutants.txt`. `sim mutants --only FAULT` searches for a check that catches it.
 
-macro_rules! mutants {
+/// Declares the faults of one crate: its `Mutant`, and its `mutated`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! declare_mutants {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// A deliberate fault.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,13 +25,31 @@ macro_rules! mutants {
 
         #[cfg(funk_mutants)]
         impl Mutant {
-            /// Every fault, with its name on command lines.
-            pub const ALL: &'static [(Mutant, &'static str)] = &[$((Mutant::$name, $text),)*];
+            /// The names of all faults, as command lines have them.
+            pub const NAMES: &'static [&'static str] = &[$($text,)*];
+
+            /// The name of this fault.
+            pub fn name(self) -> &'static str {
+                Self::NAMES[self as usize]
+            }
+        }
+
+        /// Whether this fault is switched on.
+        #[cfg(funk_mutants)]
+        pub fn mutated(mutant: Mutant) -> bool {
+            $crate::mutants::is_active(mutant.name())
+        }
+
+        /// Whether this fault is switched on: never, in this build.
+        #[cfg(not(funk_mutants))]
+        #[inline(always)]
+        pub const fn mutated(_mutant: Mutant) -> bool {
+            false
         }
     };
 }
 
-mutants! {
+declare_mutants! {
     /// A node acknowledges a proposal while guards are still in flight (rule S2).
     AckBeforeDrain = "ack-before-drain",
     /// The leader excuses a silent node without waiting for its lease to expire (rules L2, L4).
@@ -243,72 +264,8 @@ mutants! {
     AnyClientOperates = "any-client-operates",
     /// A client may send HTTP requests as if a node had forwarded them (rule C9).
     ClientsCallExtensions = "clients-call-extensions",
-    /// A state is stored although it reads back as another value (rule J1).
-    StoresAlteredState = "stores-altered-state",
-    /// A write drops the stored fields that the program does not know (rule J4).
-    DropsUnknownFields = "drops-unknown-fields",
-    /// A held stream continues without a lease (rule S6a).
-    HeldStreamFlows = "held-stream-flows",
-    /// A stream that is held keeps its guard when the shard is closed (rule S6a).
-    HeldStreamKeepsShard = "held-stream-keeps-shard",
     /// A request that was sent and got no response is treated as never sent.
     LostTakenForNotSent = "lost-taken-for-not-sent",
-    /// Each request has a lock of its own for an entity (rule E1).
-    EntityUnlocked = "entity-unlocked",
-    /// An entity is evicted before its last change is durable (rule E1).
-    EvictsUnsaved = "evicts-unsaved",
-    /// A change of an entity is acknowledged before its commit (rule E2).
-    RespondsBeforeCommit = "responds-before-commit",
-    /// A read of an entity reveals a change that is not durable yet (rule E2).
-    ReadsUncommitted = "reads-uncommitted",
-    /// The changes of a handler that reported failure are committed (rule E3).
-    FailureCommits = "failure-commits",
-    /// The store of entities applies a batch whatever its fence (rule E4).
-    StoreIgnoresFence = "store-ignores-fence",
-    /// A claim after a failed commit does not fence that commit (rule E5).
-    ReclaimsWithSameFence = "reclaims-with-same-fence",
-    /// A repeated call to an entity runs again (rule E6).
-    ReceiptsIgnored = "receipts-ignored",
-    /// A new owner does not look for the timers of its shards (rule E7).
-    TimersLostInTakeover = "timers-lost-in-takeover",
-    /// A timer is not removed in the commit of its effect (rule E7).
-    FiredTimerStays = "fired-timer-stays",
-    /// Entities that call each other wait until their deadline (rule E8).
-    CyclesUndetected = "cycles-undetected",
-    /// An entity moves to the next owner although its last change is not durable (rule E9).
-    TransfersUnsaved = "transfers-unsaved",
-    /// A request gets its entity before a timer that was due when it arrived (rule E10).
-    RequestOvertakesTimer = "request-overtakes-timer",
-    /// Timers that hang keep others from starting (rule E11).
-    SlowTimersBlockOthers = "slow-timers-block-others",
-    /// A reply that exceeds the budget is dropped together with its receipt (rule E12).
-    BudgetDropsReceipt = "budget-drops-receipt",
-    /// A request that has failed and changed nothing gets a receipt (rule E12).
-    FailureGetsReceipt = "failure-gets-receipt",
-    /// A recorded response is replayed to a caller with other credentials (rule E13).
-    ReplaysToAnyCaller = "replays-to-any-caller",
-    /// A read of rows misses changes that are not durable yet (rule E14).
-    RowsMissUnsaved = "rows-miss-unsaved",
-    /// A former owner reads its successor's rows (rule E14).
-    RowsUnfenced = "rows-unfenced",
-    /// A collection that was cleared gets the same id again (rule E14).
-    CollectionIdReused = "collection-id-reused",
-    /// An entity is served after it has expired (rule E15).
-    ServesExpired = "serves-expired",
-    /// Snapshots and subscribers see changes that are not durable (rule E16).
-    SnapshotSeesUnsaved = "snapshot-sees-unsaved",
-    /// The store delivers the messages of a batch that it rejects (rule E17).
-    SendsUnfenced = "sends-unfenced",
-    /// A new owner's messages may overtake those of the former owner (rule E17).
-    MessagesIgnoreEpoch = "messages-ignore-epoch",
-    /// A message whose handler fails is dropped (rule E17).
-    DropsFailedMessage = "drops-failed-message",
-    /// The limit on a backlog also holds for the handlers of the fullest inbox (rule E17).
-    FullInboxesDeadlock = "full-inboxes-deadlock",
-    /// A new owner does not tell subscribers to read again (rule E18).
-    SubscribersMissTakeover = "subscribers-miss-takeover",
-    /// A job can commit after it was cancelled or restarted (rule E19).
-    StaleJobCommits = "stale-job-commits",
     /// The leader proposes planned moves without waiting for their preparation (rule T1).
     MovesUnprepared = "moves-unprepared",
     /// The leader waits for a preparation for ever (rule T1).
@@ -327,32 +284,6 @@ mutants! {
     ChangesAcrossRelease = "changes-across-release",
     /// T3: the owner sends the bulk without pauses.
     BulkUnpaced = "bulk-unpaced",
-    /// A node serves entities from another store than the cluster's (rule O1).
-    StoreNotRemembered = "store-not-remembered",
-    /// A node joins with a copy of the cluster's database (rule O1).
-    CopyOfStoreAccepted = "copy-of-store-accepted",
-    /// A cluster takes a store over while another holds a lease in it (rule O2).
-    StoreLeaseIgnored = "store-lease-ignored",
-    /// A cluster takes a store over without rising above its fences (rule O2).
-    TakeoverKeepsEpochs = "takeover-keeps-epochs",
-    /// Nodes keep their caches when the store has gone back (rule O3).
-    StoreRollbackUnnoticed = "store-rollback-unnoticed",
-    /// An operation on the store does not wait for the owners of all shards (rule O4).
-    OwnersNotAwaited = "owners-not-awaited",
-    /// Each page of a backup is read from the store as it is then (rule O5).
-    BackupWithoutSnapshot = "backup-without-snapshot",
-    /// Entities are served during a restore (rule O6).
-    ServesPartialRestore = "serves-partial-restore",
-    /// Timers fire during an import (rule O7).
-    TimersIgnorePause = "timers-ignore-pause",
-    /// A full store rejects every row and message, whatever its transaction frees (rule E26).
-    FullStoreIgnoresFreed = "full-store-ignores-freed",
-    /// An import adds its messages to those that wait (rule O8).
-    ImportKeepsMessages = "import-keeps-messages",
-    /// A running job continues on its imported entity (rule O8).
-    ImportKeepsJobs = "import-keeps-jobs",
-    /// An import with messages does not wait for other imports (rule O8).
-    ImportsOverlap = "imports-overlap",
     /// Shards are placed without regard to the application's versions (rule T4).
     RolloutIgnored = "rollout-ignored",
     /// The nodes of the incoming version get any number of shards (rule T4).
@@ -385,84 +316,8 @@ mutants! {
     LapseCancelsWork = "lapse-cancels-work",
     /// A guard that a handler has taken becomes valid again (rule S6b).
     LentGuardResumes = "lent-guard-resumes",
-    /// A batch whose commit has failed is not sent again (rule E5a).
-    DoubtNotSettled = "doubt-not-settled",
-    /// A batch counts as applied because its second copy is rejected (rule E5a).
-    RejectedCopyCounts = "rejected-copy-counts",
-    /// A request with an idempotency key fails when its change is discarded (rule E6a).
-    LostChangeFails = "lost-change-fails",
-    /// An expiry takes the lock away from a program (rule E15a).
-    ExpiryInterruptsProgram = "expiry-interrupts-program",
-    /// The owner serves a request although the receiving proxy has found another kind for it (rule E21).
-    KindUnconfirmed = "kind-unconfirmed",
-    /// A success commits although further changes are due (rule E22).
-    PendingChangesIgnored = "pending-changes-ignored",
-    /// A value of an earlier version replaces one of a later version (rule E23).
-    ValueVersionFalls = "value-version-falls",
-    /// An event stream continues after its entity was deleted (rule E24).
-    GrantOutlivesEntity = "grant-outlives-entity",
-    /// A restore keeps the ids of logs (rule E25).
-    RestoreKeepsPositions = "restore-keeps-positions",
     /// A failed hook does not stall a rollout (rule M22).
     FailedHookIgnored = "failed-hook-ignored",
-    /// Requests that a later one has overtaken stay in the backlog (rule Q1).
-    OvertakenRequestsCount = "overtaken-requests-count",
-    /// The window does not grow with time (rule Q2).
-    WindowNeverWidens = "window-never-widens",
-    /// A rising latency never limits the window (rule Q3).
-    QueueUnnoticed = "queue-unnoticed",
-    /// Requests wait for an overloaded application without a limit (rule Q4).
-    NothingShed = "nothing-shed",
-    /// A pause of the owner counts as waiting (rule Q5).
-    PauseCountsAsWaiting = "pause-counts-as-waiting",
-    /// Timers, messages and jobs may take all workers of the program (rule Q6).
-    BackgroundTakesAllWorkers = "background-takes-all-workers",
-    /// A probe that waits behind requests fails (rule Q7).
-    BusyProgramUnready = "busy-program-unready",
-    /// Entities follow the node's own wall clock, whatever the others show (rule E20).
-    OwnClockTrusted = "own-clock-trusted",
-    /// A change leaves the terms that its entity had before (rule X1).
-    IndexKeepsOldTerm = "index-keeps-old-term",
-    /// A deleted entity keeps its terms (rule X1).
-    IndexSurvivesDeletion = "index-survives-deletion",
-    /// A query reads a copy of the store that may lag behind (rule X2).
-    QuerySkipsBarrier = "query-skips-barrier",
-    /// A query returns entities that have expired (rule X2).
-    QueryFindsExpired = "query-finds-expired",
-    /// A query uses an index that is still being built (rule X3).
-    IncompleteIndexAnswers = "incomplete-index-answers",
-    /// A build that is interrupted skips entities when it resumes (rule X3).
-    BuildSkipsEntities = "build-skips-entities",
-    /// A program that does not know an index changes an entity, and the index stays complete (rule X4).
-    StaleIndexUnnoticed = "stale-index-unnoticed",
-    /// An attempt ignores the stored results of its steps (rule W1).
-    StepRunsAgain = "step-runs-again",
-    /// Each attempt gives a step another id (rule W1).
-    StepIdChanges = "step-id-changes",
-    /// A signal is dropped unless its job is waiting for it (rule W2).
-    EarlySignalLost = "early-signal-lost",
-    /// A signal does not make its job due (rule W2).
-    SignalLeavesJobAsleep = "signal-leaves-job-asleep",
-    /// A signal is accepted after its wait has timed out (rule W2).
-    LateSignalAccepted = "late-signal-accepted",
-    /// A move of its shard uses up an attempt of a job (rule W3).
-    MoveIsAnAttempt = "move-is-an-attempt",
-    /// An attempt is counted only when it reports its failure (rule W3).
-    CrashIsNoAttempt = "crash-is-no-attempt",
-    /// A job fails for good, and its entity is not told (rule W4).
-    FailureUnreported = "failure-unreported",
-    /// The steps of a job stay when it ends (rule W5).
-    StepsOutliveJob = "steps-outlive-job",
-    /// A repeating timer fires once for each time that it has missed (rule E27).
-    MissedTimesAllFire = "missed-times-all-fire",
-    /// A repeating timer is removed when it fires (rule E27).
-    RepeatingTimerEnds = "repeating-timer-ends",
-    /// Setting a repeating timer to the rule that it has starts it anew (rule E27).
-    SameRulePostpones = "same-rule-postpones",
-    /// A repeating timer that fails after `keep_changes` is not retried (rule E27).
-    FailedTimeSkipped = "failed-time-skipped",
-    /// A time of day fires again on a node whose time zones place it later (rule E27).
-    ChangedZoneFiresTwice = "changed-zone-fires-twice",
     /// A node counts as idle although it is used (rule L9).
     IdleDespiteUse = "idle-despite-use",
     /// An idle leader lengthens the timeouts although a follower is used (rule L9).
@@ -497,79 +352,26 @@ mutants! {
     PresentSetNotAwaited = "present-set-not-awaited",
     /// A snapshot is saved before the entities that it refers to are durable (rule D1).
     SnapshotBeforeCheckpoint = "snapshot-before-checkpoint",
-    /// Entries that the file of the entities already includes are applied again (rule D2).
-    CheckpointedEntriesReapplied = "checkpointed-entries-reapplied",
     /// A member that has the needed entities only in memory reports a transfer as complete (rule D3).
     TransferAcknowledgedFromMemory = "transfer-acknowledged-from-memory",
-    /// A checkpoint that began before a transfer replaces the received entities (rule D3).
-    OvertakenCheckpointAdopted = "overtaken-checkpoint-adopted",
     /// A checkpoint is written before the log has its entries durably (rule D4).
     CheckpointBeforeLog = "checkpoint-before-log",
-    /// A file of entities that is ahead of its log is accepted (rule D4).
-    EntitiesAheadOfLogAccepted = "entities-ahead-of-log-accepted",
-    /// Pages of the entities are read without checking them (rule D5).
-    PagesUnverified = "pages-unverified",
-    /// A copy of the entities that was made during a checkpoint is trusted (rule D6).
-    TornCopyTrusted = "torn-copy-trusted",
     /// The entities move to their file while a node can still go back to an older release (rule D7).
     MigratesBeforeUpgrade = "migrates-before-upgrade",
-    /// A checkpoint is synchronised only at its end (rule D8).
-    CheckpointSyncedAtOnce = "checkpoint-synced-at-once",
-    /// Owners accept growth although another member's disk is nearly full (rule D9).
-    FullMemberIgnored = "full-member-ignored",
-    /// A node keeps its tag after its disk has room again (rule D9).
-    FullForever = "full-forever",
-    /// A table is read while it is partial (rule D12).
-    PartialTableRead = "partial-table-read",
-    /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
-    ForeignRowsKept = "foreign-rows-kept",
-    /// An update omits the rows that change after they were compared (rule D13).
-    UpdateMissesChanges = "update-misses-changes",
-    /// An update continues although the member has applied entries meanwhile (rule D13).
-    UpdateIgnoresEntries = "update-ignores-entries",
     /// A new member discards the entities that it has received when it restarts (rule D13).
     RestartDiscardsUpdate = "restart-discards-update",
-    /// Writes that outrun an update are not slowed down (rule D13).
-    WritesOutrunUpdate = "writes-outrun-update",
     /// A leader keeps no log for a member that has not answered it (rule D14).
     FormerLeaderNotAwaited = "former-leader-not-awaited",
-    /// Free blocks stay in the file (rule D15).
-    FreeBlocksKept = "free-blocks-kept",
-    /// A block is returned to the file system although it was written after the list of free blocks (rule D15).
-    ReusedBlockReleased = "reused-block-released",
-    /// Checkpoints are sized by their bytes alone (rule D16).
-    CheckpointIgnoresFreeSpace = "checkpoint-ignores-free-space",
     /// The log grows to its usual size on a nearly full disk (rule D16).
     LogIgnoresFreeSpace = "log-ignores-free-space",
-    /// A restore checks the room of only one node (rule D17).
-    RestoreChecksOneDisk = "restore-checks-one-disk",
     /// A compaction leaves the old entries in the log (rule D18).
     ErasureKeepsLog = "erasure-keeps-log",
-    /// A compaction ends although a backup still holds the old blocks (rule D18).
-    ErasureIgnoresReaders = "erasure-ignores-readers",
-    /// The file gets format 2 before all nodes are upgraded (rule D7).
-    FormatRaisedEarly = "format-raised-early",
-    /// A load does not wait for a commit of its row that this node has yet to apply (rule D10).
-    LoadMissesOwnCommit = "load-misses-own-commit",
-    /// The same for a scan (rule D10).
-    ScanMissesOwnCommit = "scan-misses-own-commit",
-    /// An async thread applies an entry for which it must read the file (rule D11).
-    InlineApplyReadsDisk = "inline-apply-reads-disk",
     /// The notice of a commit is held back although a proposer waits for it (rule R6).
     UrgentCommitHeld = "urgent-commit-held",
     /// Deferred entries are held back from voters, too (rule R6).
     VotersEntriesHeld = "voters-entries-held",
     /// Zeros are written beyond the size at which a segment is sealed (rule 11 of the store).
     SealedSegmentPadded = "sealed-segment-padded",
-    /// An owner that applies a message from the log leaves it to the next scan (rule E17).
-    AppliedMessageUnnoticed = "applied-message-unnoticed",
-}
-
-/// Whether this fault is switched on: never, in this build.
-#[cfg(not(funk_mutants))]
-#[inline(always)]
-pub const fn mutated(_mutant: Mutant) -> bool {
-    false
 }
 
 /// Whether the engines assert their invariants: in builds with debug assertions.
@@ -581,28 +383,24 @@ pub const fn checks_invariants() -> bool {
 
 #[cfg(funk_mutants)]
 mod switch {
-    use crate::testing::mutants::Mutant;
     use std::cell::Cell;
-
-    thread_local! {
-        static ACTIVE: Cell<Option<Mutant>> = Cell::new(named());
-    }
+    use std::sync::LazyLock;
 
     /// The fault that `FUNK_MUTANT` names, so that any test can run with one.
-    fn named() -> Option<Mutant> {
-        let name = std::env::var("FUNK_MUTANT").ok()?;
-        let named = Mutant::ALL.iter().find(|(_, known)| *known == name);
-        Some(named.expect("FUNK_MUTANT names no deliberate fault").0)
+    static NAMED: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("FUNK_MUTANT").ok());
+
+    thread_local! {
+        static ACTIVE: Cell<Option<&'static str>> = Cell::new(NAMED.as_deref());
     }
 
-    /// Switches one fault on (or all off) for this thread.
-    pub fn set_mutant(mutant: Option<Mutant>) {
-        ACTIVE.with(|active| active.set(mutant));
+    /// Switches the fault with this name on (or all off) for this thread.
+    pub fn set_mutant(name: Option<&'static str>) {
+        ACTIVE.set(name);
     }
 
-    /// Whether this fault is switched on.
-    pub fn mutated(mutant: Mutant) -> bool {
-        ACTIVE.with(|active| active.get() == Some(mutant))
+    /// Whether the fault with this name is switched on.
+    pub fn is_active(name: &str) -> bool {
+        ACTIVE.get() == Some(name)
     }
 
     /// Whether the engines assert their invariants. They do not while a fault is switched on, because the fault must reach the
@@ -613,4 +411,4 @@ mod switch {
 }
 
 #[cfg(funk_mutants)]
-pub use switch::{checks_invariants, mutated, set_mutant};
+pub use switch::{checks_invariants, is_active, set_mutant};

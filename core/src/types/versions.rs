@@ -25,7 +25,7 @@ pub const NEWEST: u8 = 7;
 /// The protocol version that has brought each feature.
 #[doc(hidden)]
 pub mod since {
-    /// The datagrams of leases carry a duration (rule L7).
+    /// Pings and pongs end with a duration in nanoseconds, from which peers scale their timeouts (rule L7).
     pub const DURATIONS_IN_DATAGRAMS: u8 = 2;
     /// Calls have ids.
     pub const EXACT_CALLS: u8 = 2;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 type Layers = &'static [(&'static str, &'static [&'static [&'static str]])];
 
 /// Values, and the switches of deliberate faults. Every module may use them.
-const BASE: &[&str] = &["types", "testing::mutants"];
+const BASE: &[&str] = &["types", "testing::mutants", "mutants"];
 
 /// A node, the types that its services are given, and the layers below them. `node` and these three `api` modules refer to each
 /// other: a service is given a handle to the node that runs it.
@@ -52,6 +52,7 @@ const ABOVE_SHELL: &[&str] = &["shell", "api", "operator", "http", "internal"];
 const STATE_LAYERS: Layers = &[
     ("later", &[]),
     ("lock", &[]),
+    ("mutants", &[]),
     ("types", &[STATE_VALUES]),
     ("format", &[STATE_VALUES]),
     ("store::batch", &[]),
@@ -192,7 +193,11 @@ fn product_code(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap();
     let lines = text.lines().map(|line| line.split("//").next().unwrap());
     let code: String = lines.flat_map(|line| [line, "\n"]).collect();
-    code.split("\nmod tests {").next().unwrap().to_owned()
+    // An exported macro has to use public paths.
+    code.split("\nmod tests {")
+        .next()
+        .unwrap()
+        .replace("$crate::", "")
 }
 
 /// Every forbidden use in the crate whose code is in `source`, and the modules that were checked.

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
-
 use super::window::{Sent, Window};
+use crate::mutants::{Mutant, mutated};
 
 /// While work waits, [`Queue::poll_output`] must be called this often.
 pub(super) const TICK: Duration = Duration::from_millis(50);

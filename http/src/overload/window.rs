@@ -3,7 +3,7 @@
 use std::cmp::{max_by_key, min_by_key};
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
+use crate::mutants::{Mutant, mutated};
 
 /// The backlog that an application may have before anything is known about it.
 const INITIAL_SIZE: u64 = 32;

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Task;
 
 use super::{Gate, Streams};
+use crate::mutants::{Mutant, mutated};
 use crate::owner::shard::Shard;
 
 /// How long managed work is held for the lease to return. A node that is cut off never learns that its shards have moved.

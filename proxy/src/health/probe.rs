@@ -3,13 +3,13 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
 use http::{Method, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::HealthArgs;
+use crate::mutants::{Mutant, mutated};
 use crate::upstream::Upstream;
 use crate::upstream::health::Fault;
 

@@ -1,6 +1,5 @@
 //! `kind=` of a route. The proxy that receives a request and the owner must find the same kind (rule E21).
 
-use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
 use funk_http::internal::proxy::{Failure, HasKind, is_grpc};
 use funk_state::internal::blob::KindName;
@@ -9,6 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response};
 
 use super::Routes;
 use crate::headers::KIND;
+use crate::mutants::{Mutant, mutated};
 
 /// Response header: the kind of the entity whose log the client is to follow.
 const FOLLOW_KIND: HeaderName = HeaderName::from_static("funk-follow-kind");

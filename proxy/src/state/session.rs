@@ -6,7 +6,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
@@ -24,6 +23,7 @@ use super::protocol::version;
 use super::reply::Reply;
 use super::trace::{self, Trace};
 use super::urls::{Call, Url};
+use crate::mutants::{Mutant, mutated};
 
 /// How long the program of a WebSocket can still begin transactions once its shard drains.
 const DRAIN_GRACE: Duration = Duration::from_millis(500);

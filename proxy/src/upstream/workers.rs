@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk_state::internal::blob::Background;
 use futures_util::future::try_join_all;
 use tokio::io::AsyncWriteExt;
@@ -11,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Upstream, await_close};
+use crate::mutants::{Mutant, mutated};
 
 /// A server that accepts this many incomplete requests and one more has no fixed pool that can be seen.
 const MAX_MEASURED: usize = 64;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{Batch, Change, Fence};
 use crate::types::limits::MAX_COMMIT_BYTES;
 

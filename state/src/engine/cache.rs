@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
 use super::Shard;
 use super::batches::Batches;
 use super::slot::Slot;
 use crate::format::record::RecordKey;
+use crate::mutants::{Mutant, mutated};
 
 /// A sweep frees an eighth of the budget more than it must, so that its cost is spread over many loads.
 const SLACK_DIVISOR: usize = 8;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::NodeId;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::mutants::{Mutant, mutated};
 
 /// How long a lease in the store lasts after its renewal.
 const LEASE: Duration = Duration::from_secs(10);

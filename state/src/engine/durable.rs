@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::batches::{BatchId, Batches};
@@ -11,6 +10,7 @@ use super::grant::{Deletions, Life};
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
 use crate::format::record::{Content, RecordKey};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{Change, Fence};
 use crate::types::error::Error;
 

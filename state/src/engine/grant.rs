@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable::Seen;
 use crate::format::record::RecordKey;
+use crate::mutants::{Mutant, mutated};
 use crate::types::ids::CollectionId;
 
 /// A stream whose log is created or cleared after more deletions in its shard has to be authorised again.

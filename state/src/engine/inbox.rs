@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::{Epoch, ShardId};
 
 use super::rows::{ONLY, Outgoing, Row};
@@ -15,6 +14,7 @@ use crate::format::head::Collection;
 use crate::format::keys::{Owner, last_number};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::{CollectionId, JobId};

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 
 use super::rows::Edits;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Terms;
 use crate::format::index::{Catalog, EXPLICIT, IndexId, LISTING, SHARD, STALE, SharedCatalog};
 use crate::format::record::{Content, RecordKey};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{Change, Fence};
 
 fn delivery(key: Bytes, value: Option<Bytes>) -> (ShardId, Change) {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
 use super::Committed;
 use super::health::OUTAGE_TIMEOUT;
+use crate::mutants::{Mutant, mutated};
 
 /// How long a batch is sent again that was certainly not applied.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);

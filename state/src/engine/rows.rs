@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 
 use super::write::change;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Head;
 use crate::format::keys::{Owner, successor};
 use crate::format::record::{Record, RecordKey, Timer};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::store::scan::Scan;
 use crate::types::error::Error;

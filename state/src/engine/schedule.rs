@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
 use super::invariants::Sampler;
 use super::{MIN_BACKOFF, Now};
 use crate::format::record::RecordKey;
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 
 /// How many records are processed at once, not counting slow ones and retries that wait.
 const MAX_ACTIVE: usize = 256;

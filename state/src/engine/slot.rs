@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 
 use super::batches::{BatchId, Batches};
@@ -11,6 +10,7 @@ use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
 use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey, State, Timer};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_WAITING;

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
-
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
 use crate::format::record::{Content, Subject, Timer};
 use crate::format::repeat::Repetition;
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::error::Error;
 

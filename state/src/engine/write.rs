@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 
 use super::durable::Notice;
 use super::inbox::Duty;
@@ -11,6 +10,7 @@ use super::rows::{Edits, check_commit_size, consequences};
 use super::{Abort, Hold, Now, Shard};
 use crate::format::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_REPLY_BYTES;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use crate::format::record::{Content, Timer};
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 use crate::types::cron::Cron;
 use crate::types::error::Error;
 use crate::types::limits::{MAX_CRON_YEARS, MIN_TIMER_INTERVAL};

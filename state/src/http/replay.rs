@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk_http::Body;
 use funk_http::internal::identity::Buffered;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, COOKIE, VARY};
@@ -12,6 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
 

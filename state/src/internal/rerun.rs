@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk_http::internal::identity::{at_once, either};
 use funk_http::{Body, EXECUTED};
@@ -10,6 +9,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 
 use crate::api::entities::Entities;
 use crate::http::fingerprint::key;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 
 /// How often one request may reach the program on one owner.

@@ -4,13 +4,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::{Request, ShardId};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
 use crate::api::client::EntityClient;
+use crate::mutants::{Mutant, mutated};
 use crate::operator::export::decode;
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Call, Mark, Operation, is_unknown_call};

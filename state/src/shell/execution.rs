@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 use futures_util::FutureExt;
 
 use super::Shell;
@@ -24,6 +23,7 @@ use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Due};
 use crate::format::record::RecordKey;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
 use crate::wire::Identity;

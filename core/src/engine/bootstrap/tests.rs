@@ -110,7 +110,7 @@ fn the_world_sees_what_is_wrong() {
         Mutant::BootstrapPromiseIgnored,
         Mutant::BootstrapWithoutAllPromises,
     ] {
-        set_mutant(Some(mutant));
+        set_mutant(Some(mutant.name()));
         let fails = |seed| everything_at_once(seed).and(either_alone(seed)).err();
         let caught = (0..2_000).find_map(|seed| Some((seed, fails(seed)?)));
         set_mutant(None);

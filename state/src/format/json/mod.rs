@@ -13,7 +13,6 @@ mod unknown;
 
 use std::collections::VecDeque;
 
-use funk::mutants::{Mutant, mutated};
 use serde::de::DeserializeOwned;
 use serde::{Serialize, de, ser};
 use serde_json::Value;
@@ -23,6 +22,8 @@ pub(crate) use problem::{Problem, Reason};
 use shape::Mode;
 use tree::Node;
 use unknown::Finder;
+
+use crate::mutants::{Mutant, mutated};
 
 /// Decodes a state (rules J2 and J3).
 pub(crate) fn decode<T: Serialize + DeserializeOwned + Default>(json: &[u8]) -> Result<T, Problem> {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::transport::BoxFuture;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -13,6 +12,7 @@ use super::{BlobRef, Calling, KindName};
 use crate::api::collections::{Readable, Writable};
 use crate::api::repeat::Repeat;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::Transaction;
 use crate::shell::transaction::access::{self, Reader, Write as _, Writer};
 use crate::types::error::{Error, ErrorKind};

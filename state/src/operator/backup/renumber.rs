@@ -1,10 +1,9 @@
 //! Gives the collections of a backup new ids, so that no entry that is appended after a restore gets the position of a lost one (rule E25).
 
-use funk::mutants::{Mutant, mutated};
-
 use crate::format::key_type::KeyType;
 use crate::format::keys::ROW_PREFIX_BYTES;
 use crate::format::record::Record;
+use crate::mutants::{Mutant, mutated};
 use crate::store::Change;
 
 /// Where a collection's id is in the key of a row, or of rows to delete.

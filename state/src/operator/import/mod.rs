@@ -15,7 +15,6 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use futures_util::future::try_join_all;
 use serde::Serialize;
@@ -24,6 +23,7 @@ use super::parts::Address;
 use crate::api::client::EntityClient;
 use crate::format::head::Head;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey};
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Import, Inspect, encode, is_unknown_call};
 pub(crate) use check::check_expiry;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::health::Effect;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 use funk::{Cluster, MemberState, NodeId, ShardId};
 
@@ -13,6 +12,7 @@ use crate::engine::custody::{
     ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
 };
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::store::control::{Control, KEY, SHARD, START, Swap};
 use crate::store::{Change, Fence, StoreError};
 use crate::types::error::{Error, ErrorKind};

@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::health::Effect;
-use funk::mutants::{Mutant, mutated};
 use funk::time::Time;
 use funk::{Cluster, Role, ShardId};
 use tokio::sync::{self, watch};
@@ -28,6 +27,7 @@ use crate::engine::Reset;
 use crate::engine::custody::{ControlRecord, Mode, StoreId};
 use crate::engine::schedule::Input;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::store::Fence;
 use crate::store::control::Snapshot;
 use crate::types::error::{Error, ErrorKind};

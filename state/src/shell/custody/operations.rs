@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::versions::since;
 use funk::{Cluster, ShardId};
 
@@ -14,6 +13,7 @@ use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
 use crate::format::index::CATALOG_KEY;
 use crate::format::record::shard_of;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::Gateway;
 use crate::shell::node::Node;
 use crate::shell::shards::Shards;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::{OwnedShard, ShardId};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -14,6 +13,7 @@ use crate::format::index::{Catalog, Declared, IndexId, Pass, SHARD};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::MIN_BACKOFF;
 use crate::shell::declarations::MAX_BACKOFF;
 use crate::shell::node::counters::Count;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 
 use super::Indexes;
 use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE};
@@ -13,6 +12,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::{catalog_of, each, one_row};
 use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Inspector;
@@ -15,6 +14,7 @@ use crate::format::index::{EXPLICIT, IndexId};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
 use crate::format::steps::job_of;
 use crate::later;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::records::Records;
 use crate::shell::records::locking::Outcome;
 use crate::shell::transaction::access::Writer;

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use funk::health::Effect;
 use funk::ids::MemberKind;
 use funk::internal::extension::Extension;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::status::MemberStatus;
 use funk::transport::{BoxFuture, Stream};
@@ -21,6 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::Node;
 use crate::engine::clock::{Reading, agree, is_confirmed, next_estimate};
+use crate::mutants::{Mutant, mutated};
 
 /// A stream to this extension returns two big-endian `i64`: the wall clock and the estimate, in milliseconds since 1970.
 const EXTENSION: &str = "funk.clock";

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::{MAX_BACKOFF, MIN_BACKOFF, Pipeline, SHARDS_PER_REQUEST, fill};
@@ -11,6 +10,7 @@ use crate::engine::Committed;
 use crate::engine::resend::{Next, Resend};
 use crate::engine::schedule::Input;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::each;
 use crate::shell::shards::SharedShard;
 use crate::store::{Batch, Fence, StoreError};

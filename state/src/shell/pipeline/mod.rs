@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -20,6 +19,7 @@ use super::shards::{Shards, SharedShard};
 use crate::engine::Load;
 use crate::engine::schedule::Input;
 use crate::format::index::{CATALOG_KEY, Catalog, SHARD};
+use crate::mutants::{Mutant, mutated};
 use crate::store::{Fence, StoreError, control};
 
 pub(super) const SHARDS_PER_REQUEST: usize = 4_096;

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
-
 use super::Pipeline;
 use crate::format::record::RecordKey;
+use crate::mutants::{Mutant, mutated};
 use crate::store::Batch;
 use crate::store::log::OnDelivery;
 use crate::wire::{Call, SERVICE, Wake};

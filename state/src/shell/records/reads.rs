@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 use tokio::sync::oneshot;
 
 use super::Records;
@@ -16,6 +15,7 @@ use crate::engine::rows::{Edits, Layer, Read, Row};
 use crate::engine::{Access, Hold, Reset};
 use crate::format::keys::successor;
 use crate::format::record::{Content, RecordKey};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::row_bytes;
 use crate::store::{Scan, Scanned};
 use crate::types::error::Error;

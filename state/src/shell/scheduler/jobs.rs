@@ -4,7 +4,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::{OwnedShard, ShardGuard};
 use futures_util::FutureExt;
 
@@ -18,6 +17,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::RecordKey;
 use crate::format::steps::Progress;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
 use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;

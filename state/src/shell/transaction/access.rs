@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 use futures_util::future::try_join_all;
 
 use super::attempt::Attempt;
@@ -16,6 +15,7 @@ use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::repeat::Rule;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
 use crate::shell::records::Records;
 use crate::shell::records::reads::Layers;

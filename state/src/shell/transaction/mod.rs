@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 
 use super::records::Records;
 use super::records::locking::{Held, durable};
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, NewContent, NewReceipt, Reset, Write, Written};
 use crate::format::record::{Content, RecordKey, Subject};
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::Error;
 use crate::types::limits::MAX_DEADLINE;
 use draft::Draft;

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use funk::OwnedShard;
-use funk::mutants::{Mutant, mutated};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -16,6 +15,7 @@ use crate::format::steps::{
     Deadline, FAILURE, RETRY, SEED, Wait, map_of, signal_row, step_row, wait_row,
 };
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;

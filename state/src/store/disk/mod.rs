@@ -20,13 +20,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 use funk::versions::since;
 use funk::wal::volume::{Volume, VolumeFile};
 use redb::ReadableDatabase;
 
 use super::batch::row_bytes;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use blocks::{Backend, Blocks};
 pub(super) use release::Effort;
 use tables::{Layout, ReadTables, WriteTables};

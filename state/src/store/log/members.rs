@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::internal::extension::Extension;
-use funk::mutants::{Mutant, mutated};
 use funk::transport::{BoxFuture, Stream};
 use funk::versions::since;
 use funk::wal::volume::Lane;
@@ -20,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::LogStore;
 pub(crate) use super::compaction::Stage;
 use super::space::on_disk;
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{BackupSize, ROW_OVERHEAD_BYTES};
 use crate::types::error::{Error, ErrorKind};
 

@@ -40,7 +40,6 @@ use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
 use funk::internal::extension_state::Urgency;
-use funk::mutants::{Mutant, mutated};
 use funk::wal::volume::{Lane, Volume};
 use funk::{Cluster, ProposeError, Proposed, ShardId};
 
@@ -50,6 +49,7 @@ use super::disk::Database;
 use super::table::{Read, Table};
 use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use entry::{Entry, decode_response};
 use hold::{Backup, Hold};
 use space::Space;

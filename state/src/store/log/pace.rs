@@ -5,12 +5,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use funk::NodeId;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 use funk::time::Time;
 
 use super::transfer::page_bytes;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 
 /// By how many pages the writes may get ahead of an update.
 const TOLERATED_PAGES: u64 = 8;

@@ -9,7 +9,6 @@ use funk::ids::LogIndex;
 use funk::internal::extension_state::{
     Checkpoint, Export, ExtensionSnapshot, ExtensionState, Import, Received, Update,
 };
-use funk::mutants::{Mutant, mutated};
 use funk::wal::volume::Volume;
 use funk::{Applied, NodeId};
 
@@ -19,6 +18,7 @@ use super::entry::{Entry, FORMAT, SKIPPED, decode_reference, encode_reference};
 use super::transfer::{Incoming, Outgoing};
 use super::update::Sender;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::store::disk::Database;
 use crate::store::table::{Known, Table, Totals};
 

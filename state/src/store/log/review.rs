@@ -4,7 +4,6 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use funk::mutants::{Mutant, mutated};
 use funk::{Cluster, MemberInfo, MemberState};
 use tokio::sync::Notify;
 
@@ -13,6 +12,7 @@ use super::members::with_log;
 use super::pace::explain;
 use super::space::Disk;
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 
 /// The tag of a member that has no room. Its value is [`DISK`] or [`MEMORY`].

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use funk::ShardId;
 use funk::ids::LogIndex;
 use funk::internal::extension_state::Urgency;
-use funk::mutants::{Mutant, mutated};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::mutants::{Mutant, mutated};
 use crate::store::Batch;
 use crate::store::table::batch_rows;
 

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::ShardId;
-use funk::mutants::{Mutant, mutated};
 use serde::{Deserialize, Serialize};
 
 use super::batch::row_bytes;
@@ -30,6 +29,7 @@ use super::control::{SHARD, Swap};
 use super::disk::{Detail, Reader, Value};
 use super::{Batch, Change, Fence};
 use crate::format::record::budgeted_bytes;
+use crate::mutants::{Mutant, mutated};
 use layers::Layer;
 pub(super) use layers::{Base, View};
 pub(super) use partial::{Ending, Partial};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use funk::mutants::{Mutant, mutated};
 
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{counted_bytes, row_bytes};
 use crate::store::log::entry::Entry;
 use crate::store::table::keys;

@@ -4,13 +4,13 @@ use std::io;
 
 use bytes::Bytes;
 use funk::internal::extension_state::Received;
-use funk::mutants::{Mutant, mutated};
 use funk::runtime::Environment;
 
 use super::{
     Group, Part, Replacement, Reply, Request, Rows, Work, digest_of, encode, size, take_rows,
 };
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::store::control::SHARD;
 use crate::store::disk::Detail;
 use crate::store::log::LogStore;

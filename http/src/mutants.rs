@@ -1,0 +1,18 @@
+//! This crate's deliberate faults. `core/src/testing/mutants.rs` says how they work, and how to add one.
+
+funk::declare_mutants! {
+    /// A held stream continues without a lease (rule S6a).
+    HeldStreamFlows = "held-stream-flows",
+    /// A stream that is held keeps its guard when the shard is closed (rule S6a).
+    HeldStreamKeepsShard = "held-stream-keeps-shard",
+    /// Requests that a later one has overtaken stay in the backlog (rule Q1).
+    OvertakenRequestsCount = "overtaken-requests-count",
+    /// The window does not grow with time (rule Q2).
+    WindowNeverWidens = "window-never-widens",
+    /// A rising latency never limits the window (rule Q3).
+    QueueUnnoticed = "queue-unnoticed",
+    /// Requests wait for an overloaded application without a limit (rule Q4).
+    NothingShed = "nothing-shed",
+    /// A pause of the owner counts as waiting (rule Q5).
+    PauseCountsAsWaiting = "pause-counts-as-waiting",
+}

@@ -1,0 +1,14 @@
+//! This crate's deliberate faults. `core/src/testing/mutants.rs` says how they work, and how to add one.
+
+funk::declare_mutants! {
+    /// The owner serves a request although the receiving proxy has found another kind for it (rule E21).
+    KindUnconfirmed = "kind-unconfirmed",
+    /// A success commits although further changes are due (rule E22).
+    PendingChangesIgnored = "pending-changes-ignored",
+    /// A value of an earlier version replaces one of a later version (rule E23).
+    ValueVersionFalls = "value-version-falls",
+    /// Timers, messages and jobs may take all workers of the program (rule Q6).
+    BackgroundTakesAllWorkers = "background-takes-all-workers",
+    /// A probe that waits behind requests fails (rule Q7).
+    BusyProgramUnready = "busy-program-unready",
+}
