@@ -224,7 +224,10 @@ fn check(layers: Layers, source: &Path) -> (Vec<String>, BTreeSet<&'static str>)
 
 #[test]
 fn modules_use_only_the_layers_below_them() {
-    let (violations, checked) = check(LAYERS, &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let (violations, checked) = check(
+        LAYERS,
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src"),
+    );
     assert!(violations.is_empty(), "{violations:#?}");
     for (module, _) in LAYERS {
         assert!(checked.contains(module), "no file of {module} was checked");
