@@ -16,7 +16,7 @@ use super::fault::Fault;
 use super::operation::Operation;
 use super::protocol::Handlers;
 use super::reply::Reply;
-use super::waits::{self, Outcomes};
+use super::waits::Outcomes;
 use crate::error::StartError;
 use crate::files::Files;
 
