@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -34,6 +35,8 @@ const SMALL_SNAPSHOT_BYTES: u64 = 4 << 20;
 /// as many retained for lagging members, the log is half the size at which proposals are rejected.
 const MAX_BYTES_BETWEEN_SNAPSHOTS: u64 = MAX_LOG_BYTES as u64 / 4;
 
+/// How often the log is checked on a disk that a second of writes could fill.
+const TIGHT_DISK_INTERVAL: Duration = Duration::from_millis(100);
 /// By how many entries the durable log of a crashed leader may be shorter than what its followers had applied.
 const FORMER_LEADER_LAG: u64 = 16;
 
@@ -171,7 +174,11 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
     let mut latest = (None, 0);
     let mut applied_as_follower = None;
     loop {
-        let again = local.environment.sleep(local.election_max());
+        let interval = match stores.allowance() < LOG_RETENTION_BYTES {
+            true => local.election_max().min(TIGHT_DISK_INTERVAL),
+            false => local.election_max(),
+        };
+        let again = local.environment.sleep(interval);
         tokio::select! {
             biased;
             () = local.new_snapshot.notified() => {}

@@ -107,6 +107,9 @@ pub(crate) enum Call<'a> {
     Index(index::IndexCall),
 }
 
+/// The content of a record, or why it cannot be read.
+pub(crate) type StoredContent = Result<Content, String>;
+
 /// Each with its entity, its name and its last error, and where the next page starts.
 pub(crate) type FailingTimers = (
     Vec<(RecordKey, String, Timer, Option<String>)>,
@@ -303,7 +306,7 @@ pub(crate) struct Tail {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Page {
     /// Each entity's content, or why it cannot be read.
-    pub(crate) entities: Vec<(RecordKey, Result<Content, String>)>,
+    pub(crate) entities: Vec<(RecordKey, StoredContent)>,
     /// Where the next page starts.
     pub(crate) next: Option<Bytes>,
 }

@@ -1,12 +1,12 @@
 //! What this node gossips about itself: profile changes and leave notices.
 
-use crate::types::versions::since;
 use foca::{Header, Member as SwimMember, Message};
 use rand::RngExt;
 
 use super::identity::Identity;
 use super::packet::{Packet, SwimMessage};
 use super::{MemberState, Membership};
+use crate::types::versions::since;
 
 /// How many members receive a leave notice directly in each round.
 const LEAVE_NOTICE_FAN_OUT: usize = 16;

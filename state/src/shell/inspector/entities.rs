@@ -9,7 +9,7 @@ use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
-use crate::wire::Page;
+use crate::wire::{Page, StoredContent};
 
 /// So many of the largest records fit in memory easily.
 const KEYS_PER_PAGE: usize = 64;
@@ -123,7 +123,7 @@ impl Inspector {
         owned: OwnedShard,
         key: &RecordKey,
         value: &[u8],
-    ) -> Result<Result<Content, String>, Error> {
+    ) -> Result<StoredContent, Error> {
         if Record::decode_split(value).is_none() {
             return Ok(Record::decode(value).map(|record| record.content));
         }

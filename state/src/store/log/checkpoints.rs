@@ -215,6 +215,10 @@ impl LogStore {
         if !Arc::ptr_eq(table.base(), &frozen.base) && !is_trusted {
             return Ok(false);
         }
+        debug_assert!(
+            frozen.end <= table.totals.end,
+            "the file is never ahead of its table"
+        );
         table.thaw(reader);
         self.0.checkpoints.changed.notify_all();
         let is_exact = frozen.is_exact && table.partial().is_none();

@@ -124,6 +124,7 @@ impl Connector {
             result = Ok(plain);
         }
         let (client, connection) = result.map_err(|error| match causes(&error) {
+            // The driver has no type for this error. Only the hint depends on its text.
             text if text.contains("password missing") => text + &login.password_hint,
             text => text,
         })?;

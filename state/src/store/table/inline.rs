@@ -45,6 +45,9 @@ impl Table {
         for _ in 0..shards {
             let (shard, fence, rows): (ShardId, Fence, usize);
             ((shard, fence, rows), rest) = postcard::take_from_bytes(rest).ok()?;
+            if table.fences.contains_key(&shard) {
+                return None;
+            }
             table.set_fence(shard, fence);
             for _ in 0..rows {
                 let (key, value, due_ms): (Bytes, Bytes, Option<u64>);

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::mutants::checks_invariants;
 use serde::{Deserialize, Serialize};
 
 use super::batch::row_bytes;
@@ -104,6 +105,7 @@ impl Table {
     }
 
     fn set_fence(&mut self, shard: ShardId, fence: Fence) {
+        debug_assert!(fence >= self.fence(shard), "a fence never falls (rule E4)");
         let exists = self.fences.insert(shard, fence).is_some();
         self.top
             .set(keys::fence(shard), Some(encode(&fence)), exists);
@@ -177,6 +179,7 @@ impl Table {
         if let Some(new) = &new {
             totals.add(key, new);
         }
+        debug_assert!(totals.reply_bytes <= totals.bytes, "replies are rows, too");
         let [was_due, is_due] = [&old, &new].map(|value| value.as_ref()?.due_ms);
         if was_due != is_due {
             if let Some(due_ms) = was_due {
@@ -260,6 +263,10 @@ impl Table {
 
     /// Ends the checkpoint, with the file that now has its changes.
     pub(super) fn thaw(&mut self, disk: Reader) {
+        debug_assert!(
+            !checks_invariants() || self.is_frozen(),
+            "no checkpoint has begun"
+        );
         let (frozen, disk) = (Layer::default(), Some(disk));
         self.base = Base::new(frozen, disk);
     }

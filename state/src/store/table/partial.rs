@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::mutants::checks_invariants;
 use serde::{Deserialize, Serialize};
 
 use super::{Table, Totals, encode, keys};
@@ -40,6 +41,10 @@ impl Table {
 
     /// Notes that the entries before `end` are applied.
     pub(in crate::store) fn advance(&mut self, end: u64) {
+        debug_assert!(
+            !checks_invariants() || end > self.totals.end,
+            "an entry is applied once (rule D2)"
+        );
         self.totals.end = end;
         self.totals.is_received = false;
         if self.partial.is_some_and(|partial| end >= partial.exact_at) {
@@ -74,7 +79,7 @@ impl Table {
         }
     }
 
-    /// The exact table that results from a complete update. `None` if the rows do not add up to the sender's totals.
+    /// The exact table that results from a complete update. `None` if the rows do not add up to the sender's totals, or a fence would fall.
     pub(in crate::store) fn completed(
         mut self,
         own_control: Vec<(Bytes, Value)>,
@@ -82,6 +87,9 @@ impl Table {
     ) -> Option<Self> {
         self.merge(own_control, &ending.control);
         for (shard, fence) in &ending.fences {
+            if *fence < self.fence(*shard) {
+                return None;
+            }
             self.set_fence(*shard, *fence);
         }
         self.set_partial(None);
