@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use funk::inspect::Inspection;
+use funk::wal::volume::PARTIAL_MARK;
 use funk_state::store::{StoredEntities, inspect};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -103,22 +104,11 @@ fn table(found: &Inspection, entities: Option<&StoredEntities>) -> String {
         format!("up to entry {last}, {bytes} bytes")
     });
     line("snapshot", shown(snapshot));
-    if let Some(StoredEntities {
-        last,
-        bytes,
-        partial,
-        ..
-    }) = entities
-    {
-        let remark = if *partial {
-            "; incomplete, because the node was receiving them"
-        } else {
-            ""
-        };
-        line(
-            "entities",
-            format!("up to entry {last}, {bytes} bytes{remark}"),
-        );
+    if let Some(StoredEntities { last, bytes, .. }) = entities {
+        line("entities", format!("up to entry {last}, {bytes} bytes"));
+    }
+    if found.files.iter().any(|(name, _)| name == PARTIAL_MARK) {
+        line("incomplete", "the node was receiving the entities; it can continue, but the directory cannot be recovered".to_owned());
     }
     for (at, set) in found.membership.voters.iter().enumerate() {
         let names: Vec<String> = set.iter().map(ToString::to_string).collect();

@@ -19,7 +19,7 @@ fn text(report: &Report) -> String {
         text += &match &node.error {
             Some(error) => format!("{}: not compacted: {error}\n", node.node),
             None => format!(
-                "{}: compacted from {} to {}\n",
+                "{}: compacted; its entities took {}, and now take {}\n",
                 node.node,
                 HumanBytes(node.bytes_before),
                 HumanBytes(node.bytes_after)

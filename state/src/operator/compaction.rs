@@ -128,6 +128,7 @@ impl EntityClient {
         progress: &mut impl FnMut(&str),
     ) -> Result<CompactedNode, Error> {
         let id = Environment::current().next_seed();
+        progress(&format!("{node}: waiting for its response"));
         loop {
             let step = match self
                 .step(Operation::Compact {
@@ -137,7 +138,7 @@ impl EntityClient {
                 .await?
             {
                 Stage::Queued => "waiting for another compaction".to_owned(),
-                Stage::ErasingLog => "removing the old log".to_owned(),
+                Stage::ErasingLog => "removing the old log, once no other node needs it".to_owned(),
                 Stage::Rewriting { percent } => format!("rewriting the entities: {percent} %"),
                 Stage::ErasingBlocks => {
                     "erasing the old blocks, once no backup reads them".to_owned()

@@ -18,7 +18,7 @@ pub(crate) fn counted_bytes(change: &Change) -> usize {
 }
 
 /// The size of a backup.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct BackupSize {
     pub(crate) rows: u64,
     /// Of the keys and values.

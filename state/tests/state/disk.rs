@@ -387,7 +387,8 @@ fn d9_a_disk_that_fills_up_warns_and_then_stops_growth_on_all_nodes() {
         for key in 0..10 {
             world.run(&key.to_string(), &[Delete]).await;
         }
-        until(async || world.try_run(&key, &[Pad(1_000)]).await.is_ok()).await;
+        sleep(5_000).await;
+        world.run(&key, &[Pad(1_000)]).await;
     });
 }
 

@@ -4,6 +4,7 @@ use funk::store::files::Files;
 use funk_state::ErrorKind;
 use funk_state::backup::{BackupError, IfNotEmpty};
 
+use crate::conditions::await_reason;
 use crate::counter::Step::{Add, Delete, Pad};
 use crate::counter::sleep;
 use crate::disk::{add_to_all, assert_all, follower, with_snapshots_every};
@@ -107,6 +108,25 @@ fn d18_a_compaction_names_the_node_that_is_down_and_compacts_the_others() {
         assert_eq!(failed, [false, true, false], "{report:?}");
         assert!(holds_padding(&world, 1));
         world.start(2).await;
+        world.settle().await;
+        assert_all(&world, 1).await;
+    });
+}
+
+#[test]
+fn d18_a_compaction_names_a_node_that_waits_for_room_instead_of_waiting_with_it() {
+    simulate(async {
+        let mut world = with_snapshots_every(15).await;
+        add_to_all(&world).await;
+        let disk = world.disks.entry(4).or_default();
+        disk.resize(64 * MIB);
+        disk.leave_free(MIB);
+        world.start(4).await;
+        await_reason(&world, 4, "store-transfer").await;
+        let report = world.client.compact(|_| {}).await.unwrap();
+        let error = report.nodes[3].error.as_ref().unwrap();
+        assert!(error.contains("waiting for room"), "{error}");
+        world.disks[&4].mend();
         world.settle().await;
         assert_all(&world, 1).await;
     });

@@ -235,18 +235,18 @@ impl EntityClient {
             bytes: summary.bytes,
             file_bytes: Some(file_bytes),
         };
-        // An owner of an earlier release makes its own estimate when the restore begins.
-        if let Err(error) = self.step::<()>(Operation::CheckRoom(size)).await
-            && !is_unknown_call(&error)
-        {
-            return Err(error.into());
-        }
+        // `BeginRestore` makes a coarser estimate, which only an owner of an earlier release needs.
+        let unchecked = match self.step::<()>(Operation::CheckRoom(size)).await {
+            Ok(()) => BackupSize::default(),
+            Err(error) if is_unknown_call(&error) => size,
+            Err(error) => return Err(error.into()),
+        };
         input.rewind()?;
         let (mut reader, replaces) = (Reader::new(input)?, existing == IfNotEmpty::Replace);
         let begin = Operation::BeginRestore {
             origin: reader.origin.clone(),
-            rows: summary.records,
-            bytes: summary.bytes,
+            rows: unchecked.rows,
+            bytes: unchecked.bytes,
             replaces,
         };
         let begun = self.send_step(ShardId(0), begin).await?;

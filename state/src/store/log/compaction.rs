@@ -65,6 +65,7 @@ impl LogStore {
                     tokio::select! {
                         biased;
                         () = cluster.ended() => {}
+                        status = store.await_transfer() => report(Stage::Failed(format!("it is {status}"))),
                         result = store.run_compaction(&cluster, &report) => {
                             report(result.unwrap_or_else(|error| Stage::Failed(error.to_string())));
                         }
@@ -73,6 +74,16 @@ impl LogStore {
                 Stage::ErasingLog
             }
             _ => Stage::Queued,
+        }
+    }
+
+    /// Returns the status once this node needs a transfer. It then applies no entries, for which a compaction would wait.
+    async fn await_transfer(&self) -> String {
+        loop {
+            if let Some(status) = self.0.receiving.status() {
+                return status;
+            }
+            Environment::current().sleep(POLL_INTERVAL).await;
         }
     }
 

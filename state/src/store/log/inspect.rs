@@ -23,8 +23,6 @@ pub struct StoredEntities {
     pub last: LogIndex,
     /// The size of its rows, in bytes, as it counts against the limit.
     pub bytes: u64,
-    /// Whether the node stopped while it was receiving the entities. Such a directory cannot be recovered.
-    pub partial: bool,
 }
 
 /// Like [`funk::inspect::inspect`], and also checks the file of the entities, if there is one. Reads all of it, and blocks meanwhile.
@@ -56,13 +54,11 @@ fn check(volume: &Volume, needed: u64, log_end: u64) -> io::Result<Option<Stored
     let table = volume
         .open()?
         .map(|file| Table::on(Database::check(Arc::new(file))?));
-    let table = table.transpose()?.unwrap_or_default();
-    let totals = table.totals;
+    let totals = table.transpose()?.unwrap_or_default().totals;
     check_not_behind(volume, totals.end, needed)?;
     check_not_ahead(volume, &totals, log_end)?;
     Ok(totals.end.checked_sub(1).map(|last| StoredEntities {
         last: LogIndex(last),
         bytes: totals.bytes - totals.reply_bytes,
-        partial: table.partial().is_some(),
     }))
 }
