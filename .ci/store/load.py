@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from .cluster import Cluster, Node, expect
+from .machine import longest_sync
 from .program import connections, request
 
 MEMORY_LIMIT_BYTES = 500 * 10**6
@@ -80,8 +81,9 @@ class Load:
             return done
 
         started, waits = time.monotonic(), list[float]()
-        with ThreadPoolExecutor(CLIENTS) as pool:
+        with ThreadPoolExecutor(CLIENTS + 1) as pool:
             workers = [pool.submit(work) for _ in range(CLIENTS)]
+            floor = pool.submit(longest_sync, lambda: not all(worker.done() for worker in workers))
             while not waits or not all(worker.done() for worker in workers):
                 sent = time.monotonic()
                 self.send("POST", OTHER_KEY, 0, is_keyed=True)
@@ -93,7 +95,8 @@ class Load:
         median, p99, longest = (waits[int((len(waits) - 1) * share)] * 1e3 for share in (0.5, 0.99, 1))
         print(
             f"{phase}: {count} requests in {took:.0f} s, {count / took:.0f}/s, {len(self.problems) - before} failed; "
-            f"other key: median {median:.0f} ms, p99 {p99:.0f} ms, longest {longest:.0f} ms; peak MB {peaks}",
+            f"other key: median {median:.0f} ms, p99 {p99:.0f} ms, longest {longest:.0f} ms; "
+            f"longest plain fsync {floor.result() * 1e3:.0f} ms; peak MB {peaks}",
             flush=True,
         )
         return count / took

@@ -6,6 +6,8 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -14,6 +16,19 @@ CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
 
 def run(*command: str | Path) -> str:
     return subprocess.check_output(command, text=True)
+
+
+def longest_sync(continues: Callable[[], bool]) -> float:
+    """Appends a block to a file in TMPDIR and syncs it, every 10 ms. Returns the seconds of the longest: the machine's own stall."""
+    longest = 0.0
+    with tempfile.TemporaryFile(buffering=0) as file:
+        while continues():
+            started = time.monotonic()
+            file.write(bytes(4096))
+            os.fdatasync(file.fileno())
+            longest = max(longest, time.monotonic() - started)
+            time.sleep(0.01)
+    return longest
 
 
 def isolate() -> None:
