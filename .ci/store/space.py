@@ -187,15 +187,14 @@ def compact(settings: Settings) -> None:
         write_secret("recent", 1)
         for key in "small", "large", "recent":
             expect(batch(gateway, key, "DELETE", [""]) == 200, f"{key} was not deleted")
-        before = {node: node.disk_bytes("entities*") for node in cluster.nodes}
         with ThreadPoolExecutor(1) as pool:
             done = pool.submit(cluster.funk, "state", "compact")
             load.run("writes during the compaction", "POST", (1_000 + key for key in random_keys(100, lambda: not done.done())), 100)
             done.result()
-        for node, was in before.items():
+        for node in cluster.nodes:
             found, taken = files_with(node, secret), node.disk_bytes("entities*")
             expect(not found, f"{node.name} has deleted data in {found}")
-            expect(taken < was / 2, f"the file of {node.name} took {was >> 20} MiB, and still takes {taken >> 20}")
+            expect(taken < 1.3 * node.stored_bytes(), f"the file of {node.name} still takes {taken >> 20} MiB")
         load.verify()
 
 
