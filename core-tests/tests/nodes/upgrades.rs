@@ -209,8 +209,8 @@ fn a_node_without_a_version_in_common_is_let_in_by_nobody() {
         }
         world.settled().await;
         let far = VersionRange {
-            oldest: 7,
-            newest: 9,
+            oldest: NEWEST + 1,
+            newest: NEWEST + 3,
         };
         let describe = |builder: Builder| builder.versions(far).bootstrap_expect(0);
         world.start_with(4, Storage::memory(), describe).await;
