@@ -45,6 +45,10 @@ use funk::versions::VersionRange;
 use failure::{BAD_ARGUMENTS, Failure, finish};
 use output::errln;
 
+/// Glibc's allocator keeps the peak of each thread, so a node with a busy store would take twice the memory that it uses.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Without a filter: only what means that something is broken. Openraft would also report each request that is in flight when the demo
 /// stops a node; a failure of raft is logged by the library itself.
 const LOG_DEFAULT: &str = "error,openraft=off";

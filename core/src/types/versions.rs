@@ -73,6 +73,8 @@ pub mod since {
     pub const ENTITY_FILE: u8 = 6;
     /// The log store's file has format 2. It is updated and compacted in place (rules D13 and D18).
     pub const UPDATES_IN_PLACE: u8 = 7;
+    /// Jobs store the errors of steps, races, events and results (rules W6 to W10). Indexes skip entities, and count.
+    pub const WORKFLOWS: u8 = 7;
 }
 
 /// The protocol versions that a node speaks: `oldest` to `newest`, both included.

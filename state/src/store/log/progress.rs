@@ -22,7 +22,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Never 100, because the rows that have changed meanwhile follow.
+    /// Never 100, because rows may still change.
     pub(super) fn percent(self) -> u64 {
         (self.done.saturating_mul(100) / self.total.max(1)).min(99)
     }

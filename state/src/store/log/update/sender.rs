@@ -99,6 +99,18 @@ impl Sender {
         page_bytes(self.totals.bytes)
     }
 
+    /// A row that has changed since it was sent does not count as done.
+    fn progress(&self) -> Progress {
+        let passed_bytes = match self.race.is_ending {
+            true => self.totals.bytes,
+            false => self.done_bytes,
+        };
+        Progress {
+            done: passed_bytes.saturating_sub(lock(&self.changes).bytes),
+            total: self.totals.bytes,
+        }
+    }
+
     /// Returns `None` if the update cannot continue.
     fn accept(&mut self, reply: &[u8]) -> Option<()> {
         let sent = self.in_flight.take()?;
@@ -131,10 +143,7 @@ impl Sender {
         {
             self.store.0.pace.demand(&self.member, rate);
         }
-        let progress = Progress {
-            done: self.done_bytes,
-            total: self.totals.bytes,
-        };
+        let progress = self.progress();
         if self.reporter.is_due(progress) {
             tracing::info!("sending the entities to {}: {progress}", self.member);
         }
@@ -254,7 +263,7 @@ impl Sender {
             session,
             number: self.parts,
             end: self.totals.end,
-            done_bytes: self.done_bytes,
+            done_bytes: self.progress().done,
             total_bytes: self.totals.bytes,
             work,
         };
