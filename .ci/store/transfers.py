@@ -2,12 +2,14 @@
 
 import dataclasses
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 from .cluster import Cluster, Node, Settings, expect, running
 from .load import Load, random_keys
 from .machine import occupied, resize, slow_link
 
 RECEIVING = "receiving the entities"
+SLOWED = "writes are slowed down"
 VALUE_BYTES = 500_000
 
 
@@ -88,4 +90,23 @@ def interrupted_transfer(settings: Settings) -> None:
         load.verify(new)
 
 
-CHECKS = [far_behind, crashed_leader, interrupted_transfer]
+def writes_outrun_link(settings: Settings) -> None:
+    """Writes that are faster than the link of a new node are slowed down until it has joined, and the status says so."""
+    with running(settings, 3, 2048) as cluster:
+        load = Load(cluster, VALUE_BYTES)
+        load.fill(100)
+        new = cluster.add(2048)
+
+        def join() -> None:
+            cluster.start(new)
+            cluster.until("the status explains the limit", lambda: SLOWED in cluster.attempt("status", via=cluster.nodes[0]).stdout)
+            cluster.until("the new node serves", new.serves)
+
+        with slow_link(new.address, 5), ThreadPoolExecutor(1) as pool:
+            joined = pool.submit(join)
+            load.run("writes until the node has joined", "POST", random_keys(200, lambda: not joined.done()), is_keyed=True)
+            joined.result()
+        load.verify(new)
+
+
+CHECKS = [far_behind, crashed_leader, interrupted_transfer, writes_outrun_link]
