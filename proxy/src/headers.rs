@@ -35,8 +35,10 @@ const RESERVED: &[&str] = &[
     "mark",
     "owner",
     "part",
+    "planned",
     "shard",
     "state",
+    "steps",
     "timer",
     "value",
 ];

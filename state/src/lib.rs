@@ -84,6 +84,8 @@ pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
 pub use api::index::Index;
 pub use api::job::Job;
+pub use api::job::errors::StepError;
+pub use api::job::waits::{Named, Race};
 pub use api::kind::{BoxError, EntityState, Kind};
 pub use api::query::{Found, Page, Query};
 pub use api::repeat::Repeat;
@@ -101,11 +103,11 @@ pub use operator::repeats::ExportedRepeat;
 pub use operator::usage::{KeyUsage, Space, Usage};
 pub use operator::waiting::WaitingMessages;
 pub use types::error::{Error, ErrorKind};
-pub use types::index_status::{IndexState, IndexStatus};
+pub use types::index_status::{IndexState, IndexStatus, SkippedEntity};
 pub use types::items::Items;
 pub use types::limits;
 pub use types::position::{Entry, Position, Start};
-pub use types::retry::{GiveUp, RetryPolicy};
+pub use types::retry::{GiveUp, JobOutcome, RetryPolicy};
 pub use types::term::{Term, ToTerm};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.

@@ -133,6 +133,34 @@ funk::declare_mutants! {
     FailureUnreported = "failure-unreported",
     /// The steps of a job stay when it ends (rule W5).
     StepsOutliveJob = "steps-outlive-job",
+    /// A job goes on from the error of a step, which is not stored (rule W6).
+    CaughtErrorForgotten = "caught-error-forgotten",
+    /// A stored error that ends an attempt stays, so its step is never retried (rule W6).
+    UnhandledErrorKept = "unhandled-error-kept",
+    /// A step whose result cannot be stored runs again (rule W6).
+    UnstorableResultRetried = "unstorable-result-retried",
+    /// The result of a step does not reset the job's attempts (rule W7).
+    FailuresAddUp = "failures-add-up",
+    /// A step is retried before its backoff has ended (rule W7).
+    StepIgnoresBackoff = "step-ignores-backoff",
+    /// Each attempt chooses the winner of a race anew (rule W8).
+    RaceDecidedAgain = "race-decided-again",
+    /// A wait ends the attempt while a step runs (rule W8).
+    WaitCutsStepsOff = "wait-cuts-steps-off",
+    /// A job begins to wait although its signal has just arrived (rule W8).
+    SuspensionMissesSignal = "suspension-misses-signal",
+    /// A job that starts itself anew does not get its unread signals (rule W9).
+    ContinuedJobLosesSignals = "continued-job-loses-signals",
+    /// A signal stays in the job's mailbox when it is consumed (rule W9).
+    ConsumedSignalStays = "consumed-signal-stays",
+    /// A step runs without a record that it has begun (rule W10).
+    BegunStepUnmarked = "begun-step-unmarked",
+    /// A job that is started again keeps the outcome of its predecessor (rule W10).
+    OutcomeOutlivesRestart = "outcome-outlives-restart",
+    /// An entity is left out of an index without a row that says so (rule X5).
+    SkippedEntityUnreported = "skipped-entity-unreported",
+    /// The version of an index falls while a program still has the newer one (rule X6).
+    IndexVersionFallsEarly = "index-version-falls-early",
     /// A repeating timer fires once for each time that it has missed (rule E27).
     MissedTimesAllFire = "missed-times-all-fire",
     /// A repeating timer is removed when it fires (rule E27).

@@ -1,8 +1,8 @@
 //! `funk state find`, `indexes` and `drop-index`.
 
 use clap::Args;
-use funk_state::limits::MAX_PAGE_KEYS;
-use funk_state::{EntityClient, Found, IndexState, IndexStatus, Page, Query, Term, ToTerm};
+use funk_state::limits::{MAX_COUNT, MAX_PAGE_KEYS};
+use funk_state::{EntityClient, Found, IndexState, IndexStatus, Page, Query};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
@@ -46,6 +46,9 @@ pub(super) struct FindArgs {
     /// Add each entity's value to that line
     #[arg(long, requires = "json")]
     values: bool,
+    /// Print only their number, which stops at the limit, or at 100,000
+    #[arg(long, conflicts_with = "values")]
+    count: bool,
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -62,7 +65,7 @@ fn add_field(line: &mut Value, name: &str, bytes: &[u8]) {
 
 impl FindArgs {
     fn query(&self, entities: &EntityClient) -> Result<Query, Failure> {
-        type Condition = fn(Query, Term) -> Query;
+        type Condition = fn(Query, Value) -> Query;
         let mut query = match &self.index {
             Some(index) => entities.find_by_name(&self.kind, index, None),
             None => entities.keys(&self.kind),
@@ -85,7 +88,7 @@ impl FindArgs {
                 })?,
                 false => Value::from(text.as_str()),
             };
-            query = narrow(query, value.to_term().map_err(Failure::error)?);
+            query = narrow(query, value);
         }
         Ok(if self.reverse { query.reverse() } else { query })
     }
@@ -121,6 +124,13 @@ impl FindArgs {
     }
 
     pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
+        if self.count {
+            let count = self
+                .query(entities)?
+                .count(self.limit.unwrap_or(MAX_COUNT))
+                .await;
+            return crate::write_out(&format!("{}\n", count.map_err(Failure::error)?));
+        }
         let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
         while left > 0 {
             let query = self
@@ -179,6 +189,38 @@ pub(super) async fn print(entities: &EntityClient, shards: u32, json: bool) -> R
         text.push('\n');
     }
     crate::write_out(&text)
+}
+
+pub(super) async fn print_skipped(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
+    for IndexStatus { kind, name, .. } in entities.indexes().await.map_err(Failure::error)? {
+        let Some(name) = name else { continue };
+        let mut last: Option<bytes::Bytes> = None;
+        loop {
+            let page = entities
+                .skipped_entities(&kind, &name, last.as_deref())
+                .await
+                .map_err(Failure::error)?;
+            for entity in &page {
+                let mut line = json!({"kind": kind, "index": name, "reason": entity.reason});
+                add_field(&mut line, "key", &entity.key);
+                let text = match json {
+                    true => format!("{line}\n"),
+                    false => format!(
+                        "{} {:?} is not in {name:?}: {}\n",
+                        kind.escape_debug(),
+                        String::from_utf8_lossy(&entity.key),
+                        entity.reason.escape_debug()
+                    ),
+                };
+                if !crate::write_on(&text)? {
+                    return Ok(0);
+                }
+            }
+            let Some(entity) = page.last() else { break };
+            last = Some(entity.key.clone());
+        }
+    }
+    Ok(0)
 }
 
 pub(super) async fn remove(

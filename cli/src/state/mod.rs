@@ -86,6 +86,9 @@ enum Command {
     },
     /// Print each index and listing with its state, and the progress of its build
     Indexes {
+        /// List the entities that indexes leave out, because their terms cannot be derived
+        #[arg(long)]
+        skipped: bool,
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
@@ -177,8 +180,11 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Cancel a job of an entity, and delete its steps; no handler runs
+    /// Cancel a job of an entity, and delete its steps
     Cancel {
+        /// First run the program's handler of failed jobs, which can undo the steps
+        #[arg(long)]
+        compensate: bool,
         /// Name of its kind
         kind: String,
         /// Its key
@@ -325,6 +331,11 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             ))),
         },
         Command::Find { query, .. } => query.print(entities).await,
+        Command::Indexes {
+            skipped: true,
+            json,
+            ..
+        } => indexes::print_skipped(entities, *json).await,
         Command::Indexes { json, .. } => indexes::print(entities, shards, *json).await,
         Command::DropIndex { kind, name, .. } => {
             indexes::remove(entities, kind, name.as_deref()).await
@@ -407,6 +418,18 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
         } => failing::job_repaired(
             entities.retry_job(kind, key.clone(), job).await,
             "the job is retried now\n",
+        ),
+        Command::Cancel {
+            kind,
+            key,
+            job,
+            compensate: true,
+            ..
+        } => failing::job_repaired(
+            entities
+                .abort_job(kind, key.clone(), job, "an operator has cancelled the job")
+                .await,
+            "the job was cancelled, and the handler of its failure runs; see `funk state jobs`\n",
         ),
         Command::Cancel { kind, key, job, .. } => failing::job_repaired(
             entities.cancel_job(kind, key.clone(), job).await,

@@ -179,6 +179,14 @@ groups:
         annotations:
           summary: "Jobs keep failing on {{ $labels.node }}"
           description: "`funk state jobs` lists them with their last error."
+      - alert: FunkIndexesFail
+        expr: funk_condition{condition="indexes-failing"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An index is incomplete, or leaves entities out"
+          description: "`funk state indexes` has the reason, and `--skipped` names the keys."
       - alert: FunkJobsLate
         expr: funk_condition{condition="jobs-late"} == 1
         for: 5m

@@ -17,7 +17,7 @@ use super::fault::Fault;
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{ATTEMPT, FAILURE, JOB, TIMER};
+use super::{ATTEMPT, FAILURE, JOB, PLANNED, STEPS, TIMER};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::upstream::extensions::FromProxy;
@@ -116,6 +116,15 @@ impl Program {
         if let Some(attempt) = admission.attempt() {
             request.headers_mut().insert(ATTEMPT, attempt.into());
         }
+        if let Some(planned) = admission.planned_time() {
+            let seconds = format!("{:.3}", planned.as_secs_f64());
+            request
+                .headers_mut()
+                .insert(PLANNED, seconds.parse().expect("it is a number"));
+        }
+        if job.as_ref().is_some_and(|job| job.has_workflows) {
+            request.headers_mut().insert(STEPS, 2.into());
+        }
         if let Some(reason) = job.as_ref().and_then(|job| job.failure.as_ref()) {
             let reason = utf8_percent_encode(reason, ESCAPED).to_string();
             let reason = reason.parse().expect("it is percent-encoded");
@@ -163,6 +172,9 @@ impl Program {
         let (mut session, status, reason) = attempt.map_err(|fault| fault.text)?;
         if !status.is_success() {
             return Err(format!("POST {path} failed with {status}{reason}"));
+        }
+        if job.as_ref().is_some_and(|job| job.is_suspended()) {
+            return Ok(());
         }
         // Locking removes a timer, and any commit consumes a message.
         let has_begun_wait = session.has_begun_wait;

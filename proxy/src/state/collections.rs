@@ -82,7 +82,8 @@ pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<R
             blob.send(&kind, &key, trace.wrap(&kind, message), delay)
         }
         Change::Expiry(at) => blob.set_expiry(at),
-        Change::StartJob(name, policy) => {
+        Change::EnsureJob(name, _) if blob.has_job(&name) => {}
+        Change::StartJob(name, policy) | Change::EnsureJob(name, policy) => {
             blob.start_job(&name, policy);
             trace.store(blob, &trace::job(&name))?
         }

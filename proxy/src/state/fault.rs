@@ -12,6 +12,8 @@ pub(super) struct Fault {
     grpc: u16,
     pub(super) text: String,
     discarded: Option<Discarded>,
+    /// Whether the cause is a value that the program may have taken from its client.
+    pub(super) is_bad_input: bool,
 }
 
 impl From<funk_state::Error> for Fault {
@@ -32,6 +34,7 @@ impl Fault {
             grpc,
             text,
             discarded: None,
+            is_bad_input: false,
         }
     }
 
@@ -44,6 +47,13 @@ impl Fault {
     pub(super) fn invalid(text: &str) -> Self {
         let text = format!("invalid use of the state URL: {text}");
         Self::new(StatusCode::BAD_REQUEST, 13, text)
+    }
+
+    pub(super) fn bad_input(text: String) -> Self {
+        Self {
+            is_bad_input: true,
+            ..Self::new(StatusCode::BAD_REQUEST, 13, text)
+        }
     }
 
     pub(super) fn too_large(bytes: usize, max: usize) -> Self {

@@ -44,11 +44,17 @@ pub(super) async fn find(client: &EntityClient, query: &str) -> Result<Reply, Fa
             .filter(|cursor: &String| !cursor.is_empty()),
     );
     let has_values = query.parse("values")? == Some(true);
+    let count = query.parse("count")?;
     query.end()?;
     let fault = |error: Error| match error.kind() {
         ErrorKind::Invalid => Fault::invalid(&error.to_string()),
         _ => error.into(),
     };
+    if let Some(up_to) = count {
+        return Ok(Reply::Json(
+            json!({"count": find.count(up_to).await.map_err(fault)?}).to_string(),
+        ));
+    }
     let (entries, next) = if has_values {
         let page = find.values().await.map_err(fault)?;
         let entries = page.entries.iter().map(|found| match &found.value {

@@ -35,7 +35,7 @@ pub fn parse_state_request(bytes: &[u8]) -> bool {
             Operation::Put(_)
             | Operation::Delete
             | Operation::Change(_)
-            | Operation::Signal(..)
+            | Operation::Job(..)
             | Operation::SetTimer(..)
             | Operation::RepeatTimer(..)
             | Operation::CancelTimer(_),

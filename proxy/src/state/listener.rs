@@ -23,6 +23,7 @@ use super::operation::Operation;
 use super::outside::Outside;
 use super::protocol::MAX_BATCH_BYTES;
 use super::reply::Reply;
+use super::schedules::{check_schedule, set_schedule};
 use super::urls::{Urls, call};
 use super::waits;
 
@@ -85,7 +86,9 @@ async fn respond(
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     // These are no part of a transaction, and do not hold up its operations.
     match (parts.method.as_str(), path, token) {
-        ("GET", "/outcome" | "/wait" | "/find" | "/end", _) | ("POST", "/call", _)
+        ("GET", "/outcome" | "/wait" | "/find" | "/end" | "/result", _)
+        | (_, "/schedule", _)
+        | ("POST", "/call", _)
             if is_over_limit =>
         {
             return failure(Fault::no_files());
@@ -102,6 +105,22 @@ async fn respond(
         ("GET", "/wait", _) => {
             let entries = Box::pin(waits::entries(&outside.client, query)).await;
             return entries.map_or_else(failure, Reply::into_response);
+        }
+        ("GET", "/result", _) => {
+            let outcome = Box::pin(waits::job_result(&outside.client, query)).await;
+            return outcome.map_or_else(failure, Reply::into_response);
+        }
+        ("GET", "/schedule", _) => {
+            return check_schedule(query).map_or_else(failure, Reply::into_response);
+        }
+        ("PUT", "/schedule", _) if is_secret => {
+            let set = Box::pin(set_schedule(
+                &outside.client,
+                |kind| outside.program.has_timers(kind),
+                query,
+            ))
+            .await;
+            return set.map_or_else(failure, Reply::into_response);
         }
         ("POST", "/call", _) => {
             let session = session.map(|(session, _)| session);

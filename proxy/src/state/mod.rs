@@ -32,6 +32,7 @@ mod fault;
 mod find;
 pub(crate) mod fuzzing;
 mod indexes;
+mod job_protocol;
 mod listener;
 mod operation;
 mod outside;
@@ -40,6 +41,7 @@ mod protocol;
 mod query;
 mod reply;
 mod request;
+mod schedules;
 mod serial;
 mod session;
 mod slots;
@@ -87,6 +89,10 @@ const STATE: HeaderName = HeaderName::from_static("funk-state");
 const TIMER: HeaderName = HeaderName::from_static("funk-timer");
 /// Request header: the attempt of a timer, a message or a job, from 1.
 const ATTEMPT: HeaderName = HeaderName::from_static("funk-attempt");
+/// Request header: the time for which a timer fires, in seconds since 1970.
+const PLANNED: HeaderName = HeaderName::from_static("funk-planned");
+/// Request header of a job: 2 once all nodes store the errors of steps, and have races.
+const STEPS: HeaderName = HeaderName::from_static("funk-steps");
 /// Request header: the name of the job that is to run.
 const JOB: HeaderName = HeaderName::from_static("funk-job");
 /// Request header: why the job has failed for good, percent-encoded.

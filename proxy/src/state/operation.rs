@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_state::internal::blob::KindName;
+use funk_state::internal::blob::{Awaited, KindName, Source, StoredError};
 use funk_state::{Items, Repeat, RetryPolicy};
 
 use super::fault::Fault;
@@ -26,8 +26,8 @@ pub(super) enum Operation {
     CancelTimer(String),
     Change(Change),
     Step(Step),
-    /// To a job: its name, and the name and the value of the signal.
-    Signal(String, String, Bytes),
+    /// With the name of the job.
+    Job(String, JobOrder),
     Commit,
     Rollback,
     /// Whether more changes are due before a success may commit.
@@ -63,6 +63,8 @@ pub(super) enum Change {
     Send(KindName, Vec<u8>, Bytes, Duration),
     Expiry(Option<Duration>),
     StartJob(String, Option<RetryPolicy>),
+    /// Starts a job unless it is running.
+    EnsureJob(String, Option<RetryPolicy>),
     CancelJob(String),
 }
 
@@ -71,26 +73,59 @@ pub(super) enum TermChange {
     Add(Bytes),
     Remove(Bytes),
     Clear,
-    /// All terms of a declared index, with its version.
-    Derive(u32, BTreeSet<Bytes>),
+    /// All terms of a declared index, or why they cannot be derived, with its version.
+    Derive(u32, Result<BTreeSet<Bytes>, String>),
 }
 
-/// What only a job can do, each with the name of its step or wait.
+/// What any transaction can ask of a job, with a reply.
+#[derive(Debug)]
+pub(super) enum JobOrder {
+    Signal(Source, Bytes),
+    TakeUnread,
+    /// With the reason.
+    Abort(String),
+    /// With the name of the wait or step, if it must be that one.
+    SkipWait(Option<String>),
+}
+
+/// What only a job can do, most with the name of a step.
 #[derive(Debug)]
 pub(super) enum Step {
     Get(String),
-    Begin(String),
+    GetId(String),
+    Begin {
+        name: String,
+        reports_errors: bool,
+    },
     Finish(String, Bytes),
-    /// Until a time since 1970.
-    Wait(String, Duration),
-    Sleep(String, Duration),
+    Fail(String, Option<StoredError>, Option<RetryPolicy>),
+    /// The step's error ends the attempt.
+    Unhandled(String),
+    Wait {
+        name: String,
+        awaited: Awaited,
+        /// Since 1970.
+        until: Duration,
+        /// Whether the attempt continues while the wait is pending.
+        is_polled: bool,
+    },
+    AbandonWait,
+    Suspend,
+    SetResult(Bytes),
     /// With the reason.
     GiveUp(String),
 }
 
 impl Step {
-    /// Whether it ends the transaction, unless it begins a wait.
+    /// Whether it ends the transaction, unless it leaves a wait to the job's response.
     pub(super) fn commits(&self) -> bool {
-        !matches!(self, Self::Get(_) | Self::GiveUp(_))
+        matches!(
+            self,
+            Self::Begin { .. }
+                | Self::Finish(..)
+                | Self::Fail(_, _, Some(_))
+                | Self::Wait { .. }
+                | Self::Suspend
+        )
     }
 }

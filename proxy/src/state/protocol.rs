@@ -6,12 +6,13 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::internal::blob::KindName;
-use funk_state::limits::{MAX_FAILURE_BYTES, MAX_TERMS, MIN_TIMER_INTERVAL};
-use funk_state::{Items, Repeat, RetryPolicy};
+use funk_state::limits::{MAX_TERMS, MIN_TIMER_INTERVAL};
+use funk_state::{Items, Repeat};
 use percent_encoding::{percent_decode, percent_decode_str};
 
 use super::fault::Fault;
-use super::operation::{Change, Operation, Read, Step, TermChange};
+use super::job_protocol::{order, retry_policy, step};
+use super::operation::{Change, Operation, Read, TermChange};
 use super::query::{Query, TIME_USAGE, due_time, duration, name};
 
 /// The largest transaction fits, in Base64.
@@ -20,7 +21,6 @@ const MAX_BATCH_OPERATIONS: usize = 4_096;
 const DEFAULT_LIMIT: usize = 100;
 const USAGE: &str = "expected GET, PUT or DELETE on the URL or on URL/timers/NAME, URL/maps/NAME/ITEM, URL/indexes/NAME/TERM, URL/jobs/NAME or URL/expiry, \
                      or POST on URL/logs/NAME, URL/steps/NAME, URL/send, URL/batch, URL/commit or URL/rollback";
-const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, or POST on URL/waits/NAME, URL/sleeps/NAME or URL/fail";
 const TIMER_USAGE: &str = "give the time as ?after=SECONDS, ?at=SECONDS since 1970, ?every=SECONDS or ?cron=EXPRESSION&zone=ZONE, \
                            and without a body";
 
@@ -33,20 +33,20 @@ pub(super) struct Handlers {
 }
 
 /// How the query of a timer says that it repeats.
-fn repeat(query: &str, body: &[u8]) -> Result<Repeat, Fault> {
-    let (mut query, usage) = (Query::new(query)?, || Fault::invalid(TIMER_USAGE));
+pub(super) fn repeat(mut query: Query<'_>, body: &[u8]) -> Result<Repeat, Fault> {
+    let usage = || Fault::invalid(TIMER_USAGE);
     let [every, cron, zone] = ["every", "cron", "zone"]
         .map(|name| Some(String::from_utf8_lossy(&query.bytes(name)?).into_owned()));
     match (every, cron, zone) {
         _ if !body.is_empty() || !query.is_empty() => Err(usage()),
         (Some(seconds), None, None) => match duration(&seconds).ok_or_else(usage)? {
             interval if interval >= MIN_TIMER_INTERVAL => Ok(Repeat::every(interval)),
-            _ => Err(Fault::invalid(&format!(
+            _ => Err(Fault::bad_input(format!(
                 "a timer's interval must be at least {MIN_TIMER_INTERVAL:?}"
             ))),
         },
         (None, Some(cron), zone) => Repeat::cron(&cron, zone.as_deref().unwrap_or("UTC"))
-            .map_err(|error| Fault::invalid(&error.to_string())),
+            .map_err(|error| Fault::bad_input(error.to_string())),
         _ => Err(usage()),
     }
 }
@@ -119,19 +119,20 @@ impl Handlers {
             ("DELETE", "timers", Some(timer)) if !timer.is_empty() => {
                 Operation::CancelTimer(timer.to_owned())
             }
-            ("PUT", "timers", Some(timer))
-                if !timer.is_empty()
-                    && !timer.contains(|c: char| c == ' ' || c.is_ascii_control()) =>
-            {
+            ("PUT", "timers", Some(timer)) => {
                 require(self.timers, "timers need `funk proxy --timer PATH`")?;
                 match due {
-                    Ok(due) => Operation::SetTimer(timer.to_owned(), due),
-                    Err(_) => Operation::RepeatTimer(timer.to_owned(), repeat(query, &body)?),
+                    Ok(due) => Operation::SetTimer(name(timer)?, due),
+                    Err(_) => {
+                        Operation::RepeatTimer(name(timer)?, repeat(Query::new(query)?, &body)?)
+                    }
                 }
             }
-            (_, "steps" | "waits" | "sleeps" | "fail", _) => {
-                Operation::Step(step(method, path, query, body, now)?)
-            }
+            (
+                _,
+                "steps" | "waits" | "sleeps" | "events" | "races" | "suspend" | "result" | "fail",
+                _,
+            ) => Operation::Step(step(method, path, query, body, now)?),
             ("PUT", "expiry", None) => {
                 Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))
             }
@@ -143,11 +144,8 @@ impl Handlers {
                     }
                     ("GET", "expiry", None) => Operation::GetExpiry,
                     ("GET", "jobs", Some(job)) => Operation::GetJob(name(job)?),
-                    ("PUT", "jobs", Some(rest)) if rest.contains('/') => {
-                        let [job, "signals", signal] = Vec::from_iter(rest.split('/'))[..] else {
-                            return Err(Fault::invalid("expected URL/jobs/JOB/signals/NAME"));
-                        };
-                        Operation::Signal(name(job)?, name(signal)?, body.into())
+                    ("PUT" | "POST", "jobs", Some(rest)) if rest.contains('/') => {
+                        order(method, rest, body)?
                     }
                     ("GET", "snapshot", rest) => {
                         Operation::Snapshot(rest.map(|path| read(path, &mut query)).transpose()?)
@@ -204,7 +202,10 @@ impl Handlers {
                     body.is_empty(),
                     "a job has no body; store its input in the same transaction",
                 )?;
-                Change::StartJob(name(job)?, retry_policy(query)?)
+                match query.parse("replace")? {
+                    Some(false) => Change::EnsureJob(name(job)?, retry_policy(query)?),
+                    _ => Change::StartJob(name(job)?, retry_policy(query)?),
+                }
             }
             ("DELETE", ["jobs", job]) => Change::CancelJob(name(job)?),
             _ => return Err(Fault::invalid(USAGE)),
@@ -278,58 +279,6 @@ fn read(path: &str, query: &mut Query<'_>) -> Result<Read, Fault> {
     })
 }
 
-fn step(
-    method: &str,
-    path: &str,
-    query: &str,
-    body: Vec<u8>,
-    now: Duration,
-) -> Result<Step, Fault> {
-    let until = || {
-        let until = due_time(query, now).filter(|_| body.is_empty());
-        until.ok_or_else(|| Fault::invalid(TIME_USAGE))
-    };
-    let step = match (method, &Vec::from_iter(path.split('/'))[..]) {
-        ("POST", ["waits", wait]) if query.is_empty() && body.is_empty() => {
-            Step::Wait(name(wait)?, Duration::MAX)
-        }
-        ("POST", ["waits", wait]) => return Ok(Step::Wait(name(wait)?, until()?)),
-        ("POST", ["sleeps", sleep]) => return Ok(Step::Sleep(name(sleep)?, until()?)),
-        ("GET", ["steps", step]) => Step::Get(name(step)?),
-        ("POST", ["steps", step]) if body.is_empty() => Step::Begin(name(step)?),
-        ("PUT", ["steps", step]) => Step::Finish(name(step)?, body.into()),
-        ("POST", ["fail"]) if !body.trim_ascii().is_empty() => {
-            let reason = String::from_utf8_lossy(body.trim_ascii());
-            Step::GiveUp(reason[..reason.floor_char_boundary(MAX_FAILURE_BYTES)].to_owned())
-        }
-        ("POST", ["fail"]) => return Err(Fault::invalid("give the reason as the body")),
-        _ => return Err(Fault::invalid(STEP_USAGE)),
-    };
-    Query::new(query)?.end().map(|()| step)
-}
-
-/// The policy that the start of a job names, if any.
-fn retry_policy(query: &mut Query<'_>) -> Result<Option<RetryPolicy>, Fault> {
-    let attempts = query.parse::<u32>("attempts")?;
-    let mut seconds = |name| {
-        let invalid = || Fault::invalid(&format!("`{name}` must be seconds"));
-        let text = query.parse::<String>(name)?;
-        text.map(|text| duration(&text).ok_or_else(invalid))
-            .transpose()
-    };
-    let (first, max) = (seconds("backoff")?, seconds("max_backoff")?);
-    if attempts == Some(0) {
-        return Err(Fault::invalid(
-            "`attempts` must be at least 1; leave it out to retry without end",
-        ));
-    }
-    let policy = RetryPolicy::default();
-    let policy = attempts.into_iter().fold(policy, RetryPolicy::attempts);
-    let policy = first.into_iter().fold(policy, RetryPolicy::backoff);
-    let policy = max.into_iter().fold(policy, RetryPolicy::max_backoff);
-    Ok(Some(policy).filter(|policy| *policy != RetryPolicy::default()))
-}
-
 fn decode(term: &[u8]) -> Bytes {
     percent_decode(term).collect()
 }
@@ -359,7 +308,9 @@ fn term_change(
             }
             Ok(TermChange::Derive(
                 version.ok_or_else(|| Fault::invalid(usage))?,
-                terms,
+                query.bytes("error").map_or(Ok(terms), |reason| {
+                    Err(String::from_utf8_lossy(&reason).into_owned())
+                }),
             ))
         }
     }

@@ -329,6 +329,9 @@ impl Attempt {
     /// Commits if the response reports success, and keeps the URL working if the response is a stream.
     async fn commit(self, key: Option<&IdempotencyKey>) -> Result<Response<Body>, Fault> {
         let mut session = self.session;
+        if self.response.status().is_client_error() {
+            session.accept_rejection();
+        }
         session.check()?;
         let (head, body) = self.response.into_parts();
         let is_upgrade = head.status == StatusCode::SWITCHING_PROTOCOLS;

@@ -10,7 +10,7 @@ use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
 use funk_http::Shard;
-use funk_state::internal::blob::{Admission, Blob, KindName, Upload};
+use funk_state::internal::blob::{Admission, Blob, Failed, KindName, Upload};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
 use http::StatusCode;
@@ -155,6 +155,13 @@ impl Session {
         match &self.transaction {
             Transaction::Failed(fault) => Err(fault.clone()),
             _ => Ok(()),
+        }
+    }
+
+    /// The program has rejected its client's request. If that request's input has failed the transaction, the client gets the rejection.
+    pub(super) fn accept_rejection(&mut self) {
+        if self.check().is_err_and(|fault| fault.is_bad_input) {
+            self.transaction = Transaction::Idle;
         }
     }
 
@@ -379,13 +386,9 @@ impl Session {
             Operation::Read(read) => return Box::pin(self.read(read)).await,
             Operation::Change(change) => return Box::pin(self.change(change)).await,
             Operation::Step(step) => return Box::pin(self.step(step)).await,
-            Operation::Signal(job, name, value) => {
-                let blob = self.lock().await?;
-                let sent = Box::pin(blob.signal(&job, &name, value)).await;
-                return Ok(match sent.map_err(|error| self.admission.excuse(error))? {
-                    true => Reply::Done,
-                    false => Reply::Value(None),
-                });
+            Operation::Job(job, order) => {
+                let reply = Box::pin(order.apply(self.lock().await?, &job)).await;
+                return Ok(reply.map_err(|error| self.admission.excuse(error))?);
             }
             Operation::Snapshot(read) => {
                 let excuse = |error| self.admission.excuse(error);
@@ -441,7 +444,12 @@ impl Session {
             }
             Operation::Commit => {
                 self.has_committed = true;
-                if let Some(blob) = self.end()? {
+                if let Some(mut blob) = self.end()? {
+                    if let Some(job) = &self.admission.job {
+                        Box::pin(blob.store_errors(job))
+                            .await
+                            .map_err(|error| self.admission.excuse(error))?;
+                    }
                     self.admission.commit(blob).await?;
                 }
             }
@@ -468,13 +476,21 @@ impl Session {
         let job = job.ok_or_else(|| {
             Fault::invalid("only a job has steps and waits, and can fail for good")
         })?;
+        if matches!(step, Step::GiveUp(_)) && job.failure.is_some() {
+            return Err(Fault::invalid(
+                "the job has failed for good already; handle the header `funk-failure`, and respond with 2xx",
+            ));
+        }
         let finished = match &step {
             Step::Finish(name, _) => Some(name.clone()),
             _ => None,
         };
-        let commits = step.commits();
-        let reply = step.apply(self.lock().await?, &job).await?;
-        let begins_wait = matches!(reply, Reply::Status(StatusCode::ACCEPTED, _));
+        // An error without a policy changes no row, so it leaves the transaction as it has found it.
+        let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
+        let reply = step.apply(self.lock().await?, &job).await;
+        let reply = reply.map_err(|error| self.admission.excuse(error))?;
+        let begins_wait =
+            matches!(reply, Reply::Status(StatusCode::ACCEPTED, _)) && !job.is_suspended();
         self.has_begun_wait |= begins_wait;
         // Committing a wait here would close the job's connection before the program has the reply.
         if commits
@@ -484,6 +500,9 @@ impl Session {
         {
             finished.iter().for_each(|name| job.unmark(name));
             return Err(error.into());
+        }
+        if finished.is_some() {
+            job.note_progress();
         }
         Ok(reply)
     }
@@ -543,6 +562,10 @@ impl Session {
         if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written)
             && !mutated(Mutant::ValueVersionFalls)
         {
+            self.admission
+                .job
+                .iter()
+                .for_each(|job| job.fails(Failed::Excusably));
             return Err(Fault::newer(stored, written));
         }
         match value {

@@ -1,42 +1,100 @@
-//! Carries out the operations of a job on its steps and waits.
+//! Carries out the operations on jobs, and those of a job on its steps and waits.
 
-use funk_state::internal::blob::{self, Attempt, Blob, Waited};
+use funk_state::Error;
+use funk_state::internal::blob::{self, Attempt, Awaited, Blob, Waited};
 use http::StatusCode;
+use serde_json::{Value, json};
 
-use super::fault::Fault;
-use super::operation::Step;
-use super::reply::Reply;
+use super::operation::{JobOrder, Step};
+use super::reply::{Reply, with_body};
 
-impl Step {
-    pub(super) async fn apply(self, blob: &mut Blob, job: &Attempt) -> Result<Reply, Fault> {
-        let waited = match self {
-            Self::Get(name) => return Ok(Reply::Value(blob.step_result(job, &name).await?)),
-            Self::Begin(name) => {
-                return Ok(match blob.begin_step(job, &name).await? {
-                    blob::Step::Done(result) => Reply::Value(Some(result)),
-                    blob::Step::New(id) => Reply::Status(StatusCode::CREATED, id),
-                });
-            }
-            Self::Finish(name, result) => {
-                blob.finish_step(job, &name, result).await?;
-                return Ok(Reply::Done);
-            }
-            Self::GiveUp(_) if job.failure.is_some() => {
-                return Err(Fault::invalid(
-                    "the job has failed for good already; handle the header `funk-failure`, and respond with 2xx",
+/// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.
+const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
+/// The program must respond at once.
+const SUSPENDED: Reply = Reply::Status(StatusCode::ACCEPTED, String::new());
+
+impl JobOrder {
+    pub(super) async fn apply(self, blob: &mut Blob, job: &str) -> Result<Reply, Error> {
+        let is_accepted = match self {
+            Self::Signal(source, value) => blob.signal(job, source, value).await?,
+            Self::Abort(reason) => blob.abort_job(job, &reason).await?,
+            Self::SkipWait(name) => blob.skip_wait(job, name.as_deref()).await?,
+            Self::TakeUnread => {
+                let taken = blob.take_unread(job).await?;
+                let signals = taken
+                    .iter()
+                    .map(|(name, value)| with_body(json!({"name": name}), value));
+                return Ok(Reply::Json(
+                    json!({"signals": Value::from_iter(signals)}).to_string(),
                 ));
             }
-            Self::GiveUp(reason) => {
-                job.give_up(reason);
-                return Ok(Reply::Done);
-            }
-            Self::Wait(name, until) => blob.wait(job, name, true, until).await?,
-            Self::Sleep(name, until) => blob.wait(job, name, false, until).await?,
         };
-        Ok(match waited {
-            Waited::Signal(value) => Reply::Value(Some(value)),
-            Waited::TimedOut => Reply::Done,
-            Waited::Pending => Reply::Status(StatusCode::ACCEPTED, String::new()),
+        Ok(if is_accepted {
+            Reply::Done
+        } else {
+            Reply::Value(None)
         })
+    }
+}
+
+impl Step {
+    pub(super) async fn apply(self, blob: &mut Blob, job: &Attempt) -> Result<Reply, Error> {
+        match self {
+            Self::Get(name) => return Ok(Reply::Value(blob.step_result(job, &name).await?)),
+            Self::GetId(name) => {
+                return Ok(Reply::Value(
+                    blob.begun_id(job, &name).await?.map(Into::into),
+                ));
+            }
+            Self::Begin {
+                name,
+                reports_errors,
+            } => {
+                return Ok(match blob.begin_step(job, &name, reports_errors).await? {
+                    blob::Step::Done(result) => Reply::Value(Some(result)),
+                    blob::Step::New(id) => Reply::Status(StatusCode::CREATED, id),
+                    blob::Step::Failed(error) => {
+                        Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
+                    }
+                    blob::Step::Pending => PENDING,
+                });
+            }
+            Self::Finish(name, result) => blob.finish_step(job, &name, result).await?,
+            Self::Fail(name, error, policy) => {
+                if blob.fail_step(job, &name, error, policy).await? {
+                    return Ok(PENDING);
+                }
+            }
+            Self::Unhandled(name) => job.note_unhandled(&name),
+            Self::Wait {
+                name,
+                awaited,
+                until,
+                is_polled,
+            } => {
+                let is_race = matches!(awaited, Awaited::Race(_));
+                return Ok(match blob.poll_wait(job, &name, awaited, until).await? {
+                    Waited::Received(source, value) if is_race => Reply::Json(
+                        with_body(
+                            json!({"type": source.label(), "name": source.name()}),
+                            &value,
+                        )
+                        .to_string(),
+                    ),
+                    Waited::Received(_, value) => Reply::Value(Some(value)),
+                    Waited::Step(name) => {
+                        Reply::Json(json!({"type": "step", "name": name}).to_string())
+                    }
+                    Waited::TimedOut => Reply::Done,
+                    Waited::Pending if is_polled => PENDING,
+                    Waited::Pending => blob.begin_waiting(job).await.map(|()| SUSPENDED)?,
+                });
+            }
+            Self::AbandonWait => job.abandon_wait(),
+            Self::Suspend => return job.suspend().map(|()| SUSPENDED),
+            Self::SetResult(result) => blob.set_result(job, result).await?,
+            Self::GiveUp(reason) => job.give_up(reason),
+        }
+        Ok(Reply::Done)
     }
 }

@@ -1,12 +1,13 @@
-//! What the program can wait for beside its transaction: the commit of its response, and the growth of a log.
+//! What the program can wait for beside its transaction: the commit of its response, the growth of a log, and the end of a job.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use funk::runtime::Environment;
+use funk_state::internal::blob::job_outcome;
 use funk_state::limits::MAX_READ_BYTES;
-use funk_state::{EntityClient, ErrorKind, Start};
+use funk_state::{EntityClient, ErrorKind, JobOutcome, Start};
 use futures_util::{FutureExt, StreamExt};
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 use super::collections;
 use super::fault::Fault;
 use super::query::{Query, duration, name};
-use super::reply::Reply;
+use super::reply::{Reply, with_body};
 
 /// How long the outcome of a commit is kept for the program.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,6 +60,32 @@ impl Outcomes {
     }
 }
 
+fn timeout(query: &mut Query<'_>) -> Result<Duration, Fault> {
+    let timeout = query.raw("timeout").map_or(Some(DEFAULT_WAIT), duration);
+    timeout
+        .filter(|timeout| *timeout <= MAX_WAIT)
+        .ok_or_else(|| Fault::invalid("`timeout` must be at most 60 seconds"))
+}
+
+/// `GET URL/result`: the outcome of any entity's job, as soon as it has ended.
+pub(super) async fn job_result(client: &EntityClient, query: &str) -> Result<Reply, Fault> {
+    let mut query = Query::new(query)?;
+    let kind = query.kind()?;
+    let key = query.key()?.into();
+    let job = name(&String::from_utf8_lossy(
+        &query.bytes("job").unwrap_or_default(),
+    ))?;
+    let timeout = timeout(&mut query)?;
+    query.end()?;
+    let outcome = match job_outcome(client, kind.as_str(), key, &job, timeout).await? {
+        JobOutcome::Succeeded(result) => with_body(json!({"state": "ended"}), &result),
+        JobOutcome::Failed(reason) => json!({"state": "failed", "reason": reason}),
+        JobOutcome::NoResult => json!({"state": "ended"}),
+        _ => json!({"state": "running"}),
+    };
+    Ok(Reply::Json(outcome.to_string()))
+}
+
 /// `GET URL/wait`: the durable entries after a position, as soon as there is one (rule E18).
 pub(super) async fn entries(client: &EntityClient, query: &str) -> Result<Reply, Fault> {
     let mut query = Query::new(query)?;
@@ -66,10 +93,7 @@ pub(super) async fn entries(client: &EntityClient, query: &str) -> Result<Reply,
     let log = String::from_utf8(query.bytes("log").unwrap_or_default()).unwrap_or_default();
     let log = collections::log(&name(&log)?);
     let start = query.parse("after")?.map_or(Start::First, Start::After);
-    let timeout = query.parse::<String>("timeout")?;
-    let timeout = timeout.map_or(Some(DEFAULT_WAIT), |text| duration(&text));
-    let timeout = timeout.filter(|timeout| *timeout <= MAX_WAIT);
-    let timeout = timeout.ok_or_else(|| Fault::invalid("`timeout` must be at most 60 seconds"))?;
+    let timeout = timeout(&mut query)?;
     query.end()?;
     let mut subscription = client
         .subscribe(kind.as_str(), key, &log, start)

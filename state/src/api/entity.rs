@@ -14,11 +14,14 @@ use serde::de::DeserializeOwned;
 use crate::api::client::{Ask, EntityClient};
 use crate::api::collections::{Readable, Writable, to_json};
 use crate::api::index::Derivations;
+use crate::api::job::VERSION;
+use crate::api::job::waits::Named;
 use crate::api::kind::EntityState;
 use crate::api::repeat::Repeat;
 use crate::engine::Due;
 use crate::format::json;
 use crate::format::record::State;
+use crate::format::steps::Source;
 use crate::shell::execution::{Encode, Execution};
 use crate::shell::transaction::access::{Read, Reader, Write, Writer};
 use crate::shell::transaction::draft::Draft;
@@ -153,6 +156,15 @@ impl<T: EntityState> Entity<T> {
         ))
     }
 
+    /// In the handler of a repeating timer: the time that it fires for, in every attempt. After downtime that is the first one that it missed.
+    ///
+    /// For a timer that does not repeat, it is the time at which this attempt was due.
+    pub fn planned_time(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(
+            self.execution.request.timer.as_ref()?.planned_ms(),
+        ))
+    }
+
     /// In the handler of a timer or a durable message: one more than the number of times that it has failed. Elsewhere it is 1.
     ///
     /// An attempt that was cut off by a crash or a move does not count, so 1 does not prove that the handler has never run.
@@ -224,6 +236,8 @@ impl<T: EntityState> Entity<T> {
     }
 
     /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
+    ///
+    /// A job that starts itself anew keeps the signals and events that it has not consumed.
     pub fn start_job(&mut self, name: &str) {
         self.writer().start_job(name, None);
     }
@@ -231,6 +245,20 @@ impl<T: EntityState> Entity<T> {
     /// Starts a job as [`start_job`](Self::start_job) does, with a policy for its retries.
     pub fn start_job_with(&mut self, name: &str, policy: RetryPolicy) {
         self.writer().start_job(name, Some(policy));
+    }
+
+    /// Starts a job unless it is running.
+    pub fn ensure_job(&mut self, name: &str) {
+        if !self.has_job(name) {
+            self.start_job(name);
+        }
+    }
+
+    /// Starts a job with a policy for its retries, unless it is running.
+    pub fn ensure_job_with(&mut self, name: &str, policy: RetryPolicy) {
+        if !self.has_job(name) {
+            self.start_job_with(name, policy);
+        }
     }
 
     /// Cancels a job, which can then commit nothing more, and deletes its steps. Returns whether there was one.
@@ -252,8 +280,53 @@ impl<T: EntityState> Entity<T> {
         name: &str,
         value: &V,
     ) -> Result<bool, Error> {
-        let value = to_json(value, super::steps::VERSION)?;
-        self.steps().signal(job, name, value).await
+        let value = to_json(value, VERSION)?;
+        self.steps()
+            .signal(job, Source::Signal(name.to_owned()), value)
+            .await
+    }
+
+    /// Adds an event to those that a job of this entity takes in order, with [`next_event`](crate::Job::next_event).
+    ///
+    /// Returns `false`, and sends nothing, if there is no such job or it has failed for good. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// As for [`signal_job`](Self::signal_job).
+    pub async fn send_event<V: Serialize + DeserializeOwned>(
+        &mut self,
+        job: &str,
+        name: &str,
+        value: &V,
+    ) -> Result<bool, Error> {
+        let value = to_json(value, VERSION)?;
+        self.steps()
+            .signal(job, Source::Event(name.to_owned()), value)
+            .await
+    }
+
+    /// Removes and returns the signals and events that jobs of this name had not consumed when they ended or were replaced.
+    ///
+    /// A job's own transaction also gets those that wait for it. It returns at most 1,000 or about 4 MiB, so repeat it until it returns none.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn take_unread_signals(&mut self, job: &str) -> Result<Vec<Named>, Error> {
+        let taken = self.steps().take_unread(job).await?;
+        Ok(taken
+            .into_iter()
+            .map(|(name, value)| Named { name, value })
+            .collect())
+    }
+
+    /// Cancels a job, and has [`on_job_failed`](crate::Kind::on_job_failed) compensate for it. Returns `false` if it has ended or failed already.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn abort_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
+        self.steps().fail_job(job, reason).await
     }
 
     pub(super) fn steps(&mut self) -> Steps<'_> {
@@ -339,11 +412,12 @@ impl<T: EntityState> Drop for Entity<T> {
             let draft = self.draft.take();
             let version = self.version;
             let indexes = self.execution.shell.kinds.derivations::<T>();
+            let can_skip = indexes.is_some() && self.execution.shell.gateway.has_workflows();
             Box::new(move || match value {
                 None => Ok(draft),
                 Some(value) => {
                     let encoded = catch_unwind(AssertUnwindSafe(|| {
-                        encode(&value, draft, version, indexes.as_deref())
+                        encode(&value, draft, version, indexes.as_deref(), can_skip)
                     }));
                     encoded.unwrap_or_else(|_| panicked())
                 }
@@ -358,6 +432,7 @@ fn encode<T: EntityState>(
     mut draft: Draft,
     version: u32,
     indexes: Option<&Derivations<T>>,
+    can_skip: bool,
 ) -> Result<Draft, Error> {
     let foreign = draft
         .content
@@ -375,8 +450,11 @@ fn encode<T: EntityState>(
     // Without the spare capacity, which the memory budget would not see.
     let data = data.into_boxed_slice().into();
     draft.is_own = is_own;
+    let may_skip = |index: &str, version| can_skip && draft.content.lacks_terms(index, version);
+    let derived = indexes
+        .map(|indexes| indexes.derive(value, &may_skip))
+        .transpose()?;
     draft.content.state = Some(State { version, data });
-    let derived = indexes.map(|indexes| indexes.derive(value)).transpose()?;
     draft.content.set_derived(derived.unwrap_or_default());
     Ok(draft)
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::api::kind::EntityState;
 use crate::format::head::Terms;
-use crate::format::index::{Derived, STALE};
+use crate::format::index::{Derived, STALE, check_term};
 use crate::format::json;
 use crate::format::record::{RecordKey, State};
 use crate::shell::registry::{Indexer, Registry, Schema};
@@ -110,13 +110,36 @@ impl<T: EntityState> Derivations<T> {
         self.0.push((index, Box::new(derive)));
     }
 
-    pub(super) fn derive(&self, state: &T) -> Result<Derived, Error> {
+    /// An index whose terms fail leaves the entity out if `may_skip` allows that for its name and version (rule X5).
+    pub(super) fn derive(
+        &self,
+        state: &T,
+        may_skip: &dyn Fn(&str, u32) -> bool,
+    ) -> Result<Derived, Error> {
         let mut derived = Derived::new();
+        let mut count = 0;
         for &(Index { name, version, .. }, ref derive) in &self.0 {
-            let named =
-                |error: Error| error.map_message(|text| format!("the index {name:?}: {text}"));
-            let terms = derive(state).map_err(named)?;
-            derived.insert(name, Terms { version, terms });
+            let panicked = |_| Err(Error::new(ErrorKind::Panicked, "its function panicked"));
+            let terms = catch_unwind(AssertUnwindSafe(|| derive(state)))
+                .unwrap_or_else(panicked)
+                .and_then(|terms| {
+                    terms.iter().try_for_each(|term| check_term(term))?;
+                    Error::check_size(
+                        "the number of an entity's terms",
+                        count + terms.len(),
+                        MAX_TERMS,
+                    )?;
+                    Ok(terms)
+                });
+            let own = match terms {
+                Ok(terms) => Terms::new(version, terms),
+                Err(error) if may_skip(name, version) => Terms::failed(version, &error),
+                Err(error) => {
+                    return Err(error.map_message(|text| format!("the index {name:?}: {text}")));
+                }
+            };
+            count += own.terms.len();
+            derived.insert(name, own);
         }
         Ok(derived)
     }
@@ -142,9 +165,9 @@ impl Registry {
             self.derivations.insert(TypeId::of::<T>(), all.clone());
         }
         let (reader, schema) = (schema.clone(), schema.clone());
-        let derive = move |entity: &RecordKey, state: &State| {
+        let derive = move |entity: &RecordKey, state: &State, may_skip: bool| {
             guarded(entity, || {
-                let derived = all.derive(&reader.decode(entity, state)?);
+                let derived = all.derive(&reader.decode(entity, state)?, &|_, _| may_skip);
                 derived.map_err(|error| error.map_message(|text| format!("{entity}: {text}")))
             })
         };

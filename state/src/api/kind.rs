@@ -16,12 +16,15 @@ use crate::api::collections::{Log, from_json};
 use crate::api::entity::Entity;
 use crate::api::index::{Derivations, Index};
 use crate::api::job::Job;
+use crate::api::job::handlers::Jobs;
+use crate::api::repeat::Repeat;
 use crate::api::snapshot::Snapshot;
-use crate::api::steps::Jobs;
 use crate::format::json::{self, Problem};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::shell::execution::Returned;
-use crate::shell::registry::{Fire, Handle, Handled, Handler, Registered, Registry, Schema};
+use crate::shell::registry::{
+    Fire, Handle, Handled, Handler, Registered, Registry, Schedule, Schema,
+};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::types::term::ToTerm;
@@ -78,6 +81,7 @@ pub struct Kind<T> {
     handlers: Vec<(&'static str, Handler)>,
     fire: Option<Box<Fire>>,
     jobs: Jobs<T>,
+    schedules: Vec<Schedule>,
     published: Vec<String>,
     state: PhantomData<fn() -> T>,
 }
@@ -107,6 +111,7 @@ impl<T: EntityState> Kind<T> {
             schema: Schema::new(name),
             indexes: Derivations::new(),
             jobs: Jobs::new(),
+            schedules: Vec::new(),
             published: Vec::new(),
             handlers: Vec::new(),
             fire: None,
@@ -267,9 +272,9 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
-    /// Continues a job that has failed for good: by [`GiveUp`](crate::GiveUp), or in its last attempt. The handler gets the reason.
+    /// Continues a job that has failed for good: by [`GiveUp`](crate::GiveUp), in its last attempt, or by [`Entity::abort_job`]. The handler gets the reason.
     ///
-    /// It can read the [results](Job::result) of the job's steps, and take further steps to compensate. It is retried without end, and
+    /// It can find out which steps have [begun](Job::begun), read their [results](Job::result), and take further steps to compensate. It is retried without end, and
     /// the job ends when it returns `Ok`. Without this handler, such a job just ends.
     pub fn on_job_failed<F>(
         mut self,
@@ -279,9 +284,47 @@ impl<T: EntityState> Kind<T> {
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         self.jobs.failed = Some(Box::new(move |job| {
-            let reason = job.attempt.failure.clone().unwrap_or_default();
+            let reason = job.failure().unwrap_or_default();
             Box::pin(handler(job, reason))
         }));
+        self
+    }
+
+    /// Lets jobs handle a step's error of this type by downcasting it, also in later attempts. The name is stored with each such error.
+    ///
+    /// `io::Error`, [`Error`] and [`GiveUp`](crate::GiveUp) need no registration. Other types come back as a [`StepError`](crate::StepError).
+    ///
+    /// # Panics
+    ///
+    /// If the name is taken.
+    pub fn step_error<E>(mut self, name: &'static str) -> Self
+    where
+        E: std::error::Error + Serialize + DeserializeOwned + Send + Sync + 'static,
+    {
+        self.jobs.error_types.add::<E>(name);
+        self
+    }
+
+    /// Sets a [repeating timer](Entity::set_repeating_timer) of one entity whenever a node starts, as soon as the cluster serves.
+    ///
+    /// The timer stays until it is cancelled, also if a later program no longer has this call.
+    ///
+    /// # Panics
+    ///
+    /// If the key, the name or the interval exceeds a [limit](crate::limits).
+    pub fn schedule(mut self, key: impl Into<bytes::Bytes>, timer: &str, repeat: Repeat) -> Self {
+        let key = key.into();
+        let mut content = Content::default();
+        let checked = RecordKey::checked(&self.schema.name, &key)
+            .and(content.repeat_timer(timer, &repeat.0, 0))
+            .and(content.check_limits());
+        checked.unwrap_or_else(|error| panic!("the timer {timer:?} cannot be scheduled: {error}"));
+        self.schedules.push(Schedule {
+            kind: self.schema.name.clone(),
+            key,
+            timer: timer.to_owned(),
+            rule: repeat.0,
+        });
         self
     }
 
@@ -439,7 +482,9 @@ impl Registry {
                 "two handlers take a message called {message:?}; give one type another `Message::name`"
             );
         }
-        self.jobs.insert(name.clone(), kind.jobs.erase());
+        self.jobs
+            .insert(name.clone(), kind.jobs.erase(name.clone()));
+        self.schedules.extend(kind.schedules);
         self.published
             .extend(kind.published.into_iter().map(|log| (name.clone(), log)));
         let unhandled = |_: &str, _| -> Handled {

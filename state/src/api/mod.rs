@@ -10,5 +10,4 @@ pub(crate) mod kind;
 pub(crate) mod query;
 pub(crate) mod repeat;
 pub(crate) mod snapshot;
-mod steps;
 pub(crate) mod subscription;

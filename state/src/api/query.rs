@@ -18,8 +18,8 @@ use crate::format::index::{IndexId, LISTING, SHARD, check_version};
 use crate::format::json;
 use crate::format::keys::successor;
 use crate::types::error::{Error, ErrorKind};
-use crate::types::index_status::IndexStatus;
-use crate::types::limits::MAX_KEY_BYTES;
+use crate::types::index_status::{IndexStatus, SkippedEntity};
+use crate::types::limits::{MAX_COUNT, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::types::term::{Term, ToTerm};
 use crate::wire::index::{Answer, Find, IndexCall};
 use crate::wire::{Call, is_unknown_call};
@@ -131,6 +131,22 @@ impl EntityClient {
         self.call_index(SHARD, IndexCall::Status).await
     }
 
+    /// A page of the entities that an index leaves out, in the order of their keys. Continue `after` the last one until a page is empty.
+    ///
+    /// # Errors
+    ///
+    /// As for [`indexes`](Self::indexes).
+    pub async fn skipped_entities(
+        &self,
+        kind: &str,
+        index: &str,
+        after: Option<&[u8]>,
+    ) -> Result<Vec<SkippedEntity>, Error> {
+        let from = after.map(successor).unwrap_or_default();
+        self.call_index(SHARD, IndexCall::Skipped(IndexId::new(kind, index), from))
+            .await
+    }
+
     /// Starts to delete an index with all its terms, or without a name the listing of a kind. Returns whether there is one.
     ///
     /// A program that still has the index declares it again.
@@ -179,9 +195,13 @@ impl<T> Query<T> {
         self
     }
 
-    fn bound(self, term: &impl ToTerm, bounds: fn(&IndexId, &[u8]) -> [Option<Bytes>; 2]) -> Self {
+    fn bound(
+        self,
+        term: Result<Term, Error>,
+        bounds: fn(&IndexId, &[u8]) -> [Option<Bytes>; 2],
+    ) -> Self {
         self.change(|find| {
-            let term = term.to_term()?.0;
+            let term = term?.0;
             Error::check_size(
                 "the length of a condition in bytes",
                 term.len(),
@@ -195,7 +215,7 @@ impl<T> Query<T> {
 
     /// Only this term.
     pub fn equal(self, term: impl ToTerm) -> Self {
-        self.bound(&term, |id, term| {
+        self.bound(term.to_term(), |id, term| {
             let Range { start, end } = id.equal(term);
             [Some(start), Some(end)]
         })
@@ -203,7 +223,7 @@ impl<T> Query<T> {
 
     /// Only texts that start with this text, or tuples that start with the items of this tuple, such as `("ann",)`.
     pub fn prefix(self, prefix: impl ToTerm) -> Self {
-        self.bound(&prefix, |id, prefix| {
+        self.bound(prefix.to_term(), |id, prefix| {
             let Range { start, end } = id.starting_with(prefix);
             [Some(start), Some(end)]
         })
@@ -211,22 +231,30 @@ impl<T> Query<T> {
 
     /// Only this term and greater ones.
     pub fn from(self, term: impl ToTerm) -> Self {
-        self.bound(&term, |id, term| [Some(id.equal(term).start), None])
+        self.bound(term.to_term(), |id, term| {
+            [Some(id.equal(term).start), None]
+        })
     }
 
-    /// Only greater terms.
+    /// Only greater terms. A tuple stands for all that start with its items.
     pub fn after(self, term: impl ToTerm) -> Self {
-        self.bound(&term, |id, term| [Some(id.equal(term).end), None])
+        self.bound(term.to_upper_bound(), |id, term| {
+            [Some(id.equal(term).end), None]
+        })
     }
 
-    /// Only this term and lesser ones.
+    /// Only this term and lesser ones. A tuple stands for all that start with its items.
     pub fn through(self, term: impl ToTerm) -> Self {
-        self.bound(&term, |id, term| [None, Some(id.equal(term).end)])
+        self.bound(term.to_upper_bound(), |id, term| {
+            [None, Some(id.equal(term).end)]
+        })
     }
 
     /// Only lesser terms.
     pub fn before(self, term: impl ToTerm) -> Self {
-        self.bound(&term, |id, term| [None, Some(id.equal(term).start)])
+        self.bound(term.to_term(), |id, term| {
+            [None, Some(id.equal(term).start)]
+        })
     }
 
     /// Begins with the greatest term.
@@ -286,6 +314,43 @@ impl<T> Query<T> {
     /// The same as bytes: JSON, or what a program behind the proxy has stored.
     pub fn values(self) -> Query<Option<Bytes>> {
         self.with_values(Ok)
+    }
+
+    /// Counts the entries of all pages, and stops at `up_to`. It costs as much as reading their keys.
+    ///
+    /// # Errors
+    ///
+    /// Those of a page, and if `up_to` exceeds [`MAX_COUNT`].
+    pub async fn count(self, up_to: usize) -> Result<usize, Error> {
+        if up_to > MAX_COUNT {
+            return Err(Error::bad_request(&format!(
+                "a query can count up to {MAX_COUNT}"
+            )));
+        }
+        let find = self.find?;
+        let mut cursor = self.cursor;
+        let mut count = 0;
+        while count < up_to {
+            let limit = MAX_PAGE_KEYS.min(up_to - count);
+            let query = Query {
+                client: self.client.clone(),
+                find: Ok(Find {
+                    limit,
+                    has_values: false,
+                    ..find.clone()
+                }),
+                cursor,
+                wait: self.wait,
+                read: |_| Ok(()),
+            };
+            let page = query.await?;
+            count += page.entries.len();
+            cursor = page.next;
+            if cursor.is_none() {
+                break;
+            }
+        }
+        Ok(count)
     }
 
     async fn run(self) -> Result<Page<T>, Error> {

@@ -28,6 +28,10 @@ fn rows(kind: &str, key: &[u8], content: &Content) -> BTreeSet<Bytes> {
     for (name, own) in &content.head().indexes {
         let id = IndexId::new(kind, name);
         rows.extend((own.version == STALE).then(|| id.mark(key)));
+        rows.extend(
+            (own.failure.is_some() && !mutated(Mutant::SkippedEntityUnreported))
+                .then(|| id.skipped(key)),
+        );
         rows.extend(own.terms.iter().map(|term| id.row(term, key)));
     }
     rows

@@ -1,15 +1,12 @@
 //! The record of a job: where it is kept, and how it counts attempts (rules W2 and W3 of `docs/internals/steps.md`).
 
-use std::time::Duration;
-
 use super::rows::ONLY;
 use super::write::change;
 use super::{Hold, Reset, Shard};
 use crate::format::head::Head;
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey, Timer};
-use crate::format::steps::Progress;
-use crate::later;
+use crate::format::steps::{Begun, Progress};
 use crate::store::batch::Change;
 use crate::types::retry::RetryPolicy;
 
@@ -57,6 +54,24 @@ impl JobRecord {
         counted.saturating_add(1)
     }
 
+    /// Rule W7: a stored result starts the attempts and the backoff again.
+    pub(crate) fn forget_failures(&mut self) {
+        self.timer.failures = 0;
+        self.progress.excused = 0;
+        self.progress.error = None;
+    }
+
+    /// Rule W7: the job waits for the retry of a step, which uses up none of its own attempts.
+    pub(crate) fn await_retry(&mut self, step: String, begun: Begun) {
+        self.timer.due_ms = begun.retry_ms;
+        let counted = self.attempt() - 1;
+        self.timer.failures = counted.saturating_add(begun.failures);
+        self.progress.excused = begun.failures;
+        self.progress.running = None;
+        self.progress.step = Some(step);
+        self.progress.error = begun.error;
+    }
+
     /// Rule W3: counts a failure, and decides what follows and when.
     pub(crate) fn fail(&mut self, how: Failed, policy: RetryPolicy, random: u64, now_ms: u64) {
         let (is_last, progress) = (policy.is_last(self.attempt()), &mut self.progress);
@@ -76,8 +91,7 @@ impl JobRecord {
         if progress.is_final {
             delay_ms = 0;
         }
-        let delay = Duration::from_millis(delay_ms);
-        self.timer.due_ms = later(now_ms, delay + delay / 4 * (random % 1_000) as u32 / 1_000);
+        self.timer.due_ms = RetryPolicy::due_ms(now_ms, delay_ms, random);
         self.timer.failures = self.timer.failures.saturating_add(1);
     }
 }
@@ -132,6 +146,8 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// After each failure: the next attempt, and the wait in milliseconds unless the job has failed for good.

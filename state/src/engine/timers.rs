@@ -35,6 +35,13 @@ impl Due {
         self.timer.failures.saturating_add(1)
     }
 
+    /// The time for which it fires. A timer that does not repeat knows only when this attempt was due.
+    pub(crate) fn planned_ms(&self) -> u64 {
+        self.repetition
+            .as_ref()
+            .map_or(self.timer.due_ms, |repetition| repetition.planned_ms)
+    }
+
     /// Removes the timer from a handler's copy of its entity, or sets it for its next time. `false`: a request has cancelled or moved it,
     /// so it must not take effect.
     pub(crate) fn take_from(&self, content: &mut Content, now_ms: u64) -> Result<bool, Error> {

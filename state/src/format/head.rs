@@ -38,6 +38,19 @@ pub(crate) struct Terms {
     /// The version of the index that has derived them, or 0 if the program sets them itself.
     pub(crate) version: u32,
     pub(crate) terms: BTreeSet<Bytes>,
+    /// Why this version cannot derive them, so that the index leaves the entity out (rule X5). It has a section of its own.
+    #[serde(skip)]
+    pub(crate) failure: Option<String>,
+}
+
+impl Terms {
+    pub(crate) fn new(version: u32, terms: BTreeSet<Bytes>) -> Self {
+        Self {
+            version,
+            terms,
+            failure: None,
+        }
+    }
 }
 
 /// Each field that serde skips is stored as a section (`format/sections.rs`).

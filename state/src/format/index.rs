@@ -32,6 +32,9 @@ pub(crate) const STALE: u32 = u32::MAX;
 /// Follows a zero byte of a term. It is greater than `END`, so a term precedes all that it is a prefix of.
 const ESCAPE: u8 = 0xff;
 const END: u8 = 1;
+/// In place of `END`, after an empty term: the index leaves the entity out. These rows precede all others.
+const SKIPPED: u8 = 0;
+const MAX_REASON_BYTES: usize = 256;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct IndexId {
@@ -157,6 +160,18 @@ impl IndexId {
         prefixed(self.escaped(prefix).into())
     }
 
+    /// The row of an entity whose terms cannot be derived (rule X5).
+    pub(crate) fn skipped(&self, key: &[u8]) -> Bytes {
+        [&self.prefix(KeyType::Term)[..], &[0, SKIPPED], key]
+            .concat()
+            .into()
+    }
+
+    /// The rows of all terms.
+    pub(crate) fn terms(&self) -> Range<Bytes> {
+        self.row(b"", b"")..self.starting_with(b"").end
+    }
+
     pub(crate) fn mark(&self, key: &[u8]) -> Bytes {
         [&self.prefix(KeyType::Mark), key].concat().into()
     }
@@ -190,7 +205,10 @@ impl Head {
     pub(super) fn term_bytes(&self) -> usize {
         let bytes = |(name, own): (&String, &Terms)| {
             let terms = own.terms.iter().map(|term| term.len() + size_of::<Bytes>());
-            name.len() + size_of::<Terms>() + terms.sum::<usize>()
+            name.len()
+                + own.failure.as_ref().map_or(0, String::len)
+                + size_of::<Terms>()
+                + terms.sum::<usize>()
         };
         self.known_terms().map(bytes).sum()
     }
@@ -217,6 +235,19 @@ impl Head {
 /// The terms that a program has derived from a state, by the name of their index.
 pub(crate) type Derived = BTreeMap<&'static str, Terms>;
 
+impl Terms {
+    /// Leaves the entity out of this version of an index.
+    pub(crate) fn failed(version: u32, error: &Error) -> Self {
+        let mut reason = error.to_string();
+        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+        Self {
+            version,
+            failure: Some(reason),
+            ..Self::default()
+        }
+    }
+}
+
 impl Content {
     /// The value of the entity's rows, which says whether it can expire. The time is left out, so that renewing it changes no row.
     pub(crate) fn row_value(&self) -> Bytes {
@@ -224,6 +255,13 @@ impl Content {
             Some(_) => Bytes::from_static(&[1]),
             None => Bytes::new(),
         }
+    }
+
+    /// Rule X5: whether the stored state has no terms of this version, so that a change is not to blame if it has none either.
+    pub(crate) fn lacks_terms(&self, index: &str, version: u32) -> bool {
+        let own = self.head().indexes.get(index);
+        self.state.is_some()
+            && own.is_none_or(|own| own.version != version || own.failure.is_some())
     }
 
     /// Replaces all terms that were derived from an earlier state (rule X4).
@@ -348,6 +386,15 @@ impl Catalog {
             })?;
         }
         self.begin_pass(id, version, false);
+        Ok(())
+    }
+
+    /// Rule X6: starts a build of an older version, if the index still has the newer one.
+    pub(crate) fn revert(&mut self, id: &IndexId, newer: u32, older: u32) -> Result<(), Error> {
+        check_version(older)?;
+        if self.version(&id.kind, &id.name) == Some(newer) && older < newer {
+            self.begin_pass(id, older, false);
+        }
         Ok(())
     }
 

@@ -9,33 +9,43 @@ use crate::format::head::Head;
 
 const CORRUPT: &str = "its record is corrupt";
 
-/// Assigns tags to the fields of the head that serde skips. A field is empty if it has its default.
-macro_rules! sections {
-    ($($tag:literal => $field:ident,)*) => {
-        impl Head {
-            pub(super) fn encode_sections(&self, out: &mut Vec<u8>) {
-                $(write($tag, &self.$field, out);)*
-            }
+// Tags 1 to 9 are for indexes, 10 to 19 for jobs, and 20 to 29 for timers and messages.
+const TERMS: u8 = 1;
+const FAILED_TERMS: u8 = 2;
+const WAITS: u8 = 10;
+const REPEATS: u8 = 20;
 
-            fn decode_section(&mut self, tag: u8, bytes: &[u8]) -> Result<(), String> {
-                match tag {
-                    $($tag => self.$field = read(bytes)?,)*
-                    _ => return Err(format!("its record has a section of type {tag}; upgrade this node")),
+/// The fields that serde skips. A field is empty if it has its default.
+impl Head {
+    pub(super) fn encode_sections(&self, out: &mut Vec<u8>) {
+        let failures = self
+            .indexes
+            .iter()
+            .filter_map(|(name, own)| Some((name, own.failure.as_ref()?)));
+        write(TERMS, &self.indexes, out);
+        write(FAILED_TERMS, &Vec::from_iter(failures), out);
+        write(WAITS, &self.waits, out);
+        write(REPEATS, &self.repeats, out);
+    }
+
+    fn decode_section(&mut self, tag: u8, bytes: &[u8]) -> Result<(), String> {
+        match tag {
+            TERMS => self.indexes = read(bytes)?,
+            FAILED_TERMS => {
+                for (name, failure) in read::<Vec<(String, String)>>(bytes)? {
+                    self.indexes.get_mut(&name).ok_or(CORRUPT)?.failure = Some(failure);
                 }
-                Ok(())
+            }
+            WAITS => self.waits = read(bytes)?,
+            REPEATS => self.repeats = read(bytes)?,
+            _ => {
+                return Err(format!(
+                    "its record has a section of type {tag}; upgrade this node"
+                ));
             }
         }
-    };
-}
-
-sections! {
-    // 1 to 9: indexes.
-    1 => indexes,
-    // 10 to 19: jobs.
-    10 => waits,
-
-    // 20 to 29: timers and messages.
-    20 => repeats,
+        Ok(())
+    }
 }
 
 fn write<T: Serialize + Default + PartialEq>(tag: u8, value: &T, out: &mut Vec<u8>) {
@@ -90,9 +100,22 @@ mod tests {
     use crate::format::record::Record;
 
     #[test]
+    fn golden_section_of_an_entity_that_an_index_leaves_out() {
+        let mut head = Head::default();
+        head.indexes.insert(
+            "i".to_owned(),
+            Terms::failed(3, &crate::Error::invalid("e")),
+        );
+        let golden = b"\0\0\0\0\x01\x05\x01\x01i\x03\0\x02\x05\x01\x01i\x01e";
+        assert_eq!(head.encode(), golden);
+        assert_eq!(Head::decode(golden), Ok(head));
+    }
+
+    #[test]
     fn golden_bytes_of_a_section() {
         let mut record = Record::default();
         let terms = Terms {
+            failure: None,
             version: 2,
             terms: ["t".into()].into(),
         };

@@ -8,6 +8,13 @@ use crate::format::record::{BYTES_VERSION, Content, State};
 /// Begins the name of a job's map. No name in the state protocol has a space.
 const MAP_PREFIX: &str = "funk.job ";
 
+/// The map with what outlives the jobs of an entity: unread signals and outcomes.
+pub(crate) const SHARED_MAP: &str = "funk jobs";
+/// The row of that map with the names of the jobs that have an outcome, oldest first.
+pub(crate) const ENDED: &str = "ended";
+/// Begins the row of a step that has [begun](Begun).
+pub(crate) const BEGUN: &str = "begun/";
+
 /// The row from which the ids of the steps are derived.
 pub(crate) const SEED: &str = "seed";
 /// The row with the [`RetryPolicy`](crate::RetryPolicy).
@@ -39,12 +46,145 @@ pub(crate) fn wait_row(name: &str) -> String {
     format!("wait/{name}")
 }
 
-/// Stored as JSON.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// The row with the event that has ended a wait.
+pub(crate) fn event_row(wait: &str) -> String {
+    format!("event/{wait}")
+}
+
+pub(crate) fn begun_row(step: &str) -> String {
+    format!("{BEGUN}{step}")
+}
+
+/// The prefix of some rows of one name. The length keeps names with a slash apart.
+fn prefix(what: &str, name: &str) -> String {
+    format!("{what}/{}/{name}/", name.len())
+}
+
+/// The prefix of a step's [errors](StoredError).
+pub(crate) fn error_rows(step: &str) -> String {
+    prefix("error", step)
+}
+
+/// The row with the error that a step yields after so many others.
+pub(crate) fn error_row(step: &str, number: u32) -> String {
+    format!("{}{number:08x}", error_rows(step))
+}
+
+/// The row of [`SHARED_MAP`] with a job's result.
+pub(crate) fn result_row(job: &str) -> String {
+    format!("result/{job}")
+}
+
+/// The row of [`SHARED_MAP`] with the reason why a job has failed for good.
+pub(crate) fn failure_row(job: &str) -> String {
+    format!("failure/{job}")
+}
+
+/// The row of [`SHARED_MAP`] with a job's [`Mailbox`].
+pub(crate) fn mailbox_row(job: &str) -> String {
+    format!("mailbox/{job}")
+}
+
+/// The prefix in [`SHARED_MAP`] of the signals that no job of this name has consumed.
+pub(crate) fn unread_rows(job: &str) -> String {
+    prefix("unread", job)
+}
+
+/// Returns what orders an unread signal by its arrival, and its name.
+pub(crate) fn parse_unread<'a>(job: &str, item: &'a [u8]) -> Option<((&'a str, &'a str), &'a str)> {
+    let rest = str::from_utf8(item).ok()?.strip_prefix(&unread_rows(job))?;
+    let (mailbox, rest) = rest.split_once('/')?;
+    let (name, number) = rest.splitn(3, '/').nth(2)?.rsplit_once('/')?;
+    Some(((mailbox, number), name))
+}
+
+/// The signals and events that wait for a running job (rule W9). Stored as JSON, like the following types.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Mailbox {
+    /// Begins with the time of its creation.
+    pub(crate) id: String,
+    pub(crate) next: u64,
+    pub(crate) len: usize,
+}
+
+impl Mailbox {
+    pub(crate) fn rows(&self, job: &str) -> String {
+        format!("{}{}/", unread_rows(job), self.id)
+    }
+
+    pub(crate) fn rows_of(&self, job: &str, source: &Source) -> String {
+        self.rows(job) + &prefix(source.label(), source.name())
+    }
+
+    pub(crate) fn next_item(&self, job: &str, source: &Source) -> String {
+        format!("{}{:016x}", self.rows_of(job, source), self.next)
+    }
+}
+
+/// What can end a wait before its time, with its name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub enum Source {
+    /// A job takes one of each name.
+    Signal(String),
+    /// A job takes any number of each name, in order.
+    Event(String),
+    /// Its result or its error.
+    Step(String),
+}
+
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+impl Source {
+    /// The name that the program has given it.
+    pub fn name(&self) -> &str {
+        let (Self::Signal(name) | Self::Event(name) | Self::Step(name)) = self;
+        name
+    }
+
+    /// The name of the variant.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Signal(_) => "signal",
+            Self::Event(_) => "event",
+            Self::Step(_) => "step",
+        }
+    }
+}
+
+/// A step that has begun and has no result (rule W10).
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Begun {
+    /// The failures that the step's own policy has counted (rule W7).
+    pub(crate) failures: u32,
+    pub(crate) retry_ms: u64,
+    /// The last error. A step that only polls has none.
+    pub(crate) error: Option<String>,
+}
+
+/// The error of a step's action (rule W6).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub struct StoredError {
+    /// For operators.
+    pub message: String,
+    /// What the program needs to raise the error again.
+    pub data: String,
+    /// Whether the step's own policy allows no further attempt.
+    pub is_final: bool,
+}
+
+/// The state of a wait, a sleep or a race.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Deadline {
     pub(crate) until_ms: u64,
-    /// Once this is set, no signal is accepted (rule W2).
+    /// Once this is set, no signal of the wait's name is accepted (rule W2).
     pub(crate) timed_out: bool,
+    /// Only a race has these fields (rule W8).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sources: Vec<Source>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) winner: Option<Source>,
 }
 
 /// What a job waits for.
@@ -99,9 +239,9 @@ impl Head {
         self.maps.get(&map_of(job)).copied()
     }
 
-    /// Whether a map holds the steps of one of these jobs.
+    /// Whether a map holds the steps of one of these jobs, or their signals and outcomes.
     pub(crate) fn is_steps(&self, map: &str) -> bool {
-        job_of(map).is_some_and(|job| self.jobs.contains_key(job))
+        map == SHARED_MAP || job_of(map).is_some_and(|job| self.jobs.contains_key(job))
     }
 }
 
@@ -150,12 +290,66 @@ mod tests {
     }
 
     #[test]
+    fn golden_rows_of_errors_races_and_mailboxes() {
+        let mailbox = Mailbox {
+            id: "m".to_owned(),
+            next: 10,
+            len: 2,
+        };
+        let event = Source::Event("a/b".to_owned());
+        let item = mailbox.next_item("j", &event);
+        assert_eq!(
+            [
+                &item,
+                &mailbox_row("j"),
+                &error_row("s", 1),
+                &begun_row("s"),
+                &event_row("w"),
+                &result_row("j"),
+                &failure_row("j")
+            ],
+            [
+                "unread/1/j/m/event/3/a/b/000000000000000a",
+                "mailbox/j",
+                "error/1/s/00000001",
+                "begun/s",
+                "event/w",
+                "result/j",
+                "failure/j"
+            ]
+        );
+        assert_eq!(
+            parse_unread("j", item.as_bytes()),
+            Some((("m", "000000000000000a"), "a/b"))
+        );
+        let deadline = Deadline {
+            sources: vec![Source::Signal("s".to_owned()), Source::Step("t".to_owned())],
+            winner: Some(event),
+            ..Deadline::default()
+        };
+        let error = StoredError {
+            message: "m".to_owned(),
+            data: "d".to_owned(),
+            is_final: true,
+        };
+        assert_eq!(
+            serde_json::to_string(&(mailbox, deadline, error, Begun::default())).unwrap(),
+            concat!(
+                r#"[{"id":"m","next":10,"len":2},"#,
+                r#"{"until_ms":0,"timed_out":false,"sources":[{"signal":"s"},{"step":"t"}],"winner":{"event":"a/b"}},"#,
+                r#"{"message":"m","data":"d","is_final":true},{"failures":0,"retry_ms":0,"error":null}]"#
+            )
+        );
+    }
+
+    #[test]
     fn golden_rows_of_jobs() {
         let names = [map_of("j"), step_row("s"), signal_row("s"), wait_row("s")];
         assert_eq!(names, ["funk.job j", "step/s", "signal/s", "wait/s"]);
         let deadline = Deadline {
             until_ms: 9,
             timed_out: true,
+            ..Deadline::default()
         };
         assert_eq!(
             serde_json::to_string(&(deadline, RetryPolicy::default().attempts(3))).unwrap(),

@@ -6,7 +6,7 @@
 use crate::format::head::StoredMessage;
 use crate::format::index::{Catalog, IndexId};
 use crate::format::record::{Record, RecordKey, State};
-use crate::format::steps::Progress;
+use crate::format::steps::{Progress, parse_unread};
 use crate::operator::export::Exported;
 use crate::types::position::Position;
 use crate::wire::{Call, encode};
@@ -42,6 +42,7 @@ pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
         crate::format::record::shard_of(key, 7)
     });
     std::hint::black_box((key.to_string(), key.as_garbage(), key.delayed_until_ms()));
+    std::hint::black_box(parse_unread("", &[b"unread/0//", bytes].concat()));
     let unit = key.unit().0;
     assert_eq!(Some(shard(bytes)?), shard(&unit));
     Some(unit.into())

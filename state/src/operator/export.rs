@@ -130,7 +130,7 @@ impl Exported {
                 .iter()
                 .map(ExportedTerm::bytes)
                 .collect::<Result<_, _>>()?;
-            indexes.insert(name.clone(), Terms { version, terms });
+            indexes.insert(name.clone(), Terms::new(version, terms));
         }
         Ok(indexes)
     }

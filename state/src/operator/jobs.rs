@@ -7,11 +7,12 @@ use serde::Serialize;
 use super::export::Exported;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
+use crate::api::repeat::Repeat;
 use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
-use crate::wire::{Inspect, JobReport};
+use crate::wire::{Inspect, JobReport, await_upgrade};
 
 /// A job that has not ended. As JSON it is a line of `funk state jobs --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -28,7 +29,7 @@ pub struct JobStatus {
     pub attempt: u32,
     /// The step that is running, or in which the last attempt has failed.
     pub step: Option<String>,
-    /// The signal that it waits for.
+    /// The signal or event that it waits for. Those of a race are joined by ` or `.
     pub signal: Option<String>,
     /// The sleep that it is in.
     pub sleep: Option<String>,
@@ -77,7 +78,7 @@ impl EntityClient {
         self.list_jobs(Address::Shard(shard), prefixes).await
     }
 
-    /// The same for one entity.
+    /// Lists the jobs of one entity, whether they run, wait or fail.
     ///
     /// # Errors
     ///
@@ -124,6 +125,40 @@ impl EntityClient {
     ) -> Result<bool, Error> {
         let call = Inspect::CancelJob(kind.to_owned(), job.to_owned());
         self.inspect(&Address::Key(key.into()), call).await
+    }
+
+    /// Cancels a job as [`Entity::abort_job`](crate::Entity::abort_job) does, so the handler of its failure runs. Returns whether there is one.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.3.
+    pub async fn abort_job(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+        job: &str,
+        reason: &str,
+    ) -> Result<bool, Error> {
+        let call = Inspect::AbortJob(kind.to_owned(), job.to_owned(), reason.to_owned());
+        self.inspect(&Address::Key(key.into()), call).await
+    }
+
+    /// Sets a [repeating timer](crate::Entity::set_repeating_timer) of any entity, and runs no handler for that.
+    ///
+    /// # Errors
+    ///
+    /// If a limit is exceeded, the store is unavailable, or the owner runs a release before 0.1.3.
+    pub async fn set_repeating_timer(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+        name: &str,
+        repeat: Repeat,
+    ) -> Result<(), Error> {
+        let call = Inspect::RepeatTimer(kind.to_owned(), name.to_owned(), repeat.0);
+        self.inspect(&Address::Key(key.into()), call)
+            .await
+            .map_err(await_upgrade)
     }
 
     async fn list_jobs(

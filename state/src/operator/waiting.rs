@@ -16,7 +16,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
-use crate::wire::Inspect;
+use crate::wire::{Discarded, Inspect};
 
 /// The messages that wait for one receiver. As JSON it is a line of `funk state messages --waiting --json`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -89,7 +89,10 @@ impl EntityClient {
         let (address, mut total) = (Address::Key(key.into()), 0);
         loop {
             let call = Inspect::DiscardAll(kind.to_owned());
-            let (discarded, has_more): (u64, bool) = self.inspect(&address, call).await?;
+            let Discarded {
+                messages: discarded,
+                has_more,
+            } = self.inspect(&address, call).await?;
             total += discarded;
             if !has_more {
                 return Ok(total);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::time::Time;
 use funk::{Request, ShardId};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
@@ -27,6 +28,9 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The longest backoff after an error that a retry can overcome.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// For so long after a use, the proxy's program is assumed to have that version of an index (rule X6).
+const USE_DURATION: Duration = Duration::from_secs(30);
+
 pub(crate) struct Declarations {
     node: Arc<Node>,
     gateway: Arc<Gateway>,
@@ -35,6 +39,8 @@ pub(crate) struct Declarations {
     /// The versions that this node has yet to declare.
     wanted: Mutex<BTreeMap<IndexId, u32>>,
     has_wanted: Notify,
+    /// The highest version of each index that the proxy's program has used lately, and when it last did.
+    used: Mutex<BTreeMap<IndexId, (u32, Time)>>,
 }
 
 impl Declarations {
@@ -51,7 +57,28 @@ impl Declarations {
             records: records.clone(),
             wanted: Mutex::default(),
             has_wanted: Notify::new(),
+            used: Mutex::default(),
         }
+    }
+
+    pub(crate) fn note_use(&self, id: &IndexId, version: u32) {
+        let now = self.node.now().lease;
+        let mut used = lock(&self.used);
+        match used.get_mut(id) {
+            Some((highest, at)) if *highest > version && now.since(*at) < USE_DURATION => {}
+            Some(latest) => *latest = (version, now),
+            None => {
+                used.retain(|_, (_, at)| now.since(*at) < USE_DURATION);
+                if used.len() < 2 * MAX_DECLARED_INDEXES {
+                    used.insert(id.clone(), (version, now));
+                }
+            }
+        }
+    }
+
+    pub(super) fn used_version(&self, id: &IndexId) -> Option<u32> {
+        let (version, at) = *lock(&self.used).get(id)?;
+        (self.node.now().lease.since(at) < USE_DURATION).then_some(version)
     }
 
     /// Has an index declared in the background.

@@ -16,6 +16,7 @@ use super::transaction::attempt::Attempt;
 use crate::engine::Due;
 use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
+use crate::format::repeat::Rule;
 use crate::types::error::Error;
 use crate::types::kind_name::KindName;
 
@@ -82,7 +83,7 @@ pub(crate) struct Registered {
     pub(crate) check: Box<Check>,
 }
 
-type Derive = dyn Fn(&RecordKey, &State) -> Result<Derived, Error> + Send + Sync;
+type Derive = dyn Fn(&RecordKey, &State, bool) -> Result<Derived, Error> + Send + Sync;
 type ToCurrent = dyn Fn(&RecordKey, State) -> Result<Bytes, Error> + Send + Sync;
 type AskForTerms = dyn Fn(Arc<Shell>, OwnedShard, RecordKey) -> BoxFuture<'static, Result<(), String>>
     + Send
@@ -94,6 +95,14 @@ pub(crate) struct Indexer {
     pub(crate) derive: Box<Derive>,
     /// Returns the JSON of a state in the kind's version.
     pub(crate) migrate: Box<ToCurrent>,
+}
+
+/// A repeating timer that is set when a node starts.
+pub(crate) struct Schedule {
+    pub(crate) kind: String,
+    pub(crate) key: Bytes,
+    pub(crate) timer: String,
+    pub(crate) rule: Rule,
 }
 
 /// The kinds of a program.
@@ -111,6 +120,7 @@ pub(crate) struct Registry {
     pub(crate) handlers: BTreeMap<&'static str, Handler>,
     /// By kind.
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
+    pub(crate) schedules: Vec<Schedule>,
     /// The kinds and logs that clients may follow.
     pub(crate) published: BTreeSet<(String, String)>,
     /// Whether the handlers of [`PROXY_KIND`] serve every valid [`KindName`].
@@ -136,11 +146,16 @@ impl Registry {
         self.indexers.get(entity.as_entity()?.0)
     }
 
-    /// An entity's terms in the indexes that this program has.
-    pub(crate) fn derive(&self, entity: &RecordKey, content: &Content) -> Result<Derived, Error> {
+    /// An entity's terms in the indexes that this program has. With `may_skip`, one that fails leaves the entity out.
+    pub(crate) fn derive(
+        &self,
+        entity: &RecordKey,
+        content: &Content,
+        may_skip: bool,
+    ) -> Result<Derived, Error> {
         match (self.indexer(entity), &content.state) {
             (Some(indexer), Some(state)) if !indexer.versions.is_empty() => {
-                (indexer.derive)(entity, state)
+                (indexer.derive)(entity, state, may_skip)
             }
             _ => Ok(Derived::new()),
         }
@@ -192,7 +207,7 @@ impl Registry {
     /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
     pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
         let mut derived = content.clone();
-        derived.set_derived(self.derive(entity, content).unwrap_or_default());
+        derived.set_derived(self.derive(entity, content, false).unwrap_or_default());
         if derived.check_limits().is_ok() {
             *content = derived;
         }

@@ -2,18 +2,18 @@
 //!
 //! The time zones are compiled in. So a machine needs no database of them, and a simulation does not depend on the machine.
 
-use std::cmp::Ordering;
-
 use croner::parser::{CronParser, FixedTimeRule, Year};
-use croner::{CivilDateTime, CronDateTime, CronError, JobType, Resolution, Weekday};
-use jiff::tz::{TimeZone, TimeZoneDatabase};
-use jiff::{Timestamp, ZonedDateTime};
+use croner::{JobType, Weekday};
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 
 use crate::types::error::Error;
 use crate::types::limits::{MAX_CRON_BYTES, MAX_CRON_YEARS};
 
 /// Longer than the name of any time zone.
 const MAX_ZONE_BYTES: usize = 64;
+
+const DAY_S: i64 = 86_400;
 
 pub(crate) struct Cron {
     pattern: croner::Cron,
@@ -59,84 +59,98 @@ impl Cron {
         timestamp(at_ms).map_or(0, |at| self.zone.to_offset(at).seconds())
     }
 
-    /// Whether any date matches. Otherwise the library's search for a day would never reach [`Bounded`].
-    fn has_date(&self) -> bool {
+    /// The first matching second of a day, from this one on.
+    fn next_in_day(&self, from: u32) -> Option<u32> {
         let pattern = &self.pattern.pattern;
-        // These 28 years have every calendar, and begin on a Saturday.
-        let mut weekday = Weekday::from_days_from_sunday(6);
-        for year in 2000..2028 {
-            for (month, day) in (1..=12).flat_map(|month| (1..=31).map(move |day| (month, day))) {
-                // It fails for a day that the month does not have.
-                if let Ok(is_match) = pattern.day_match(year, month, day, weekday) {
-                    if is_match && pattern.month_match(month).unwrap_or(false) {
-                        return true;
-                    }
-                    weekday = weekday.shift(1);
-                }
-            }
+        let mut second = from;
+        while i64::from(second) < DAY_S {
+            let unit = if !pattern.hour_match(second / 3_600).ok()? {
+                3_600
+            } else if !pattern.minute_match(second / 60 % 60).ok()? {
+                60
+            } else if !pattern.second_match(second % 60).ok()? {
+                1
+            } else {
+                return Some(second);
+            };
+            second = (second + 1).next_multiple_of(unit);
         }
-        false
+        None
+    }
+
+    /// The first match in a range of local times, which count the seconds since 1970 as the zone's clocks show them.
+    fn next_local(&self, mut from: i64, end: i64) -> Option<i64> {
+        let pattern = &self.pattern.pattern;
+        while from < end {
+            let day = from.div_euclid(DAY_S);
+            let date = Offset::UTC
+                .to_datetime(Timestamp::from_second(from).ok()?)
+                .date();
+            if !pattern.month_match(date.month() as u32).ok()? {
+                from = (day + i64::from(date.days_in_month() - date.day()) + 1) * DAY_S;
+                continue;
+            }
+            // 1970 began on a Thursday.
+            let weekday = Weekday::from_days_from_sunday((day + 4).rem_euclid(7) as _);
+            if pattern
+                .day_match(
+                    date.year().into(),
+                    date.month() as u32,
+                    date.day() as u32,
+                    weekday,
+                )
+                .ok()?
+                && let Some(second) = self.next_in_day((from - day * DAY_S) as u32)
+            {
+                return Some(day * DAY_S + i64::from(second)).filter(|found| *found < end);
+            }
+            from = (day + 1) * DAY_S;
+        }
+        None
     }
 
     /// The first time after `after_ms`, unless there is none for [`MAX_CRON_YEARS`].
+    ///
+    /// It searches from one change of the clocks to the next, so it examines each day once. Croner's own search tries each second of a
+    /// gap, and loses a time in a gap that ends at midnight.
     pub(crate) fn next_ms(&self, after_ms: u64) -> Option<u64> {
-        if !self.has_date() {
-            return None;
+        let first = timestamp(after_ms)?.as_second() + 1;
+        let last = first + i64::from(MAX_CRON_YEARS) * 366 * DAY_S;
+        // It starts earlier, because `first` may be in a repeated hour.
+        let earlier = Timestamp::from_second(first - 2 * DAY_S).ok()?;
+        let mut changes = self
+            .zone
+            .following(earlier)
+            .map(|change| change.timestamp().as_second());
+        let mut start = earlier.as_second();
+        let mut shown_before = None;
+        while start < last {
+            let end = changes.next().unwrap_or(last);
+            let offset = i64::from(
+                self.zone
+                    .to_offset(Timestamp::from_second(start).ok()?)
+                    .seconds(),
+            );
+            // Times of day continue where the clocks were before the change, so none is skipped or repeated.
+            let mut from = shown_before
+                .filter(|_| self.has_fixed_times())
+                .unwrap_or(start + offset);
+            if first > start {
+                from = from.max(first + offset);
+            }
+            if let Some(local) = self.next_local(from, end + offset) {
+                return u64::try_from((local - offset).max(start) * 1_000).ok();
+            }
+            shown_before = Some(end + offset);
+            start = end;
         }
-        let time = timestamp(after_ms)?.to_zoned_datetime(self.zone.clone());
-        let last_year = i32::from(time.year()) + i32::from(MAX_CRON_YEARS);
-        let start = Bounded { time, last_year };
-        let next = self.pattern.find_next_occurrence(&start, false).ok()?;
-        u64::try_from(next.time.timestamp().as_millisecond()).ok()
+        None
     }
 }
 
 /// Rounds down to a second.
 fn timestamp(ms: u64) -> Option<Timestamp> {
     Timestamp::from_second(i64::try_from(ms / 1_000).ok()?).ok()
-}
-
-/// Ends a search after a year. The library would search until the year 5000, which can block a thread for seconds.
-#[derive(Clone)]
-struct Bounded {
-    time: ZonedDateTime,
-    last_year: i32,
-}
-
-impl Bounded {
-    fn at(&self, time: ZonedDateTime) -> Self {
-        let last_year = self.last_year;
-        Self { time, last_year }
-    }
-}
-
-impl CronDateTime for Bounded {
-    fn to_civil(&self) -> CivilDateTime {
-        self.time.to_civil()
-    }
-
-    fn civil_weekday(&self) -> Weekday {
-        self.time.civil_weekday()
-    }
-
-    fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
-        if civil.year() > self.last_year {
-            return Err(CronError::TimeSearchLimitExceeded);
-        }
-        Ok(match self.time.resolve_civil(civil)? {
-            Resolution::Single(time) => Resolution::Single(self.at(time)),
-            Resolution::Ambiguous(a, b) => Resolution::Ambiguous(self.at(a), self.at(b)),
-            Resolution::Gap => Resolution::Gap,
-        })
-    }
-
-    fn checked_add_seconds(&self, seconds: i64) -> Option<Self> {
-        Some(self.at(self.time.checked_add_seconds(seconds)?))
-    }
-
-    fn cmp_instant(&self, other: &Self) -> Ordering {
-        self.time.cmp_instant(&other.time)
-    }
 }
 
 #[cfg(test)]
@@ -205,13 +219,57 @@ mod tests {
         );
         assert_eq!(leap_monday.next_ms(u64::MAX), None);
         for (expression, has_date) in [("0 0 1 * +FRI#2", false), ("0 0 8 * +FRI#2", true)] {
-            assert_eq!(Cron::parse(expression, "UTC").unwrap().has_date(), has_date);
+            assert_eq!(
+                Cron::parse(expression, "UTC").unwrap().next_ms(0).is_some(),
+                has_date
+            );
         }
-        let start = Bounded {
-            time: Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC),
-            last_year: 1987,
-        };
-        let next = leap_monday.pattern.find_next_occurrence(&start, false);
-        assert!(next.is_err(), "it is in 1988");
+        let only_gaps = Cron::parse("* * 1-2 * 3 0L", "Antarctica/Troll").unwrap();
+        assert_eq!(only_gaps.next_ms(year_ms(2025)), None);
+    }
+
+    #[test]
+    fn a_time_in_a_gap_before_midnight_fires_at_midnight() {
+        let ms = |time: &str| time.parse::<Timestamp>().unwrap().as_millisecond() as u64;
+        let cron = Cron::parse("30 23 * * SAT", "America/Nuuk").unwrap();
+        let gap = ms("2025-03-30T01:00:00Z");
+        assert_eq!(
+            [gap - 86_400_000, gap - 1].map(|ms| cron.next_ms(ms)),
+            [Some(gap); 2]
+        );
+        assert_eq!(cron.next_ms(gap), Some(ms("2025-04-06T00:30:00Z")));
+    }
+
+    #[test]
+    fn the_search_agrees_with_croner_through_a_year() {
+        for zone in [
+            "Europe/Berlin",
+            "Australia/Lord_Howe",
+            "America/New_York",
+            "Asia/Kolkata",
+        ] {
+            for expression in [
+                "15 1,2,3 * * *",
+                "*/25 1-3 * * SUN",
+                "7 0 9 L * *",
+                "0 0 15W * *",
+                "0 9 1 * SUN",
+            ] {
+                let cron = Cron::parse(expression, zone).unwrap();
+                let mut time = "2025-01-01T00:00:00Z"
+                    .parse::<Timestamp>()
+                    .unwrap()
+                    .to_zoned_datetime(cron.zone.clone());
+                while time.year() < 2026 {
+                    let ours = cron.next_ms(time.timestamp().as_millisecond() as u64);
+                    time = cron.pattern.find_next_occurrence(&time, false).unwrap();
+                    assert_eq!(
+                        ours.and_then(timestamp),
+                        Some(time.timestamp()),
+                        "{expression} in {zone}"
+                    );
+                }
+            }
+        }
     }
 }

@@ -20,8 +20,18 @@ pub struct IndexStatus {
     pub visited: u64,
     /// How many entities wait for the program to derive their terms. Counted up to 1,000.
     pub stale: u64,
-    /// Why the last attempt to complete it has failed.
+    /// Why the last attempt to complete it has failed. One that is ready names an entity that it leaves out, if there is one.
     pub last_error: Option<String>,
+}
+
+/// An entity that an index leaves out, because its terms cannot be derived.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SkippedEntity {
+    /// Its key.
+    pub key: bytes::Bytes,
+    /// What is wrong with its terms.
+    pub reason: String,
 }
 
 /// The states of an index. Only one that is `Ready` answers queries.

@@ -70,11 +70,21 @@ pub const MAX_DECLARED_INDEXES: usize = 256;
 pub const MAX_INDEX_KEY_BYTES: usize = 1_700;
 /// Maximum number of entries in a page of a query.
 pub const MAX_PAGE_KEYS: usize = 1_000;
+/// The highest limit up to which a query can count.
+pub const MAX_COUNT: usize = 100_000;
 /// Maximum number of jobs of one entity.
 pub const MAX_JOBS: usize = 64;
-/// Maximum number of steps, waits and signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
+/// Maximum number of steps, waits and consumed signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
 /// [`MAX_ROW_BYTES`].
 pub const MAX_STEPS: usize = 10_000;
+/// Maximum number of signals and events that wait for one job.
+pub const MAX_UNREAD_SIGNALS: usize = 10_000;
+/// Maximum number of signals, events and steps in one race.
+pub const MAX_RACE_SOURCES: usize = 64;
+/// An entity keeps the results and failures of so many jobs, and deletes the oldest.
+pub const MAX_JOB_OUTCOMES: usize = 128;
+/// Maximum size of the stored error of a step, in bytes.
+pub const MAX_STEP_ERROR_BYTES: usize = 16 << 10;
 /// The reason why a job has failed is cut at this length, in bytes.
 pub const MAX_FAILURE_BYTES: usize = 1 << 10;
 /// Maximum number of jobs that run on one node. Further ones wait.

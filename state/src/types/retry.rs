@@ -1,10 +1,10 @@
-//! When a job is retried, and how it fails for good.
+//! When a job is retried, and how it ends.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How often a job is attempted, and how long it waits after a failure. See [`Entity::start_job_with`](crate::Entity::start_job_with).
+/// How often a job or a step is attempted, and how long it waits after a failure. See [`Entity::start_job_with`](crate::Entity::start_job_with).
 ///
 /// The default retries without end, after 100 ms, doubling up to five minutes.
 ///
@@ -59,6 +59,12 @@ impl RetryPolicy {
         self.attempts.is_some_and(|last| attempt >= last)
     }
 
+    /// When a delay ends. Jitter adds up to a quarter.
+    pub(crate) fn due_ms(now_ms: u64, delay_ms: u64, random: u64) -> u64 {
+        let delay = Duration::from_millis(delay_ms);
+        crate::later(now_ms, delay + delay / 4 * (random % 1_000) as u32 / 1_000)
+    }
+
     /// The wait that follows so many earlier failures, without jitter.
     pub(crate) fn delay_ms(&self, failures: u32) -> u64 {
         let first = self.backoff_ms.max(1);
@@ -84,4 +90,38 @@ impl GiveUp {
         let reason = reason.to_string();
         Self { reason }
     }
+}
+
+/// How a job has ended. See [`EntityClient::job_outcome`](crate::EntityClient::job_outcome).
+// Sent between nodes by position, and stored as JSON: append only.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum JobOutcome<R> {
+    /// It has ended with this [result](crate::Job::set_result).
+    Succeeded(R),
+    /// It has failed for good or was aborted, for this reason. The handler of that failure has ended too.
+    Failed(String),
+    /// It has set no result, was cancelled, or was never started.
+    NoResult,
+    /// It was still running at the timeout.
+    Running,
+}
+
+impl<R> JobOutcome<R> {
+    pub(crate) fn try_map<S, E>(
+        self,
+        convert: impl FnOnce(R) -> Result<S, E>,
+    ) -> Result<JobOutcome<S>, E> {
+        Ok(match self {
+            Self::Succeeded(result) => JobOutcome::Succeeded(convert(result)?),
+            Self::Failed(reason) => JobOutcome::Failed(reason),
+            Self::NoResult => JobOutcome::NoResult,
+            Self::Running => JobOutcome::Running,
+        })
+    }
+}
+
+/// Cuts the reason of a failure at [`MAX_FAILURE_BYTES`](crate::limits::MAX_FAILURE_BYTES).
+pub(crate) fn shortened(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(super::limits::MAX_FAILURE_BYTES)].to_owned()
 }

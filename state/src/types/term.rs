@@ -33,6 +33,15 @@ pub trait ToTerm {
     ///
     /// If it is a struct, a map, `None`, or a number that is not finite.
     fn to_term(&self) -> Result<Term, Error>;
+
+    /// Encodes the value as a bound that includes it. That of a tuple also includes all tuples that start with its items.
+    ///
+    /// # Errors
+    ///
+    /// As for [`to_term`](Self::to_term).
+    fn to_upper_bound(&self) -> Result<Term, Error> {
+        self.to_term()
+    }
 }
 
 impl ToTerm for Term {
@@ -42,6 +51,18 @@ impl ToTerm for Term {
 }
 
 impl<T: Serialize + ?Sized> ToTerm for T {
+    fn to_upper_bound(&self) -> Result<Term, Error> {
+        let term = self.to_term()?;
+        if !matches!(serde_json::to_value(self), Ok(Value::Array(_))) {
+            return Ok(term);
+        }
+        // A longer tuple has the byte 0 here, and a longer last item is greater than this.
+        Ok(Term::bytes(match term.0.split_last() {
+            Some((_, items)) => [items, &[1]].concat(),
+            None => vec![u8::MAX; super::limits::MAX_TERM_BYTES],
+        }))
+    }
+
     fn to_term(&self) -> Result<Term, Error> {
         let term = serde_json::to_value(self).ok().and_then(encode);
         term.map(Term::bytes).ok_or_else(|| {
@@ -128,6 +149,15 @@ mod tests {
     }
 
     /// The examples of the manual.
+    #[test]
+    fn the_upper_bound_of_a_tuple_includes_only_the_tuples_that_start_with_it() {
+        let bound = ("a",).to_upper_bound().unwrap();
+        assert!(
+            ("a", "\u{10ffff}").to_term().unwrap() < bound && bound < ("a\0",).to_term().unwrap()
+        );
+        assert_eq!("a\0".to_upper_bound(), "a\0".to_term());
+    }
+
     #[test]
     fn golden_bytes() {
         for (found, golden) in [

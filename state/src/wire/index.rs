@@ -18,7 +18,7 @@ pub(crate) enum IndexCall {
     Drop(IndexId),
     /// Responds with a list of [`IndexStatus`](crate::IndexStatus).
     Status,
-    /// One page of a pass. Responds with the number of records, and where the next page starts, if there is one.
+    /// One page of a pass. Responds with [`Visited`].
     Visit {
         id: IndexId,
         revision: u64,
@@ -26,6 +26,12 @@ pub(crate) enum IndexCall {
     },
     /// Has the program derive the terms of the entity with this key, which has a mark.
     Derive(IndexId, Bytes),
+    /// Responds with the version that the node's program has, if that is known. Since protocol version 7, like the following.
+    ProgramVersion(IndexId),
+    /// To the catalog's shard.
+    Revert { id: IndexId, newer: u32, older: u32 },
+    /// Responds with a page of [`SkippedEntity`](crate::SkippedEntity), from this key on.
+    Skipped(IndexId, Bytes),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -50,4 +56,11 @@ pub(crate) enum Answer {
     },
     /// Why the index cannot answer yet.
     Incomplete(String),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Visited {
+    pub(crate) records: u64,
+    /// Where the next page starts, if there is one.
+    pub(crate) next: Option<Bytes>,
 }

@@ -17,6 +17,7 @@ use crate::engine::custody::StoreId;
 use crate::engine::durable::Seen;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
+use crate::format::repeat::Rule;
 use crate::format::steps::Wait;
 use crate::store::batch::{BackupSize, Change};
 use crate::types::error::{Context, Error, ErrorKind};
@@ -34,6 +35,17 @@ pub(crate) const UNKNOWN_CALL: &str =
 
 pub(crate) fn is_unknown_call(error: &Error) -> bool {
     error.context == Context::UnknownCall
+}
+
+/// Makes the error of a call that the owner does not know retryable.
+pub(crate) fn await_upgrade(error: Error) -> Error {
+    match is_unknown_call(&error) {
+        true => Error::new(
+            ErrorKind::Unavailable,
+            "this is available once all nodes have been upgraded",
+        ),
+        false => error,
+    }
 }
 
 /// By what a repeat of a request is recognised.
@@ -105,6 +117,12 @@ pub(crate) enum Call<'a> {
     Inspect(Inspect),
     /// Since protocol version 6.
     Index(index::IndexCall),
+    /// Responds with a [`JobOutcome`](crate::JobOutcome), after a short wait if the job runs. Since protocol version 7.
+    JobOutcome {
+        kind: String,
+        job: String,
+        wait: std::time::Duration,
+    },
 }
 
 /// The content of a record, or why it cannot be read.
@@ -216,7 +234,7 @@ pub(crate) enum Inspect {
     Discard(String, Position),
     Import(String, Import),
     // Owners of 0.1.1 respond to the following with `UNKNOWN_CALL`.
-    /// Deletes the inbox and some arrivals. Responds with their number, and whether arrivals may be left.
+    /// Deletes the inbox and some arrivals. Responds with [`Discarded`].
     DiscardAll(String),
     /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s.
     Jobs(std::ops::Range<Bytes>),
@@ -227,6 +245,17 @@ pub(crate) enum Inspect {
     /// With the name of a job. Both respond with whether it exists.
     RetryJob(String, String),
     CancelJob(String, String),
+    /// Like `CancelJob`, with the reason. Since 0.1.3, like the following.
+    AbortJob(String, String, String),
+    /// With the timer's name. Responds with nothing.
+    RepeatTimer(String, String, Rule),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Discarded {
+    pub(crate) messages: u64,
+    /// Whether arrivals may be left.
+    pub(crate) has_more: bool,
 }
 
 /// A job as its owner knows it.

@@ -1,4 +1,4 @@
-//! Listings and indexes: rules X1 to X4.
+//! Listings and indexes: rules X1 to X6.
 
 use std::io::Cursor;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,6 +15,7 @@ use funk_state::{
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
+use crate::conditions::reason;
 use crate::counter::sleep;
 use crate::world::{TIMEOUT, Tap, World, simulate, until};
 
@@ -530,5 +531,55 @@ fn indexes_wait_until_all_nodes_have_them() {
         world.replace(3, 2).await;
         until(async || world.client.find(TAGS).await.is_ok()).await;
         assert_eq!(keys(world.client.find(TAGS)).await, "a");
+    });
+}
+
+#[test]
+fn x5_an_entity_without_valid_terms_is_skipped_and_reported() {
+    simulate(async {
+        let mut world = World::with(|| program(1)).await;
+        let long = "x".repeat(300);
+        world.tell("a", set("x", 1)).await;
+        world.tell("b", set(&long, 2)).await;
+        world.replace_all(2).await;
+        assert_eq!(keys(world.client.find(TAGS)).await, "a");
+        world.tell("b", set(&long, 0)).await;
+        assert_eq!(keys(world.client.find(PRICE)).await, "b a");
+        fails(
+            world.client.ask("a", set(&long, 1)).await,
+            ErrorKind::TooLarge,
+            "tags",
+        );
+        let skipped = world
+            .client
+            .skipped_entities("order", "tags", None)
+            .await
+            .unwrap();
+        assert!(
+            matches!(&skipped[..], [only] if only.key == "b" && only.reason.contains("300")),
+            "{skipped:?}"
+        );
+        let warning = || (1..=3).find_map(|node| reason(&world, node, "indexes-failing"));
+        until(async || warning().is_some()).await;
+        world.tell("b", set("y", 0)).await;
+        assert_eq!(world.client.find(TAGS).count(9).await, Ok(2));
+        until(async || warning().is_none()).await;
+    });
+}
+
+#[test]
+fn x6_an_index_returns_to_its_older_version_after_a_rollback() {
+    simulate(async {
+        let mut world = World::with(|| program(2)).await;
+        for (key, price) in ["a", "b", "c", "d", "e", "f"].into_iter().zip(0..) {
+            world.tell(key, set("", price)).await;
+        }
+        world.replace(3, 3).await;
+        sleep(20_000).await;
+        assert_eq!(world.client.indexes().await.unwrap()[0].version, Some(2));
+        assert!((1..=3).any(|node| reason(&world, node, "indexes-failing").is_some()));
+        world.replace(3, 2).await;
+        until(async || world.client.indexes().await.unwrap()[0].version == Some(1)).await;
+        assert_eq!(keys(world.client.find(PRICE)).await, "a b c d e f");
     });
 }

@@ -159,6 +159,11 @@ impl Admission {
             .or_else(|| self.duty.as_ref()?.message_attempt())
     }
 
+    /// The time since 1970 for which its timer fires.
+    pub fn planned_time(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.timer.as_ref()?.planned_ms()))
+    }
+
     /// Locks and loads the entity. `None`: the timer was cancelled or moved on its way to the program, or the message is consumed.
     /// If it `is_early`, the content may not be durable yet, and the caller must await [`Blob::pending`]. Cancel safe.
     pub async fn lock(&mut self, is_early: bool) -> Result<Option<Blob>, Error> {
@@ -190,6 +195,7 @@ impl Admission {
         self.arrival = None;
         let draft = transaction.draft_mut();
         draft.is_own = false;
+        draft.changes.attempt = self.job.as_ref().map(|job| job.id);
         let is_set = match &self.timer {
             Some(due) => due.take_from(&mut draft.content, shell.node.now_ms())?,
             None => true,

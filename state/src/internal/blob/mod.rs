@@ -24,6 +24,7 @@ pub use crate::engine::jobs::Failed;
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
+pub use crate::format::steps::{Source, StoredError};
 pub use crate::http::fingerprint::await_fingerprint;
 pub use crate::http::following::Begun;
 use crate::http::following::grant;
@@ -36,12 +37,14 @@ pub use crate::shell::records::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
 use crate::shell::transaction::access::{self, Reader};
 pub use crate::shell::transaction::attempt::Attempt;
-pub use crate::shell::transaction::steps::{Step, Waited};
+pub use crate::shell::transaction::steps::results::Step;
+pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer};
 pub use locked::Blob;
+pub use steps::job_outcome;
 pub use terms::OnIndex;
 
 /// The name of the default kind. Part of the stored format.

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Attempt, Blob, Step, Waited};
+use super::{Attempt, Awaited, Blob, Source, Step, StoredError, Waited};
+use crate::api::client::EntityClient;
 use crate::format::record::{BYTES_VERSION, State};
-use crate::format::steps::{Wait, step_row};
+use crate::format::steps::step_row;
 use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
+use crate::types::retry::{JobOutcome, RetryPolicy};
 
 fn stored(data: Bytes) -> State {
     State {
@@ -18,6 +20,21 @@ fn stored(data: Bytes) -> State {
     }
 }
 
+/// Waits for the end of a job, as [`EntityClient::job_outcome`] does.
+pub async fn job_outcome(
+    client: &EntityClient,
+    kind: &str,
+    key: Bytes,
+    job: &str,
+    timeout: Duration,
+) -> Result<JobOutcome<Bytes>, Error> {
+    client
+        .stored_outcome(kind, key, job, timeout)
+        .await?
+        .try_map(|result| Ok(result.data))
+}
+
+/// The program may learn the outcome of a step or a wait once the transaction is committed.
 impl Blob {
     fn steps(&mut self) -> Steps<'_> {
         self.transaction
@@ -27,54 +44,113 @@ impl Blob {
 
     /// The result of a step, if it has one.
     pub async fn step_result(&self, job: &Attempt, name: &str) -> Result<Option<Bytes>, Error> {
-        let result = self.reader().job_row(&job.name, &step_row(name)).await;
-        let result = result.map_err(|error| job.excuse(error))?;
+        let result = self.reader().job_row(&job.name, &step_row(name)).await?;
         Ok(result.map(|result| result.data))
     }
 
-    /// Begins a step. The program may learn the outcome once the transaction is committed.
-    pub async fn begin_step(&mut self, job: &Attempt, name: &str) -> Result<Step<Bytes>, Error> {
-        let begun = self.steps().begin(job, name).await;
-        Ok(match begun.map_err(|error| job.excuse(error))? {
+    /// The id of a step, if it has begun.
+    pub async fn begun_id(&mut self, job: &Attempt, name: &str) -> Result<Option<String>, Error> {
+        self.steps().begun_id(&job.name, name).await
+    }
+
+    /// Begins a step. Only a program that `reports_errors` gets a stored error, or waits for a retry.
+    pub async fn begin_step(
+        &mut self,
+        job: &Attempt,
+        name: &str,
+        reports_errors: bool,
+    ) -> Result<Step<Bytes>, Error> {
+        let begun = match reports_errors {
+            true => self.steps().begin_or_replay(job, name).await?,
+            false => self.steps().begin_step(job, name, false).await?,
+        };
+        Ok(match begun {
             Step::Done(result) => Step::Done(result.data),
             Step::New(id) => Step::New(id),
+            Step::Failed(error) => Step::Failed(error),
+            Step::Pending => Step::Pending,
         })
     }
 
-    /// Stores the result of a step. If the commit fails, call [`Attempt::unmark`].
+    /// Stores the result of a step. After the commit, call [`Attempt::note_progress`] or [`Attempt::unmark`].
     pub async fn finish_step(
         &mut self,
         job: &Attempt,
         name: &str,
         result: Bytes,
     ) -> Result<(), Error> {
-        let finished = self.steps().finish(job, name, stored(result)).await;
-        finished.map_err(|error| job.excuse(error))
+        self.steps().finish_step(job, name, stored(result)).await
     }
 
-    /// Waits until a time since 1970, or for a signal before it. The program may learn an outcome once the transaction is committed.
-    pub async fn wait(
+    /// Reports the error of a step's action. Returns whether the policy retries the step.
+    pub async fn fail_step(
         &mut self,
         job: &Attempt,
-        name: String,
-        takes_signal: bool,
-        until: Duration,
-    ) -> Result<Waited<Bytes>, Error> {
-        let wait = Wait {
-            name,
-            takes_signal,
-            until_ms: crate::later(0, until),
-        };
-        let waited = self.steps().wait(job, wait).await;
-        Ok(match waited.map_err(|error| job.excuse(error))? {
-            Waited::Signal(value) => Waited::Signal(value.data),
-            Waited::TimedOut => Waited::TimedOut,
-            Waited::Pending => Waited::Pending,
-        })
+        name: &str,
+        error: Option<StoredError>,
+        policy: Option<RetryPolicy>,
+    ) -> Result<bool, Error> {
+        self.steps().fail_step(job, name, error, policy).await
     }
 
-    /// Sends a job a signal. Returns whether it was accepted.
-    pub async fn signal(&mut self, job: &str, name: &str, value: Bytes) -> Result<bool, Error> {
-        self.steps().signal(job, name, stored(value)).await
+    /// Stores the errors that the job has handled. Call it once before a commit that is no step or wait.
+    pub async fn store_errors(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().store_errors(job, None).await
+    }
+
+    /// Decides a wait that lasts until a time since 1970, if it can.
+    pub async fn poll_wait(
+        &mut self,
+        job: &Attempt,
+        name: &str,
+        awaited: Awaited,
+        until: Duration,
+    ) -> Result<Waited<Bytes>, Error> {
+        Ok(
+            match self
+                .steps()
+                .poll_wait(job, name, awaited, crate::later(0, until))
+                .await?
+            {
+                Waited::Received(source, value) => Waited::Received(source, value.data),
+                Waited::Step(name) => Waited::Step(name),
+                Waited::TimedOut => Waited::TimedOut,
+                Waited::Pending => Waited::Pending,
+            },
+        )
+    }
+
+    /// Makes this transaction end the attempt, for its pending wait.
+    pub async fn begin_waiting(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().begin_waiting(job).await
+    }
+
+    /// Sets the result of the job.
+    pub async fn set_result(&mut self, job: &Attempt, result: Bytes) -> Result<(), Error> {
+        self.steps().set_result(job, stored(result)).await
+    }
+
+    /// Sends a job a signal or an event. Returns whether it was accepted.
+    pub async fn signal(&mut self, job: &str, source: Source, value: Bytes) -> Result<bool, Error> {
+        self.steps().signal(job, source, stored(value)).await
+    }
+
+    /// Removes and returns some signals that jobs of this name have not consumed, with their names.
+    pub async fn take_unread(&mut self, job: &str) -> Result<Vec<(String, Bytes)>, Error> {
+        let taken = self.steps().take_unread(job).await?;
+        Ok(taken
+            .into_iter()
+            .map(|(name, value)| (name, value.data))
+            .collect())
+    }
+
+    /// Makes a job fail for good. Returns `false` if it has ended or failed already.
+    pub async fn abort_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
+        self.steps().fail_job(job, reason).await
+    }
+
+    /// Lets the time of a job's wait or retry pass. Returns whether it waits, and if a name is given, for that.
+    pub async fn skip_wait(&mut self, job: &str, name: Option<&str>) -> Result<bool, Error> {
+        self.steps().skip_wait(job, name).await
     }
 }

@@ -45,10 +45,11 @@ impl Blob {
     pub async fn declare_index(&self, index: &str, version: u32) -> Result<(), Error> {
         check_version(version)?;
         let kind = self.entity.kind.as_str();
+        let id = IndexId::new(kind, index);
+        self.entity.shell.declarations.note_use(&id, version);
         if self.transaction.held.index_version(kind, index) >= Some(version) {
             return Ok(());
         }
-        let id = IndexId::new(kind, index);
         self.entity
             .shell
             .declarations
@@ -64,26 +65,39 @@ impl Blob {
             true => head.indexes.remove(index),
             false => head
                 .indexes
-                .insert(index.to_owned(), Terms { version, terms }),
+                .insert(index.to_owned(), Terms::new(version, terms)),
         });
         self.content().check_limits()
     }
 
-    /// Sets the terms that this version of a [declared](Self::declare_index) index derives from the transaction's value.
+    /// Sets the terms that this version of a [declared](Self::declare_index) index derives from the transaction's value, or why it cannot.
     ///
     /// During an upgrade this succeeds too. The terms are then discarded, and the build asks for them again.
     pub fn derive_terms(
         &mut self,
         index: &str,
         version: u32,
-        terms: BTreeSet<Bytes>,
+        terms: Result<BTreeSet<Bytes>, String>,
     ) -> Result<(), Error> {
         check_version(version)?;
-        self.content_mut().edit_head(|head| {
-            head.indexes
-                .insert(index.to_owned(), Terms { version, terms })
-        });
         self.derived.insert(index.to_owned());
+        let terms =
+            terms.map_err(|reason| Error::invalid(format!("the index {index:?}: {reason}")));
+        let checked = terms.and_then(|terms| self.replace_terms(index, Terms::new(version, terms)));
+        match checked {
+            Err(error)
+                if self.stored.lacks_terms(index, version)
+                    && self.entity.shell.gateway.has_workflows() =>
+            {
+                self.replace_terms(index, Terms::failed(version, &error))
+            }
+            checked => checked,
+        }
+    }
+
+    fn replace_terms(&mut self, index: &str, terms: Terms) -> Result<(), Error> {
+        self.content_mut()
+            .edit_head(|head| head.indexes.insert(index.to_owned(), terms));
         self.content().check_limits()
     }
 

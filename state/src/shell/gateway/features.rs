@@ -46,6 +46,18 @@ impl Gateway {
         self.check_version(what, since::ENTITY_SECTIONS)
     }
 
+    /// Fails unless all nodes have the rules W6 to W10, X5 and X6.
+    pub(crate) fn check_workflows(&self) -> Result<(), Error> {
+        self.check_version(
+            "races, events, results of jobs, policies of steps and schedules",
+            since::WORKFLOWS,
+        )
+    }
+
+    pub(crate) fn has_workflows(&self) -> bool {
+        self.check_workflows().is_ok()
+    }
+
     /// Fails unless the store and all nodes have indexes.
     pub(crate) fn check_indexes(&self) -> Result<(), Error> {
         if !self.store.has_indexes() {

@@ -20,7 +20,7 @@ use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::store::Scan;
 use crate::types::error::Error;
-use crate::wire::index::IndexCall;
+use crate::wire::index::{IndexCall, Visited};
 
 /// How often a cluster with indexes looks for marks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ enum Stepped {
 }
 
 impl Indexes {
-    fn catalog_shard(&self) -> Option<OwnedShard> {
+    pub(super) fn catalog_shard(&self) -> Option<OwnedShard> {
         let epoch = self.shards.get(SHARD).ok()?.step(|shard| shard.epoch())?;
         Some(OwnedShard {
             shard: SHARD,
@@ -50,7 +50,7 @@ impl Indexes {
     fn report_failure(&self, id: &IndexId, error: &Error, is_logged: bool) {
         let node = &self.node;
         node.counters().count(Count::IndexFailure);
-        lock(&self.errors).insert(id.clone(), error.to_string());
+        lock(&self.errors).insert(id.clone(), (error.to_string(), node.now().lease));
         if is_logged {
             tracing::warn!(node = %node.name(), %error, "{id} cannot be completed yet");
         }
@@ -129,12 +129,12 @@ impl Indexes {
                 from: std::mem::take(&mut from),
             };
             self.declarations
-                .call_index::<(u64, Option<Bytes>)>(ShardId(shard), call)
+                .call_index::<Visited>(ShardId(shard), call)
         });
         let (visits, mut outcome) = (Vec::from_iter(visits), Ok(()));
         for visited in join_all(visits).await {
             match visited {
-                Ok((records, next)) => {
+                Ok(Visited { records, next }) => {
                     pass.entities += records;
                     pass.shard += u32::from(next.is_none());
                     pass.from = next.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Listings and indexes: rules X2 to X4 of `docs/internals/indexes.md`.
+//! Listings and indexes: rules X2 to X6 of `docs/internals/indexes.md`.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -6,9 +6,13 @@
 //! | [`query`] | answers queries, and reports the state of each index |
 //! | [`build`] | the tasks of the catalog's owner, which drive passes and find marks |
 //! | [`visit`] | what they ask of an entity's owner |
+//! | [`rollback`] | returns an index to an older version |
+//! | [`problems`] | the condition of indexes that fail |
 
 mod build;
+mod problems;
 mod query;
+mod rollback;
 mod visit;
 
 use std::collections::BTreeMap;
@@ -16,6 +20,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::time::Time;
 use tokio::sync::{Notify, Semaphore};
 
 use super::Shell;
@@ -29,6 +34,7 @@ use super::registry::Registry;
 use super::shards::Shards;
 use crate::engine::{Access, Reset};
 use crate::format::index::{CATALOG_KEY, Catalog, IndexId, SHARD};
+use crate::lock;
 use crate::types::error::Error;
 use crate::wire::encode;
 use crate::wire::index::IndexCall;
@@ -55,7 +61,12 @@ pub(crate) struct Indexes {
     /// Permits to ask the proxy's program for terms.
     posts: Semaphore,
     /// The last failure of each index, on the catalog's owner.
-    errors: Mutex<BTreeMap<IndexId, String>>,
+    errors: Mutex<BTreeMap<IndexId, (String, Time)>>,
+    problem: Mutex<Option<String>>,
+    /// When this node has last raised the revision of the catalog.
+    revised_at: Mutex<Option<Time>>,
+    /// When this node has last asked the others which version of an index they have.
+    asked_for_versions: Mutex<BTreeMap<IndexId, Time>>,
 }
 
 impl Indexes {
@@ -76,6 +87,9 @@ impl Indexes {
             visits: Semaphore::new(MAX_RUNNING_VISITS),
             posts: Semaphore::new(settings.timer_concurrency.clamp(1, Semaphore::MAX_PERMITS)),
             errors: Mutex::default(),
+            problem: Mutex::default(),
+            revised_at: Mutex::default(),
+            asked_for_versions: Mutex::default(),
         }
     }
 
@@ -112,6 +126,7 @@ impl Indexes {
         let durable = held.sync();
         drop(held);
         if catalog.revision != old.revision {
+            *lock(&self.revised_at) = Some(self.node.now().lease);
             self.wake_tasks();
         }
         durable.await.map_err(failed).map(|()| result)
@@ -145,6 +160,22 @@ impl Indexes {
                 });
                 encode(&dropped.await?)
             }
+            IndexCall::ProgramVersion(id) => encode(&self.program_version(&id)),
+            IndexCall::Revert { id, newer, older } => {
+                self.check_settled()?;
+                self.amend_catalog(owned, |catalog, _| catalog.revert(&id, newer, older))
+                    .await?;
+                Bytes::new()
+            }
+            IndexCall::Skipped(id, from) => {
+                id.check()?;
+                self.records.barrier().await?;
+                encode(
+                    &self
+                        .skipped_entities(&id, &from, query::RECORDS_PER_LOAD)
+                        .await?,
+                )
+            }
             IndexCall::Status => encode(&self.index_statuses(owned).await?),
             IndexCall::Visit { id, revision, from } => {
                 encode(&self.visit_page(owned, &id, revision, from).await?)
@@ -165,6 +196,7 @@ impl Indexes {
             }
         }
         let (declare, build) = (self.declarations.declare_wanted(), self.drive_passes());
-        futures_util::future::join3(declare, build, self.resolve_marks()).await;
+        futures_util::future::join4(declare, build, self.resolve_marks(), self.survey_problems())
+            .await;
     }
 }

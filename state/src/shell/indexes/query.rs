@@ -9,7 +9,7 @@ use funk::OwnedShard;
 use super::Indexes;
 use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE};
 use crate::format::key_type::KeyType;
-use crate::format::keys::prefixed;
+use crate::format::keys::{prefixed, successor};
 use crate::format::record::{Content, Record, RecordKey};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
@@ -18,12 +18,12 @@ use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::store::{Pending, Scan, control};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::index_status::{IndexState, IndexStatus};
+use crate::types::index_status::{IndexState, IndexStatus, SkippedEntity};
 use crate::types::limits::{MAX_DECLARED_INDEXES, MAX_PAGE_KEYS, MAX_READ_BYTES};
 use crate::wire::index::{Answer, Find};
 
 /// So many of the largest records fit in memory easily.
-const RECORDS_PER_LOAD: usize = 64;
+pub(super) const RECORDS_PER_LOAD: usize = 64;
 const MAX_COUNTED_MARKS: usize = 1_000;
 const MAX_TURN_WAIT: Duration = Duration::from_secs(2);
 const SEE_STATUS: &str = "retry later, and see `funk state indexes`";
@@ -74,10 +74,7 @@ impl Indexes {
     }
 
     async fn read_page(&self, find: &Find) -> Result<Answer, Error> {
-        let (all, limit) = (
-            find.id.starting_with(b""),
-            find.limit.clamp(1, MAX_PAGE_KEYS),
-        );
+        let (all, limit) = (find.id.terms(), find.limit.clamp(1, MAX_PAGE_KEYS));
         let range = all.start.max(find.range.start.clone())..all.end.min(find.range.end.clone());
         let page = Scan {
             is_reverse: find.is_reverse,
@@ -126,13 +123,21 @@ impl Indexes {
             catalog.version(&id.kind, &id.name),
             self.kinds.index_version(id),
         );
+        if let Some(version) = find.version.filter(|_| self.kinds.is_proxy) {
+            self.declarations.note_use(id, version);
+        }
         let wanted = find.version.or(stored).or(own);
+        if let Some(newer) = stored.filter(|_| stored > wanted)
+            && self.revert_if_unused(id, newer).await == wanted
+        {
+            return Ok(Some(format!("{id} is being built; {SEE_STATUS}")));
+        }
         let Some(wanted) = wanted.filter(|wanted| stored == Some(*wanted)) else {
             return match wanted {
                 Some(wanted) if stored > Some(wanted) => Err(Error::new(
                     ErrorKind::Unavailable,
                     format!(
-                        "{id} has a newer version than {wanted}; complete the rollout, or remove it with `funk state drop-index`"
+                        "{id} has a newer version than {wanted}; complete the rollout, or roll it back"
                     ),
                 )),
                 Some(wanted) if self.kinds.is_proxy || own == Some(wanted) => {
@@ -279,6 +284,50 @@ impl Indexes {
         Ok(terms.any(|own| own.version == EXPLICIT))
     }
 
+    /// The first entities from this key on that an index leaves out (rule X5).
+    pub(super) async fn skipped_entities(
+        &self,
+        id: &IndexId,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<SkippedEntity>, Error> {
+        let all = prefixed(id.skipped(b""));
+        let mut scan = Scan::new(SHARD, id.skipped(from)..all.end, limit);
+        let mut skipped = Vec::new();
+        while skipped.is_empty() && !id.is_listing() {
+            let rows = self.records.scan_unfenced(&scan).await?.rows;
+            let Some((last, _)) = rows.last() else { break };
+            scan.range.start = successor(last);
+            let keys = Vec::from_iter(rows.iter().map(|(row, _)| row.slice(all.start.len()..)));
+            let entities: Result<Vec<_>, _> = keys
+                .iter()
+                .map(|key| RecordKey::entity(&id.kind, key))
+                .collect();
+            let contents = self.load_contents(&entities?).await?;
+            // The records decide, because a corrupt one may have left its row behind.
+            for (key, content) in keys.into_iter().zip(contents) {
+                let reason = content
+                    .head()
+                    .indexes
+                    .get(&id.name)
+                    .and_then(|own| own.failure.clone());
+                skipped.extend(reason.map(|reason| SkippedEntity { key, reason }));
+            }
+        }
+        Ok(skipped)
+    }
+
+    pub(super) async fn describe_skipped(&self, id: &IndexId) -> Result<Option<String>, Error> {
+        let Some(SkippedEntity { key, reason }) = self.skipped_entities(id, b"", 1).await?.pop()
+        else {
+            return Ok(None);
+        };
+        let entity = RecordKey::entity(&id.kind, &key)?;
+        Ok(Some(format!(
+            "leaves out entities, and `funk state indexes --skipped` lists them; {entity}: {reason}"
+        )))
+    }
+
     /// On the catalog's owner, which knows the errors.
     pub(super) async fn index_statuses(
         &self,
@@ -316,7 +365,13 @@ impl Indexes {
                 _ if stale > 0 => IndexState::Stale,
                 _ => IndexState::Ready,
             };
-            let error = lock(&self.errors).get(&id).cloned();
+            let last_error = match state {
+                IndexState::Ready => self
+                    .describe_skipped(&id)
+                    .await?
+                    .map(|skipped| format!("it {skipped}")),
+                _ => lock(&self.errors).get(&id).map(|(error, _)| error.clone()),
+            };
             statuses.push(IndexStatus {
                 name: (!id.is_listing()).then(|| id.name.clone()),
                 kind: id.kind,
@@ -327,7 +382,7 @@ impl Indexes {
                 shards_done: pass.map_or(0, |pass| pass.shard),
                 visited: pass.map_or(0, |pass| pass.entities),
                 stale,
-                last_error: error.filter(|_| state != IndexState::Ready),
+                last_error,
             });
         }
         Ok(statuses)

@@ -16,6 +16,7 @@ use crate::shell::registry::Background;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
+use crate::wire::index::Visited;
 
 const RECORDS_PER_PAGE: usize = 256;
 /// So many of the largest records fit in memory easily.
@@ -29,14 +30,13 @@ enum Refreshed {
 }
 
 impl Indexes {
-    /// Returns the number of records, and where the next page starts, if there is one.
     pub(super) async fn visit_page(
         &self,
         owned: OwnedShard,
         id: &IndexId,
         revision: u64,
         from: Bytes,
-    ) -> Result<(u64, Option<Bytes>), Error> {
+    ) -> Result<Visited, Error> {
         let claimed = self.records.await_claim(owned).await?;
         self.follow_catalog(&claimed, revision).await?;
         // From here on every change conforms by itself, and the scan finds all earlier ones.
@@ -45,7 +45,7 @@ impl Indexes {
         let mut scan =
             Scan::new(owned.shard, all.start.max(from)..all.end, RECORDS_PER_PAGE).keys_only();
         if scan.range.is_empty() {
-            return Ok((0, None));
+            return Ok(Visited::default());
         }
         let records = self
             .records
@@ -65,7 +65,10 @@ impl Indexes {
         self.sync_accepted(&claimed).await?;
         let count = records.len() as u64;
         self.node.counters().add(Count::IndexVisit, count);
-        Ok((count, (!scan.range.is_empty()).then_some(scan.range.start)))
+        Ok(Visited {
+            records: count,
+            next: (!scan.range.is_empty()).then_some(scan.range.start),
+        })
     }
 
     /// Makes the shard follow this revision of the catalog, or a later one.
@@ -152,7 +155,9 @@ impl Indexes {
         let kind = entity.as_entity().unwrap_or_default().0;
         let catalog = held.step(|shard, _| shard.catalog().clone());
         let derived = match derives {
-            true => self.kinds.derive(entity, &content),
+            true => self
+                .kinds
+                .derive(entity, &content, self.gateway.has_workflows()),
             false => Ok(Derived::new()),
         };
         let derived = derived.and_then(|derived| {
@@ -196,6 +201,7 @@ impl Indexes {
         {
             return self.sync_accepted(&held).await;
         }
+        let version = held.step(|shard, _| shard.catalog().version(&id.kind, &id.name));
         if let Refreshed::Marked(error) =
             self.refresh(Transaction::under(owned, held), true).await?
         {
@@ -216,6 +222,7 @@ impl Indexes {
             })?;
         }
         if is_marked(self.records.snapshot(owned, &entity).await?) {
+            self.revert_if_unused(id, version.unwrap_or(0)).await;
             let message = format!(
                 "the program on {} does not derive this version of {id}; complete its rollout, or remove the index with `funk state drop-index`",
                 self.node.name()

@@ -14,6 +14,7 @@ use crate::format::head::Head;
 use crate::format::key_type::KeyType;
 use crate::format::keys::{last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey};
+use crate::format::steps::{Deadline, Source, wait_row};
 use crate::lock;
 use crate::shell::records::reads::Layers;
 use crate::shell::transaction::access::Reader;
@@ -22,7 +23,7 @@ use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::position::Position;
-use crate::wire::{Import, Inspect, JobReport, encode};
+use crate::wire::{Discarded, Import, Inspect, JobReport, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
@@ -42,6 +43,14 @@ fn needs_barrier(key_type: KeyType) -> bool {
         Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Row | Garbage
         | Catalog => false,
     }
+}
+
+#[derive(PartialEq)]
+enum Repair {
+    Retry,
+    Cancel,
+    /// With the reason.
+    Abort(String),
 }
 
 impl Inspector {
@@ -74,12 +83,38 @@ impl Inspector {
                 Ok(encode(&discarded))
             }
             Inspect::RetryJob(kind, job) => {
-                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, false)
+                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, Repair::Retry)
                     .await
             }
             Inspect::CancelJob(kind, job) => {
-                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, true)
-                    .await
+                self.repair_job(
+                    owned,
+                    &RecordKey::checked(&kind, key)?,
+                    &job,
+                    Repair::Cancel,
+                )
+                .await
+            }
+            Inspect::AbortJob(kind, job, reason) => {
+                self.repair_job(
+                    owned,
+                    &RecordKey::checked(&kind, key)?,
+                    &job,
+                    Repair::Abort(reason),
+                )
+                .await
+            }
+            Inspect::RepeatTimer(kind, name, rule) => {
+                self.kinds.by_name(&kind)?;
+                let mut transaction =
+                    Transaction::open(&self.records, owned, &RecordKey::checked(&kind, key)?, None)
+                        .await?;
+                transaction
+                    .draft_mut()
+                    .writer(&self.records)
+                    .repeat_timer(&name, &rule);
+                transaction.commit(&self.records, Commit::default()).await?;
+                Ok(Bytes::new())
             }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::ImportEntity(kind, content, head) => {
@@ -155,6 +190,15 @@ impl Inspector {
             let reader = Reader::unlocked(&self.records, owned, &entity, &content);
             report.name = name.clone();
             report.wait = content.head().waits.get(name).cloned();
+            if let Some(wait) = &mut report.wait
+                && let Some(deadline) = reader
+                    .job_json::<Deadline>(name, &wait_row(&wait.name))
+                    .await?
+                && !deadline.sources.is_empty()
+            {
+                wait.takes_signal = true;
+                wait.name = Vec::from_iter(deadline.sources.iter().map(Source::name)).join(" or ");
+            }
             report.failure = reader.failure(name).await?;
             Ok::<_, Error>(true)
         };
@@ -175,17 +219,23 @@ impl Inspector {
         owned: OwnedShard,
         entity: &RecordKey,
         job: &str,
-        cancels: bool,
+        repair: Repair,
     ) -> Result<Bytes, Error> {
         let mut transaction = Transaction::open(&self.records, owned, entity, None).await?;
         if !transaction.draft().content.head().jobs.contains_key(job) {
             return Ok(encode(&false));
         }
-        let mut writer = transaction.draft_mut().writer(&self.records);
-        match cancels {
-            true => _ = writer.end_job(job),
-            false => writer.renew_job(job, None),
+        let mut steps = transaction.draft_mut().steps(&self.records);
+        let cancels = repair == Repair::Cancel;
+        match repair {
+            Repair::Cancel => _ = steps.writer.end_job(job),
+            Repair::Abort(reason) => _ = steps.fail_job(job, &reason).await?,
+            Repair::Retry => {
+                steps.skip_backoffs(job, None).await?;
+                steps.writer.renew_job(job, None);
+            }
         }
+        let mut writer = steps.writer;
         if cancels && writer.content.head().maps.contains_key(TRACES) {
             writer.put(TRACES, format!("jobs/{job}").as_bytes(), None);
         }
@@ -228,14 +278,10 @@ impl Inspector {
         Ok(encode(&is_found.map_err(failed)?))
     }
 
-    /// Empties an entity's inbox, and deletes its first arrivals. Returns how many messages that were, and whether more may be left.
-    async fn discard_all(
-        &self,
-        owned: OwnedShard,
-        entity: &RecordKey,
-    ) -> Result<(u64, bool), Error> {
+    /// Empties an entity's inbox, and deletes its first arrivals.
+    async fn discard_all(&self, owned: OwnedShard, entity: &RecordKey) -> Result<Discarded, Error> {
         if !self.gateway.store.has_rows() {
-            return Ok((0, false));
+            return Ok(Discarded::default());
         }
         self.records.barrier().await?;
         // The lock keeps arrivals from being taken in. A running handler then finds that its message is no longer the first.
@@ -257,6 +303,9 @@ impl Inspector {
         if messages > 0 {
             tracing::warn!(node = %self.node.name(), %entity, messages, "an operator has discarded messages");
         }
-        Ok((messages, !scan.range.is_empty()))
+        Ok(Discarded {
+            messages,
+            has_more: !scan.range.is_empty(),
+        })
     }
 }

@@ -10,6 +10,7 @@ use funk::health::Effect;
 use super::Shell;
 use super::custody::Custody;
 use super::gateway::Gateway;
+use super::indexes::Indexes;
 use super::node::Node;
 use super::scheduler::Scheduler;
 use super::shards::Shards;
@@ -27,18 +28,20 @@ pub(crate) struct Monitor {
     shards: Arc<Shards>,
     custody: Arc<Custody>,
     scheduler: Arc<Scheduler>,
+    indexes: Arc<Indexes>,
     /// The result of the last survey.
     latest: Mutex<Backlogs>,
 }
 
 impl Monitor {
-    pub(super) fn new(shell: &Shell, scheduler: &Arc<Scheduler>) -> Self {
+    pub(super) fn new(shell: &Shell, scheduler: &Arc<Scheduler>, indexes: &Arc<Indexes>) -> Self {
         Self {
             node: shell.node.clone(),
             gateway: shell.gateway.clone(),
             shards: shell.shards.clone(),
             custody: shell.custody.clone(),
             scheduler: scheduler.clone(),
+            indexes: indexes.clone(),
             latest: Mutex::default(),
         }
     }
@@ -62,6 +65,7 @@ impl Monitor {
                 }
             };
             warn("store-space", self.gateway.lack_of_space());
+            warn("indexes-failing", self.indexes.problem());
             // Logged by the transfer.
             let transfer = self.gateway.transfer();
             cluster.set_condition("store-transfer", Effect::Warning, transfer);

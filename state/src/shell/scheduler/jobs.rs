@@ -23,14 +23,13 @@ use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::shell::registry::Background;
 use crate::shell::shards::owned;
-use crate::shell::transaction::access::{Reader, Writer};
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
-use crate::shell::transaction::steps::FEATURE;
+use crate::shell::transaction::steps::{FEATURE, Steps};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
-use crate::types::limits::MAX_FAILURE_BYTES;
-use crate::types::retry::RetryPolicy;
+use crate::types::retry::{RetryPolicy, shortened};
 use crate::{later, lock};
 
 /// How long a job waits while too many are due on its node, or its entity cannot be read or changed.
@@ -44,6 +43,38 @@ struct Run<'a> {
     entity: RecordKey,
     record: &'a Held,
     id: JobId,
+}
+
+/// What the owner commits to a job's entity between two attempts.
+enum Change {
+    Wake,
+    Fail(String),
+    Suspend,
+    End,
+    StoreErrors,
+    ForgetUnhandled,
+}
+
+impl Change {
+    async fn apply_to(self, mut steps: Steps<'_>, attempt: &Attempt) -> Result<(), Error> {
+        let job = &attempt.name;
+        match self {
+            Self::Wake => steps.writer.renew_job(job, None),
+            Self::Fail(reason) => {
+                if !steps.fail_job(job, &reason).await? {
+                    steps.writer.renew_job(job, None);
+                }
+            }
+            Self::Suspend => {
+                steps.store_errors(attempt, None).await?;
+                steps.begin_waiting(attempt).await?;
+            }
+            Self::End => _ = steps.writer.end_job(job),
+            Self::StoreErrors => steps.store_errors(attempt, None).await?,
+            Self::ForgetUnhandled => steps.forget_unhandled(attempt).await?,
+        }
+        Ok(())
+    }
 }
 
 impl Scheduler {
@@ -125,18 +156,20 @@ impl Run<'_> {
             number: job.attempt(),
             failure,
             id: self.id,
+            has_workflows: self.scheduler.gateway.has_workflows(),
             notes: Default::default(),
+            progressed: Default::default(),
         }))
     }
 
     async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
         let progress = self.read()?.progress;
         if self.record.hold.key.key_type() == Some(KeyType::Waiting) {
-            return self.replace(|job, name| job.renew_job(name, None)).await;
+            return self.replace(&attempt, Change::Wake).await;
         }
         if progress.is_final {
             let reason = progress.error.unwrap_or_default();
-            return self.replace(|job, name| job.fail_job(name, reason)).await;
+            return self.replace(&attempt, Change::Fail(reason)).await;
         }
         // Under its own epoch, only a reset, a suspension or an expired lease can have cut an attempt off.
         let epoch = self.owned.epoch.0;
@@ -160,18 +193,49 @@ impl Run<'_> {
             None if mutated(Mutant::MoveIsAnAttempt) => None,
             // A move is no failure, so the next owner must not take it for a crash.
             None => self.note(|job| job.running = None).await.and(None),
-            Some(Ok(())) => self.succeeded().await,
+            Some(Ok(())) => self.succeeded(&attempt).await,
             Some(Err(reason)) => self.failed(&attempt, &reason).await,
         }
     }
 
     /// The entity's lock may take long. If the shard is lost meanwhile, that must not count against a job that has succeeded.
-    async fn succeeded(&self) -> Option<()> {
+    async fn succeeded(&self, attempt: &Attempt) -> Option<()> {
         let mut record = self.read()?;
+        let is_suspended = attempt.is_suspended();
+        let has_wait = lock(&attempt.notes).wait.is_some();
+        // A step that fails keeps the job's record, where operators and the survey see it.
+        if let Some((step, begun)) = attempt.first_retry()
+            && is_suspended
+            && !has_wait
+            && begun.error.is_some()
+        {
+            if !self.apply(attempt, Change::StoreErrors).await? {
+                return self.delete();
+            }
+            record.await_retry(step, begun);
+            return self.write(Some(&record));
+        }
         if record.progress.running.take().is_some() {
             self.write(Some(&record))?;
         }
-        self.replace(|job, name| _ = job.end_job(name)).await
+        self.replace(
+            attempt,
+            if is_suspended {
+                Change::Suspend
+            } else {
+                Change::End
+            },
+        )
+        .await
+    }
+
+    fn note_progress(&self) -> Option<()> {
+        let mut job = self.read()?;
+        if job.timer.failures == 0 || mutated(Mutant::FailuresAddUp) {
+            return Some(());
+        }
+        job.forget_failures();
+        self.write(Some(&job))
     }
 
     async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
@@ -197,11 +261,21 @@ impl Run<'_> {
             }
             std::future::pending().await
         };
-        tokio::select! {
+        let progress = async {
+            attempt.progressed.notified().await;
+            self.note_progress();
+            std::future::pending().await
+        };
+        let result = tokio::select! {
             biased;
-            result = self.call_handler(attempt) => Some(result),
+            result = self.call_handler(attempt) => result,
             never = recovery => never,
+            never = progress => never,
+        };
+        if attempt.progressed.notified().now_or_never().is_some() {
+            self.note_progress()?;
         }
+        Some(result)
     }
 
     async fn call_handler(&self, attempt: &Arc<Attempt>) -> Result<(), String> {
@@ -226,6 +300,10 @@ impl Run<'_> {
         let scheduler = self.scheduler;
         let node = &self.scheduler.node;
         self.record.sync_shard().await.ok()?;
+        let has_unhandled = !lock(&attempt.notes).unhandled.is_empty();
+        if has_unhandled {
+            self.apply(attempt, Change::ForgetUnhandled).await?;
+        }
         let content = scheduler
             .records
             .snapshot(self.owned, &self.entity)
@@ -246,7 +324,17 @@ impl Run<'_> {
         } else if how == Failed::ForGood {
             how = Failed::Retryably;
         }
-        let reason = &reason[..reason.floor_char_boundary(MAX_FAILURE_BYTES)];
+        let replayed = lock(&attempt.notes)
+            .replayed
+            .clone()
+            .filter(|_| !has_unhandled && how == Failed::Retryably);
+        let reason = &*shortened(&match (attempt.given_up(), replayed) {
+            (Some(reason), _) => reason,
+            (None, Some(step)) => format!(
+                "{reason} (the step {step:?} does not run again, because the job has handled its error)"
+            ),
+            (None, None) => reason.to_owned(),
+        });
         let mut job = self.read()?;
         job.fail(
             how,
@@ -297,28 +385,43 @@ impl Run<'_> {
     }
 
     /// Commits a change that takes this id from the job, unless it has lost it meanwhile.
-    async fn replace(&self, change: impl FnOnce(&mut Writer<'_>, &str)) -> Option<()> {
-        let opened = Transaction::open(&self.scheduler.records, self.owned, &self.entity, None);
-        let mut transaction = opened.await.ok()?;
-        if let Some(name) = transaction
-            .draft()
-            .content
-            .head()
-            .job_name(self.id)
-            .cloned()
-        {
-            change(
-                &mut transaction.draft_mut().writer(&self.scheduler.records),
-                &name,
-            );
-        }
-        match transaction
-            .commit(&self.scheduler.records, Commit::default())
-            .await
-        {
-            Ok(()) => self.delete(),
-            Err(error) if error.kind() == ErrorKind::Full => self.defer(),
-            Err(_) => None,
+    async fn replace(&self, attempt: &Attempt, change: Change) -> Option<()> {
+        self.apply(attempt, change).await?;
+        self.delete()
+    }
+
+    /// Commits a change if the job still has this id, and returns whether it had. A rejected change defers the job.
+    async fn apply(&self, attempt: &Attempt, change: Change) -> Option<bool> {
+        let records = &self.scheduler.records;
+        let committed = Box::pin(async {
+            let mut transaction =
+                Transaction::open(records, self.owned, &self.entity, None).await?;
+            let is_current = transaction
+                .draft()
+                .content
+                .head()
+                .job_name(self.id)
+                .is_some();
+            if is_current {
+                change
+                    .apply_to(transaction.draft_mut().steps(records), attempt)
+                    .await?;
+            }
+            transaction
+                .commit(records, Commit::default())
+                .await
+                .map(|()| is_current)
+        });
+        match committed.await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Full | ErrorKind::TooLarge | ErrorKind::Unreadable
+                ) =>
+            {
+                self.defer().and(None)
+            }
+            committed => committed.ok(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The calls that an owner gets for its entities, and the hooks by which it gains and loses shards.
 
 pub(crate) mod publishing;
+mod schedules;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -29,6 +30,7 @@ use super::scheduler::Scheduler;
 use super::shards::memory::Memory;
 use super::shards::{Queues, Shards};
 use crate::format::head::Head;
+use crate::format::record::RecordKey;
 use crate::lock;
 use crate::store::Store;
 use crate::store::log::LogStore;
@@ -125,9 +127,10 @@ impl Server {
             kinds: Arc::new(kinds),
         });
         let scheduler = Arc::new(Scheduler::new(&shell));
+        let indexes = Arc::new(Indexes::new(&shell));
         Self {
-            indexes: Arc::new(Indexes::new(&shell)),
-            monitor: Arc::new(Monitor::new(&shell, &scheduler)),
+            monitor: Arc::new(Monitor::new(&shell, &scheduler, &indexes)),
+            indexes,
             inspector: Inspector::new(&shell, &scheduler),
             queues: Mutex::new(Some(queues)),
             shell,
@@ -161,6 +164,7 @@ impl Server {
             Box::pin(self.monitor.clone().survey_backlogs()),
             Box::pin(self.monitor.clone().report()),
             Box::pin(self.indexes.clone().maintain_indexes()),
+            Box::pin(schedules::set_all(shell.clone())),
         ];
         for task in tasks.into_iter().chain(store_task) {
             let ended = cluster.ended();
@@ -234,6 +238,13 @@ impl Server {
                 Box::pin(self.inspector.inspect(owned, &call.key, inspect)).await
             }
             Call::Index(index) => Box::pin(self.indexes.serve_index(owned, index)).await,
+            Call::JobOutcome { kind, job, wait } => {
+                self.shell.kinds.by_name(&kind)?;
+                let entity = RecordKey::checked(&kind, &call.key)?;
+                Ok(encode(
+                    &Box::pin(self.await_outcome(&call.guard, &entity, &job, wait)).await?,
+                ))
+            }
             Call::Wake(wake) => {
                 self.shell.shards.wake(wake);
                 Ok(Bytes::new())

@@ -1,4 +1,4 @@
-//! The owner's side of subscriptions (rule E18). It keeps nothing about its subscribers.
+//! The owner's side of subscriptions (rule E18) and of waits for jobs. It keeps nothing about its subscribers.
 
 use std::time::Duration;
 
@@ -6,11 +6,13 @@ use bytes::Bytes;
 use funk::ShardGuard;
 
 use super::Server;
-use crate::format::record::RecordKey;
+use crate::engine::durable::Seen;
+use crate::format::record::{RecordKey, State};
 use crate::shell::node::counters::Count;
 use crate::shell::shards::owned;
 use crate::shell::transaction::access::{Reader, Span};
 use crate::types::error::Error;
+use crate::types::retry::JobOutcome;
 use crate::wire::{Follow, Tail, encode};
 
 /// How long a call waits for news. A node that leaves waits for its open calls.
@@ -18,6 +20,43 @@ pub(crate) const NEWS_TIMEOUT: Duration = Duration::from_secs(2);
 const ENTRIES_PER_TAIL: usize = 512;
 
 impl Server {
+    /// Returns once the job has durably ended, or `wait` has passed, or the shard begins to move.
+    pub(super) async fn await_outcome(
+        &self,
+        guard: &ShardGuard,
+        entity: &RecordKey,
+        job: &str,
+        wait: Duration,
+    ) -> Result<JobOutcome<State>, Error> {
+        let records = &self.shell.records;
+        let shard = self.shell.shards.get(guard.shard())?;
+        let mut timeout =
+            std::pin::pin!(self.shell.node.environment().sleep(wait.min(NEWS_TIMEOUT)));
+        let mut seen = Seen::default();
+        loop {
+            let content = records.snapshot(owned(guard), entity).await?;
+            let outcome = Reader::unlocked(records, owned(guard), entity, &content)
+                .outcome_of(job)
+                .await?;
+            if outcome != JobOutcome::Running {
+                return Ok(outcome);
+            }
+            let changed = async {
+                while shard
+                    .await_news(&mut seen)
+                    .await
+                    .is_some_and(|topics| !topics.contains(&entity.topic()))
+                {}
+            };
+            tokio::select! {
+                biased;
+                () = guard.draining() => return Ok(outcome),
+                () = &mut timeout => return Ok(outcome),
+                () = changed => {}
+            }
+        }
+    }
+
     /// A caller that is not a node may read only what the program has published.
     pub(super) async fn serve_subscriber(
         &self,

@@ -264,7 +264,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn check_row(value: &State) -> Result<(), Error> {
+pub(super) fn check_row(value: &State) -> Result<(), Error> {
     Error::check_size(
         "the size in bytes of a row or message",
         value.data.len(),

@@ -1,10 +1,14 @@
 //! [`Attempt`]: what a running job and its owner tell each other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
+use tokio::sync::Notify;
+
 use crate::engine::jobs::Failed;
+use crate::format::steps::{Begun, Deadline, StoredError};
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
@@ -20,7 +24,11 @@ pub struct Attempt {
     pub failure: Option<String>,
     /// The job's id when the attempt began.
     pub(crate) id: JobId,
+    /// Whether all nodes had the rules W6 to W10 then.
+    pub has_workflows: bool,
     pub(crate) notes: Mutex<Notes>,
+    /// Notified when the result of a step is durable.
+    pub(crate) progressed: Notify,
 }
 
 #[derive(Default)]
@@ -32,6 +40,30 @@ pub(crate) struct Notes {
     /// What an error of the attempt means.
     pub(crate) failed: Failed,
     reason: Option<String>,
+    /// How many errors each step has yielded, stored or new.
+    pub(super) error_counts: BTreeMap<String, u32>,
+    /// The errors that are stored once the job goes on, by step and number (rule W6).
+    pub(super) unstored: BTreeMap<(String, u32), StoredError>,
+    /// The steps whose latest errors have ended the attempt.
+    pub(crate) unhandled: BTreeSet<String>,
+    /// The step that has last yielded a stored error.
+    pub(crate) replayed: Option<String>,
+    /// How many waits for events of each name have ended.
+    pub(super) event_counts: BTreeMap<String, u32>,
+    pub(crate) wait: Option<PendingWait>,
+    /// The steps that wait for their retry.
+    pub(crate) backoffs: BTreeMap<String, Begun>,
+    is_suspended: bool,
+}
+
+/// The wait that has no outcome yet.
+#[derive(Clone)]
+pub(crate) struct PendingWait {
+    pub(super) name: String,
+    pub(super) takes_signal: bool,
+    pub(super) deadline: Deadline,
+    /// The step of the race that has failed first.
+    pub(super) failed_step: Option<String>,
 }
 
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -53,6 +85,77 @@ impl Attempt {
     /// Why the job has [given up](Self::give_up), if it has.
     pub fn given_up(&self) -> Option<String> {
         lock(&self.notes).reason.clone()
+    }
+
+    /// Ends the job, because a retry would only repeat the action. Returns the reason.
+    pub(crate) fn cannot_store(&self, step: &str, cause: Error) -> Error {
+        let error =
+            cause.map_message(|text| format!("the result of {step:?} cannot be stored: {text}"));
+        if !mutated(Mutant::UnstorableResultRetried) {
+            self.give_up(error.to_string());
+        }
+        error
+    }
+
+    /// Call once the result of a step is durable.
+    pub fn note_progress(&self) {
+        self.progressed.notify_one();
+    }
+
+    /// The latest error of this step ends the attempt, so the next one runs the step again (rule W6).
+    pub fn note_unhandled(&self, step: &str) {
+        let mut notes = lock(&self.notes);
+        if notes.error_counts.contains_key(step) {
+            notes.unhandled.insert(step.to_owned());
+        }
+    }
+
+    /// Whether the job's next commit must store the errors of steps.
+    pub fn has_unstored_errors(&self) -> bool {
+        !lock(&self.notes).unstored.is_empty()
+    }
+
+    /// The program no longer waits for the outcome of its pending wait.
+    pub fn abandon_wait(&self) {
+        let mut notes = lock(&self.notes);
+        if !notes.is_suspended {
+            notes.wait = None;
+        }
+    }
+
+    /// Makes the handler's success mean that all its branches wait, and not that the job has ended (rule W8).
+    pub fn suspend(&self) -> Result<(), Error> {
+        let mut notes = lock(&self.notes);
+        if notes.wait.is_none() && notes.backoffs.is_empty() {
+            return Err(Error::invalid(
+                "the job cannot be suspended, because no wait and no retry of a step is pending",
+            ));
+        }
+        notes.is_suspended = true;
+        Ok(())
+    }
+
+    /// The step whose retry is due first.
+    pub(crate) fn first_retry(&self) -> Option<(String, Begun)> {
+        let notes = lock(&self.notes);
+        let (step, begun) = notes
+            .backoffs
+            .iter()
+            .min_by_key(|(_, begun)| begun.retry_ms)?;
+        Some((step.clone(), begun.clone()))
+    }
+
+    /// Whether the attempt was [suspended](Self::suspend).
+    pub fn is_suspended(&self) -> bool {
+        lock(&self.notes).is_suspended
+    }
+
+    /// The error of a wait beside another. It uses up no attempt, so that a corrected program can continue the job.
+    pub(crate) fn second_wait(&self, first: &str, second: &str) -> Error {
+        self.fails(Failed::Excusably);
+        Error::invalid(format!(
+            "the job waits for {first:?} and {second:?} at once; use `race` for the first of them, or wait for one after the other"
+        ))
     }
 
     /// Passes on an error of the job's own entity. Those of the store use up no attempt, and neither does a state of a newer program.

@@ -7,11 +7,14 @@ use bytes::Bytes;
 
 use crate::engine::rows::Edits;
 use crate::types::error::Error;
+use crate::types::ids::JobId;
 
 /// What a transaction has done beside changing its content. Until its draft is settled, the head has the old lengths of maps.
 #[derive(Default)]
 pub(crate) struct Changes {
     pub(crate) edits: Edits,
+    /// The id of the job whose attempt makes the changes.
+    pub(crate) attempt: Option<JobId>,
     /// The first change that failed. The transaction fails with it.
     pub(super) error: Option<Error>,
     /// Whether rows that were read existed before the transaction, so that changing them needs no second read.

@@ -5,7 +5,7 @@
 //! | this one | locks and loads an entity, and commits (rules E2, E5 and E6) |
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
-//! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W5 |
+//! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W10 |
 
 pub(crate) mod access;
 pub(crate) mod attempt;
@@ -23,9 +23,11 @@ use super::records::Records;
 use super::records::locking::{Held, durable};
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, NewContent, NewReceipt, Reset, Write, Written};
+use crate::format::keys::last_number;
 use crate::format::record::{Content, RecordKey, Subject};
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::Error;
+use crate::types::ids::JobId;
 use crate::types::limits::MAX_DEADLINE;
 use draft::Draft;
 
@@ -114,7 +116,12 @@ impl Transaction {
             view
         })?;
         self.is_durable = view.is_durable;
-        self.draft = Some(Draft::loaded(self.owned, self.held.hold.clone(), view));
+        let draft = self
+            .draft
+            .insert(Draft::loaded(self.owned, self.held.hold.clone(), view));
+        if let Some(Duty::Job(record)) = duty {
+            draft.changes.attempt = Some(JobId(last_number(&record.key.0)));
+        }
         Ok(())
     }
 

@@ -12,6 +12,7 @@ mod processes;
 mod space;
 mod steps;
 mod subscriptions;
+mod workflows;
 
 use std::cell::RefCell;
 

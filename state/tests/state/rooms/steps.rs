@@ -12,14 +12,14 @@ use super::*;
 use crate::conditions::reason;
 use crate::counter::sleep;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
 
 type Program = Box<dyn Fn(Job<Room>) -> BoxFuture<'static, Result<(), BoxError>>>;
 
 thread_local! {
     static PROGRAM: RefCell<Option<Program>> = RefCell::default();
     /// What the jobs have done outside their entities.
-    static EFFECTS: RefCell<Vec<String>> = RefCell::default();
+    pub(super) static EFFECTS: RefCell<Vec<String>> = RefCell::default();
 }
 
 /// Runs the job `order` with the test's program.
@@ -27,7 +27,7 @@ pub(super) fn with_handlers(kind: Kind<Room>) -> Kind<Room> {
     kind.job("order", order).on_job_failed(compensate)
 }
 
-fn order(job: Job<Room>) -> BoxFuture<'static, Result<(), BoxError>> {
+pub(super) fn order(job: Job<Room>) -> BoxFuture<'static, Result<(), BoxError>> {
     PROGRAM.with_borrow(|program| program.as_ref().unwrap()(job))
 }
 
@@ -61,7 +61,7 @@ async fn compensate(job: Job<Room>, reason: String) -> Result<(), BoxError> {
     }
 }
 
-fn program<F>(run: impl Fn(Job<Room>) -> F + 'static)
+pub(super) fn program<F>(run: impl Fn(Job<Room>) -> F + 'static)
 where
     F: Future<Output = Result<(), BoxError>> + Send + 'static,
 {
@@ -69,16 +69,16 @@ where
     PROGRAM.set(Some(Box::new(move |job| Box::pin(run(job)))));
 }
 
-fn effect(what: impl ToString) {
+pub(super) fn effect(what: impl ToString) {
     EFFECTS.with_borrow_mut(|effects| effects.push(what.to_string()));
 }
 
-async fn effects(count: usize) -> Vec<String> {
+pub(super) async fn effects(count: usize) -> Vec<String> {
     until(async || EFFECTS.with_borrow(Vec::len) >= count).await;
     EFFECTS.with_borrow(Vec::clone)
 }
 
-async fn outside<R>(what: impl ToString, result: R) -> Result<R, BoxError> {
+pub(super) async fn outside<R>(what: impl ToString, result: R) -> Result<R, BoxError> {
     effect(what);
     Ok(result)
 }
@@ -97,12 +97,12 @@ async fn fulfil(job: Job<Room>) -> Result<(), BoxError> {
 }
 
 impl World {
-    async fn order(&self) {
+    pub(super) async fn order(&self) {
         self.change("a", async |mut room| room.start_job("order"))
             .await;
     }
 
-    async fn order_with(&self, policy: RetryPolicy) {
+    pub(super) async fn order_with(&self, policy: RetryPolicy) {
         self.change("a", move |mut room| async move {
             room.start_job_with("order", policy)
         })
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Returns whether the signal was accepted.
-    async fn signal(&self, name: &'static str, value: u64) -> bool {
+    pub(super) async fn signal(&self, name: &'static str, value: u64) -> bool {
         self.change("a", move |mut room| async move {
             room.is_closed = room.signal_job("order", name, &value).await.unwrap();
         })
@@ -118,12 +118,12 @@ impl World {
         self.room().await.is_closed
     }
 
-    async fn room(&self) -> Room {
+    pub(super) async fn room(&self) -> Room {
         let line = self.client.get("room", "a").await.unwrap().unwrap();
         serde_json::from_str(line.state.unwrap().get()).unwrap()
     }
 
-    async fn await_job(&self, is_there: impl Fn(&JobStatus) -> bool) -> JobStatus {
+    pub(super) async fn await_job(&self, is_there: impl Fn(&JobStatus) -> bool) -> JobStatus {
         loop {
             let jobs = self.client.jobs_of("room", "a").await;
             match jobs.into_iter().flatten().find(&is_there) {
@@ -133,12 +133,12 @@ impl World {
         }
     }
 
-    async fn await_wait(&self, name: &str) -> JobStatus {
+    pub(super) async fn await_wait(&self, name: &str) -> JobStatus {
         self.await_job(|job| job.signal.as_deref().or(job.sleep.as_deref()) == Some(name))
             .await
     }
 
-    async fn await_no_job(&self) {
+    pub(super) async fn await_no_job(&self) {
         until(async || {
             let line = self.client.get("room", "a").await;
             line.is_ok_and(|line| line.is_none_or(|line| line.jobs.is_empty()))
@@ -152,7 +152,7 @@ impl World {
         self.start_all().await;
     }
 
-    async fn crash_owner(&mut self) {
+    pub(super) async fn crash_owner(&mut self) {
         let owner = self.owner("a");
         self.stop(owner).await;
         self.start(owner).await;
@@ -516,9 +516,11 @@ fn steps_have_limits_of_their_own() {
         for round in 0..4 {
             world
                 .change("a", move |mut room| async move {
-                    for number in 0..funk_state::limits::MAX_STEPS / 4 {
+                    for number in 0..funk_state::limits::MAX_UNREAD_SIGNALS / 4 {
                         let name = format!("{round} {number}");
                         assert!(room.signal_job("order", &name, &1).await.unwrap());
+                        // In place of so many steps.
+                        SCORES.named("funk.job order").put(&mut room, name, &1);
                     }
                 })
                 .await;

@@ -1,0 +1,113 @@
+//! The handlers of a kind's jobs, and how an attempt of one ends.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use funk::transport::BoxFuture;
+
+use super::errors::{ErrorTypes, StepError, causes, reason_to_give_up};
+use super::{Job, Run};
+use crate::api::kind::{BoxError, EntityState};
+use crate::engine::jobs::Failed;
+use crate::lock;
+use crate::shell::registry::RunJob;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::retry::shortened;
+
+type Running = BoxFuture<'static, Result<(), BoxError>>;
+type Handler<T> = Box<dyn Fn(Job<T>) -> Running + Send + Sync>;
+
+pub(in crate::api) struct Jobs<T> {
+    pub(in crate::api) named: BTreeMap<String, Handler<T>>,
+    pub(in crate::api) others: Option<Handler<T>>,
+    pub(in crate::api) failed: Option<Handler<T>>,
+    pub(in crate::api) error_types: ErrorTypes,
+}
+
+impl<T: EntityState> Jobs<T> {
+    pub(in crate::api) fn new() -> Self {
+        Self {
+            named: BTreeMap::new(),
+            others: None,
+            failed: None,
+            error_types: ErrorTypes::new(),
+        }
+    }
+
+    pub(in crate::api) fn erase(self, kind: String) -> Box<RunJob> {
+        let error_types = Arc::new(self.error_types);
+        Box::new(move |shell, request, attempt| {
+            // Rule W3: a later version of the program may know the job, and how to compensate for it.
+            let Some(own) = self.named.get(&attempt.name).or(self.others.as_ref()) else {
+                attempt.fails(Failed::Excusably);
+                let reason = "its kind has no `on_job` handler, and no `job` of its name";
+                return Box::pin(std::future::ready(Err(reason.to_owned())));
+            };
+            let handler = match (&attempt.failure, &self.failed) {
+                (None, _) => own,
+                (Some(_), Some(failed)) => failed,
+                (Some(_), None) => return Box::pin(std::future::ready(Ok(()))),
+            };
+            let run = Arc::new(Run {
+                shell,
+                request,
+                attempt,
+                kind: kind.clone(),
+                branches: Default::default(),
+                error_types: error_types.clone(),
+                raised: Default::default(),
+            });
+            let running = handler(Job {
+                run: run.clone(),
+                state: PhantomData,
+            });
+            Box::pin(run.supervise(running))
+        })
+    }
+}
+
+impl Run {
+    async fn supervise(self: Arc<Self>, mut handler: Running) -> Result<(), String> {
+        let result = tokio::select! {
+            biased;
+            result = &mut handler => result,
+            // Before the handler is dropped, which would abandon its wait.
+            stopped = self.branches.stopped() => return stopped.and_then(|()| self.attempt.suspend().map_err(|error| error.to_string())),
+        };
+        drop(handler);
+        self.branches.drained().await;
+        result.map_err(|error| self.classify(&error))
+    }
+
+    /// Notes what the error means for the job, and returns its text.
+    fn classify(&self, error: &BoxError) -> String {
+        if let Some(reason) = reason_to_give_up(error) {
+            self.attempt.give_up(reason);
+        }
+        // A boxed error has no identity, so it is taken for the latest one of a step with the same text.
+        let texts = Vec::from_iter(causes(error).map(|cause| shortened(&cause.to_string())));
+        if let Some((step, _)) = lock(&self.raised)
+            .iter()
+            .rfind(|(_, text)| texts.contains(text))
+        {
+            self.attempt.note_unhandled(step);
+            if error.is::<StepError>() {
+                let job = &self.attempt.name;
+                tracing::warn!(
+                    job,
+                    step,
+                    "a stored error has ended an attempt; if the job handles it by its type, register that with `Kind::step_error`"
+                );
+            }
+        }
+        // Such as a row of a map that another version of the program has written.
+        if error
+            .downcast_ref::<Error>()
+            .is_some_and(|error| error.kind() == ErrorKind::Unreadable)
+        {
+            self.attempt.fails(Failed::Excusably);
+        }
+        error.to_string()
+    }
+}

@@ -1,0 +1,240 @@
+//! [`Job`]: one attempt of long work for an entity.
+
+mod branches;
+pub(crate) mod errors;
+pub(super) mod handlers;
+mod outcomes;
+mod steps;
+pub(crate) mod waits;
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use funk::typed::Message;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::api::client::{Ask, EntityClient};
+use crate::api::collections::from_json;
+use crate::api::entity::Entity;
+use crate::api::kind::{BoxError, EntityState};
+use crate::api::snapshot::Snapshot;
+use crate::format::record::{RecordKey, State};
+use crate::shell::Shell;
+use crate::shell::execution::{Execution, Reply, Request};
+use crate::shell::records::locking::Outcome;
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::steps::Steps;
+use crate::shell::transaction::{Commit, Transaction};
+use crate::types::error::Error;
+use branches::Branches;
+use errors::ErrorTypes;
+
+/// The version of results and signals. They have no migrations: a step whose type changes gets a new name.
+pub(super) const VERSION: u32 = 1;
+
+fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
+    from_json(
+        stored,
+        VERSION,
+        None::<fn(u32, Value) -> Result<Value, BoxError>>,
+    )
+}
+
+/// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
+///
+/// Its future is dropped when the job is cancelled, its shard moves, its node has no lease for 5 s, or the store stays down. From then on it
+/// can commit nothing. During a shorter expiry of the lease it is not polled.
+///
+/// Unless it was cancelled, a new attempt starts from the beginning, so read the saved progress first, or use [steps](Self::step).
+///
+/// ```
+/// use funk_state::{BoxError, Job};
+///
+/// # async fn render(page: u32) {}
+/// async fn render_book(job: Job<u32>) -> Result<(), BoxError> {
+///     for page in job.snapshot().await?.into_inner()..300 {
+///         render(page).await;
+///         job.update(async move |mut done| {
+///             *done = page + 1;
+///             Ok(())
+///         })
+///         .await?;
+///     }
+///     Ok(())
+/// }
+/// # let _ = funk_state::Kind::new("book").on_job(render_book);
+/// ```
+pub struct Job<T> {
+    run: Arc<Run>,
+    state: PhantomData<fn() -> T>,
+}
+
+/// A [`Job`] without the type of its state.
+struct Run {
+    shell: Arc<Shell>,
+    request: Request,
+    attempt: Arc<Attempt>,
+    kind: String,
+    branches: Branches,
+    error_types: Arc<ErrorTypes>,
+    /// Each step that has failed, with the text of its last error, oldest first.
+    raised: Mutex<Vec<(String, String)>>,
+}
+
+impl<T> fmt::Debug for Job<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "Job({:?} of {:?})",
+            self.run.attempt.name, self.run.request.key
+        )
+    }
+}
+
+struct Updated<R>(Result<R, BoxError>);
+
+impl<R> Reply for Updated<R> {
+    fn is_success(&self) -> bool {
+        self.0.is_ok()
+    }
+
+    fn record(&self) -> Option<Bytes> {
+        None
+    }
+}
+
+impl<T: EntityState> Job<T> {
+    /// The name under which it was started.
+    pub fn name(&self) -> &str {
+        &self.run.attempt.name
+    }
+
+    /// The number of this attempt, from 1. It rises with each failure or crash, but not with a move. After a wait or a new result of a step it counts anew.
+    pub fn attempt(&self) -> u32 {
+        self.run.attempt.number
+    }
+
+    /// Its entity's key.
+    pub fn key(&self) -> &Bytes {
+        &self.run.request.key
+    }
+
+    /// Reads the entity without its lock. That includes all that earlier attempts have committed. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// If the entity is unavailable or unreadable.
+    pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
+        let snapshot = Snapshot::of(&self.run.shell, &self.run.request).await;
+        let mut snapshot = snapshot.map_err(|error| self.run.attempt.excuse(error))?;
+        snapshot.observer = Some(self.run.attempt.clone());
+        Ok(snapshot)
+    }
+
+    /// Sends a message to any entity, also its own. No lock is held meanwhile.
+    ///
+    /// Another attempt sends it again. So call this in a [step](Self::step), and pass the step's id as the [idempotency key](Ask::idempotency_key).
+    pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
+        EntityClient::of_shell(&self.run.shell).ask(key, message)
+    }
+
+    /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
+    ///
+    /// To end the job in the same commit as its result, call [`Entity::cancel_job`] in the last one.
+    ///
+    /// # Errors
+    ///
+    /// That of `change`, whose changes are then discarded, or an [`Error`]: [`Cancelled`](crate::ErrorKind::Cancelled) if this attempt
+    /// has ended. A step, a wait or another update inside `change` fails with [`Invalid`](crate::ErrorKind::Invalid).
+    pub async fn update<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<R, BoxError>
+    where
+        F: Future<Output = Result<R, BoxError>>,
+    {
+        self.run.check_unlocked()?;
+        let _open = self.run.branches.open();
+        let attempt = &*self.run.attempt;
+        let updated = self.transact(|mut entity: Entity<T>| async move {
+            if attempt.has_unstored_errors() {
+                entity.steps().store_errors(attempt, None).await?;
+            }
+            change(entity).await
+        });
+        updated.await.map_err(|error| attempt.excuse(error))?.0
+    }
+
+    async fn transact<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<Updated<R>, Error>
+    where
+        F: Future<Output = Result<R, BoxError>>,
+    {
+        let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
+        match self
+            .run
+            .shell
+            .execute(self.run.request.clone(), move || handler.take())
+            .await?
+        {
+            Outcome::New(updated) => Ok(updated),
+            Outcome::Replayed(_) => unreachable!("the request has no identity"),
+        }
+    }
+
+    /// Why the job has failed for good, if it has.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.run.attempt.failure.clone()
+    }
+}
+
+impl Run {
+    /// Ends the attempt after an error. A job that caught it would continue as if a step had failed, or a wait were over.
+    async fn or_abort<R>(&self, result: Result<R, Error>) -> R {
+        let error = match result {
+            Ok(value) => return value,
+            Err(error) => self.attempt.excuse(error),
+        };
+        self.branches.abort(error.to_string()).await
+    }
+
+    async fn open(&self) -> Transaction {
+        let opened = Box::pin(async {
+            let entity = RecordKey::entity(&self.kind, &self.request.key)?;
+            Transaction::open(
+                &self.shell.records,
+                self.request.owned,
+                &entity,
+                self.request.duty.as_deref(),
+            )
+            .await
+        });
+        self.or_abort(opened.await).await
+    }
+
+    fn steps<'a>(&'a self, transaction: &'a mut Transaction) -> Steps<'a> {
+        transaction.draft_mut().steps(&self.shell.records)
+    }
+
+    /// Commits a transaction if its operation has succeeded, and returns the result of that.
+    async fn commit<R>(&self, transaction: Transaction, result: Result<R, Error>) -> R {
+        let committed = Box::pin(async move {
+            let result = result?;
+            let commit = Commit::for_duty(self.request.duty.as_deref());
+            transaction
+                .commit(&self.shell.records, commit)
+                .await
+                .map(|()| result)
+        });
+        self.or_abort(committed.await).await
+    }
+
+    /// Inside [`Job::update`], whatever needs the entity's lock would wait for itself.
+    fn check_unlocked(&self) -> Result<(), Error> {
+        match Execution::current().is_some_and(|outer| outer.request.key == self.request.key) {
+            false => Ok(()),
+            true => Err(Error::invalid(
+                "a step, a wait or an update cannot run inside `Job::update`, which has locked the entity; move it outside, or use `Job::update_once`",
+            )),
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The waits, sleeps and races of a [`Job`].
+
+use std::fmt;
+use std::future::IntoFuture;
+use std::time::Duration;
+
+use funk::transport::BoxFuture;
+use futures_util::future::{maybe_done, select_all};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+
+use super::branches::OnDrop;
+use super::{Job, Run, decode};
+use crate::api::kind::{BoxError, EntityState};
+use crate::format::record::State;
+use crate::format::steps::Source;
+use crate::shell::transaction::steps::waits::{Awaited, Waited};
+use crate::types::error::{Error, ErrorKind};
+
+/// A value with its name: the winner of a [`Race`], or an [unread signal](crate::Entity::take_unread_signals).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Named {
+    /// The name of the signal, event or step.
+    pub name: String,
+    pub(in crate::api) value: State,
+}
+
+impl Named {
+    /// Decodes the value.
+    ///
+    /// # Errors
+    ///
+    /// If it has another type. A job that returns this error uses up no attempt.
+    pub fn value<V: DeserializeOwned>(&self) -> Result<V, Error> {
+        decode(&self.value)
+    }
+}
+
+/// A job has one wait at a time. A second one beside it ends the attempt with an error: use a [`race`](Self::race).
+///
+/// If a wait has no outcome and no step runs, **the job's future is dropped**. The job then holds no task and no place, and later starts
+/// again from its first line. A timeout counts from the first attempt that gets there. Pass `Duration::MAX` for none.
+impl<T: EntityState> Job<T> {
+    /// Returns the [signal](crate::Entity::signal_job) with this name, or `None` if `timeout` has passed first. Later attempts get the same.
+    ///
+    /// # Errors
+    ///
+    /// Inside [`update`](Self::update).
+    pub async fn wait_for<S: DeserializeOwned>(
+        &self,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Option<S>, Error> {
+        self.run.receive(name, Awaited::Signal, timeout).await
+    }
+
+    /// Returns the next [event](crate::Entity::send_event) with this name, or `None` if `timeout` has passed first. Call it in a loop.
+    ///
+    /// # Errors
+    ///
+    /// Inside [`update`](Self::update).
+    pub async fn next_event<S: DeserializeOwned>(
+        &self,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Option<S>, Error> {
+        self.run.receive(name, Awaited::Event, timeout).await
+    }
+
+    /// Waits for a time.
+    ///
+    /// # Errors
+    ///
+    /// Inside [`update`](Self::update).
+    pub async fn sleep(&self, name: &str, duration: Duration) -> Result<(), Error> {
+        self.run
+            .receive::<()>(name, Awaited::Time, duration)
+            .await
+            .map(drop)
+    }
+
+    /// Waits for the first of several signals, events and steps, or for a time. Later attempts get the same winner.
+    ///
+    /// ```
+    /// # use funk_state::{BoxError, Job};
+    /// # const DAY: std::time::Duration = std::time::Duration::from_secs(86_400);
+    /// async fn is_approved(job: &Job<()>) -> Result<bool, BoxError> {
+    ///     let winner = job.race("decision").signal("approve").signal("reject").timeout(DAY).await?;
+    ///     Ok(winner.is_some_and(|winner| winner.name == "approve"))
+    /// }
+    /// ```
+    pub fn race(&self, name: &str) -> Race<'_> {
+        Race {
+            run: &self.run,
+            name: name.to_owned(),
+            sources: Vec::new(),
+            steps: Vec::new(),
+            timeout: Duration::MAX,
+        }
+    }
+}
+
+/// Yields its winner when it is awaited, or `None` after its timeout. Made by [`Job::race`].
+///
+/// A step that fails first makes it fail. Steps that lose are cut off, and signals and events that lose stay for a later wait.
+#[must_use = "nothing happens until this is awaited"]
+pub struct Race<'a> {
+    run: &'a Run,
+    name: String,
+    sources: Vec<Source>,
+    steps: Vec<(String, BoxFuture<'a, Result<State, BoxError>>)>,
+    timeout: Duration,
+}
+
+impl fmt::Debug for Race<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Race({:?} of {:?})", self.name, self.sources)
+    }
+}
+
+impl<'a> Race<'a> {
+    /// Adds a signal. One that the job has received before wins at once.
+    pub fn signal(mut self, name: &str) -> Self {
+        self.sources.push(Source::Signal(name.to_owned()));
+        self
+    }
+
+    /// Adds the next event with this name.
+    pub fn event(mut self, name: &str) -> Self {
+        self.sources.push(Source::Event(name.to_owned()));
+        self
+    }
+
+    /// Adds a [step](Job::step).
+    pub fn step<R, E, F>(mut self, name: &str, action: impl FnOnce(String) -> F + Send + 'a) -> Self
+    where
+        R: Serialize + DeserializeOwned + Send + 'a,
+        E: Into<BoxError> + 'a,
+        F: Future<Output = Result<R, E>> + Send + 'a,
+    {
+        let run = self.run;
+        let own = name.to_owned();
+        let mut action = Some(action);
+        let step = async move {
+            let result = run
+                .step(&own, None, |id| {
+                    action.take().expect("only a policy retries")(id)
+                })
+                .await?;
+            Ok(run.encode(&own, &result)?)
+        };
+        self.sources.push(Source::Step(name.to_owned()));
+        self.steps.push((name.to_owned(), Box::pin(step)));
+        self
+    }
+
+    /// Adds a time. Of several, the earliest counts.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = self.timeout.min(timeout);
+        self
+    }
+
+    async fn decide(self) -> Result<Option<Named>, BoxError> {
+        let run = self.run;
+        let mut steps = Vec::new();
+        for (name, step) in self.steps {
+            steps.push((name, maybe_done(step)));
+        }
+        let has_ended = Notify::new();
+        // All steps are polled until the race is decided, because one of them may hold the entity's lock.
+        let beside = async {
+            let mut running = Vec::new();
+            for (_, step) in &mut steps {
+                running.push(step);
+            }
+            while !running.is_empty() {
+                (_, _, running) = select_all(running).await;
+                has_ended.notify_one();
+            }
+        };
+        let name = match run
+            .wait(
+                &self.name,
+                Awaited::Race(self.sources),
+                self.timeout,
+                Box::pin(beside),
+                &has_ended,
+            )
+            .await?
+        {
+            Waited::Received(source, value) => {
+                return Ok(Some(Named {
+                    name: source.name().to_owned(),
+                    value,
+                }));
+            }
+            Waited::Step(name) => name,
+            Waited::TimedOut | Waited::Pending => return Ok(None),
+        };
+        steps.retain(|(step, _)| *step == name);
+        let unknown = || {
+            Error::new(
+                ErrorKind::Unreadable,
+                format!(
+                    "the step {name:?} has won the race {:?}, which no longer has it",
+                    self.name
+                ),
+            )
+        };
+        let (name, mut winner) = run.or_abort(steps.pop().ok_or_else(unknown)).await;
+        (&mut winner).await;
+        let value = std::pin::Pin::new(&mut winner)
+            .take_output()
+            .expect("it has ended")?;
+        Ok(Some(Named { name, value }))
+    }
+}
+
+impl<'a> IntoFuture for Race<'a> {
+    type Output = Result<Option<Named>, BoxError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.decide())
+    }
+}
+
+impl Run {
+    async fn receive<S: DeserializeOwned>(
+        &self,
+        name: &str,
+        awaited: Awaited,
+        timeout: Duration,
+    ) -> Result<Option<S>, Error> {
+        let Waited::Received(_, value) = self
+            .wait(name, awaited, timeout, Box::pin(async {}), &Notify::new())
+            .await?
+        else {
+            return Ok(None);
+        };
+        // No value is held across an await, so that it need not be `Send`.
+        let error = match decode(&value) {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => self.attempt.excuse(error),
+        };
+        self.branches.abort(error.to_string()).await
+    }
+
+    /// Returns the outcome of a wait. Unless it has one at once, `beside` runs meanwhile, and can make the wait ask again.
+    async fn wait(
+        &self,
+        name: &str,
+        awaited: Awaited,
+        timeout: Duration,
+        beside: BoxFuture<'_, ()>,
+        is_due: &Notify,
+    ) -> Result<Waited<State>, Error> {
+        self.check_unlocked()?;
+        let opened = self
+            .branches
+            .open_wait(name)
+            .map_err(|first| self.attempt.second_wait(&first, name));
+        let _open = self.or_abort(opened).await;
+        let _pending = OnDrop(|| self.attempt.abandon_wait());
+        let until_ms = crate::later(self.shell.node.now_ms(), timeout);
+        let mut waited = Box::pin(self.poll(name, &awaited, until_ms)).await;
+        let decided = async {
+            while matches!(waited, Waited::Pending) {
+                tokio::select! {
+                    biased;
+                    () = is_due.notified() => {}
+                    () = self.branches.pause() => {}
+                }
+                waited = Box::pin(self.poll(name, &awaited, until_ms)).await;
+            }
+            waited
+        };
+        tokio::select! {
+            biased;
+            waited = decided => Ok(waited),
+            never = async { beside.await; std::future::pending().await } => never,
+        }
+    }
+
+    async fn poll(&self, name: &str, awaited: &Awaited, until_ms: u64) -> Waited<State> {
+        let mut transaction = self.open().await;
+        let waited = self
+            .steps(&mut transaction)
+            .poll_wait(&self.attempt, name, awaited.clone(), until_ms)
+            .await;
+        self.commit(transaction, waited).await
+    }
+}

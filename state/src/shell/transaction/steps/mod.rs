@@ -1,0 +1,147 @@
+//! The rows of jobs, read and changed under their entity's lock (`docs/internals/steps.md`).
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`lifecycle`] | starts and ends jobs, and keeps their outcomes |
+//! | [`errors`] | the errors of steps, and their retries |
+//! | [`results`] | begins and finishes steps |
+//! | [`signals`] | the signals and events that a job has yet to consume |
+//! | [`waits`] | waits, sleeps and races |
+
+mod errors;
+mod lifecycle;
+pub(crate) mod results;
+mod signals;
+pub(crate) mod waits;
+
+use bytes::Bytes;
+use funk::OwnedShard;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::access::{ReadObserver, Reader, Writer};
+use super::attempt::Attempt;
+use crate::engine::Hold;
+use crate::format::keys::successor;
+use crate::format::record::{BYTES_VERSION, State};
+use crate::format::steps::{FAILURE, RETRY, SHARED_MAP, map_of};
+use crate::shell::node::counters::Count;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::ids::JobId;
+use crate::types::items::Items;
+use crate::types::limits::MAX_STEPS;
+use crate::types::retry::RetryPolicy;
+
+/// What needs all nodes to be upgraded.
+pub(crate) const FEATURE: &str = "steps, signals and retry policies";
+
+fn text(data: impl Into<Bytes>) -> State {
+    State {
+        version: BYTES_VERSION,
+        data: data.into(),
+    }
+}
+
+fn json(value: &impl Serialize) -> State {
+    text(serde_json::to_vec(value).expect("plain data always encodes"))
+}
+
+fn parse<T: DeserializeOwned>(row: State) -> Result<T, Error> {
+    serde_json::from_slice(&row.data)
+        .map_err(|_| Error::new(ErrorKind::Unreadable, "a row of the job is corrupt"))
+}
+
+impl Reader<'_> {
+    pub(crate) async fn job_row(&self, job: &str, item: &str) -> Result<Option<State>, Error> {
+        self.one_row(&map_of(job), item).await
+    }
+
+    /// Reads a row of a job that the library has written as JSON.
+    pub(crate) async fn job_json<T: DeserializeOwned>(
+        &self,
+        job: &str,
+        item: &str,
+    ) -> Result<Option<T>, Error> {
+        self.job_row(job, item).await?.map(parse).transpose()
+    }
+
+    async fn one_row(&self, map: &str, item: &str) -> Result<Option<State>, Error> {
+        let items = Items::all().from(item).before(successor(item.as_bytes()));
+        let rows = self.items(map, &items, 1).await?;
+        rows.first().map(|(_, row)| State::of_row(row)).transpose()
+    }
+
+    /// Why a job has failed for good, if it has.
+    pub(crate) async fn failure(&self, job: &str) -> Result<Option<String>, Error> {
+        let row = self.job_row(job, FAILURE).await?;
+        Ok(row.map(|row| String::from_utf8_lossy(&row.data).into_owned()))
+    }
+
+    /// One that cannot be read counts as the default, which gives nothing up.
+    pub(crate) async fn retry_policy(&self, job: &str) -> Result<RetryPolicy, Error> {
+        let row = self.job_row(job, RETRY).await?;
+        Ok(row.and_then(|row| parse(row).ok()).unwrap_or_default())
+    }
+}
+
+/// A transaction's access to the steps of its entity's jobs.
+pub(crate) struct Steps<'a> {
+    pub(crate) writer: Writer<'a>,
+    pub(crate) owned: OwnedShard,
+    pub(crate) lock: &'a Hold,
+    pub(crate) observer: Option<&'a dyn ReadObserver>,
+}
+
+impl Steps<'_> {
+    fn view(&self) -> Reader<'_> {
+        let writer = &self.writer;
+        Reader {
+            locked: Some((self.lock, &*writer.changes)),
+            observer: self.observer,
+            ..Reader::unlocked(writer.records, self.owned, writer.key, writer.content)
+        }
+    }
+
+    async fn get(&self, job: &str, item: &str) -> Result<Option<State>, Error> {
+        self.view().job_row(job, item).await
+    }
+
+    fn put_shared(&mut self, item: impl AsRef<[u8]>, value: Option<State>) -> Result<(), Error> {
+        self.writer.put(SHARED_MAP, item.as_ref(), value.map(Ok));
+        self.writer.changes.check()
+    }
+
+    fn put(&mut self, job: &str, item: &str, value: State) -> Result<(), Error> {
+        self.writer
+            .put(&map_of(job), item.as_bytes(), Some(Ok(value)));
+        self.writer.changes.check()
+    }
+
+    fn id_of(&self, job: &str) -> Option<JobId> {
+        self.writer.content.head().jobs.get(job).copied()
+    }
+
+    /// The handler of a failure gets as much again, because the job may have failed at this limit.
+    fn check_room(&self, job: &str, has_failed: bool) -> Result<(), Error> {
+        let map = self.writer.content.head().steps(job);
+        let rows = map.map_or(0, |map| map.len() as usize);
+        let what = "the number of steps, waits and signals of one job";
+        let limit = if has_failed { 2 * MAX_STEPS } else { MAX_STEPS };
+        Error::check_size(what, rows + 1, limit).map_err(|error| {
+            error.map_message(|text| text + "; let an endless job start itself anew")
+        })
+    }
+
+    fn check_usable(&self, attempt: &Attempt, name: &str) -> Result<(), Error> {
+        self.writer.records.gateway.check_sections(FEATURE)?;
+        if self.id_of(&attempt.name) != Some(attempt.id) {
+            let reason = "this attempt of the job has ended, or has begun to wait";
+            return Err(Error::new(ErrorKind::Cancelled, reason));
+        }
+        attempt.check_unused(name)
+    }
+
+    fn count(&self, what: Count) {
+        self.writer.records.node.counters().count(what);
+    }
+}

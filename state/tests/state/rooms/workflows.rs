@@ -1,0 +1,424 @@
+//! Rules W6 to W10: errors and retries of steps, races, events, compensation and outcomes.
+
+use std::io;
+use std::time::Duration;
+
+use funk::versions::VersionRange;
+use funk_state::{BoxError, GiveUp, Job, JobOutcome, Repeat, RetryPolicy, StepError};
+
+use super::steps::{EFFECTS, HOUR, effect, effects, order, outside, program};
+use super::*;
+use crate::conditions::reason;
+use crate::counter::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn succeed(job: &Job<Room>, name: &str) -> Result<(), BoxError> {
+    job.step(name, |_| outside(name, ())).await
+}
+
+async fn fail(name: &str, error: impl Into<BoxError>) -> Result<(), BoxError> {
+    effect(name);
+    Err(error.into())
+}
+
+impl World {
+    async fn outcome(&self) -> JobOutcome<u64> {
+        self.client
+            .job_outcome("room", "a", "order", 4 * TIMEOUT)
+            .await
+            .unwrap()
+    }
+
+    async fn failure(&self) -> String {
+        match self.outcome().await {
+            JobOutcome::Failed(reason) => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn take_unread(&self) -> String {
+        self.change("a", async |mut room| {
+            let unread = room.take_unread_signals("order").await.unwrap();
+            room.text = Vec::from_iter(
+                unread
+                    .iter()
+                    .map(|one| format!("{}={}", one.name, one.value::<u64>().unwrap())),
+            )
+            .join(" ");
+        })
+        .await;
+        self.room().await.text
+    }
+}
+
+#[test]
+fn w6_caught_errors_come_back_with_their_types_and_their_steps_do_not_run() {
+    on_both_stores(async |mut world| {
+        program(async |job| {
+            let typed = job
+                .step("card", |_| {
+                    fail("card", io::Error::from(io::ErrorKind::TimedOut))
+                })
+                .await;
+            let kind = typed.unwrap_err().downcast::<io::Error>()?.kind();
+            let plain = job
+                .update_once("update", |_| Err::<(), _>("no".into()))
+                .await
+                .unwrap_err();
+            effect(format!("{kind:?}, {plain}, {}", plain.is::<StepError>()));
+            job.wait_for::<u64>("go", HOUR).await?;
+            job.step("card", |_| outside("retried", ())).await
+        });
+        world.order().await;
+        world.await_wait("go").await;
+        world.crash_owner().await;
+        world.signal("go", 1).await;
+        assert_eq!(
+            effects(4).await,
+            [
+                "card",
+                "TimedOut, no, false",
+                "TimedOut, no, true",
+                "retried"
+            ]
+        );
+    });
+}
+
+#[test]
+fn w6_an_error_that_ends_the_attempt_is_retried_although_it_was_stored() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            _ = job.step("card", |_| fail("card", "declined")).await;
+            let backup = job.step("backup", |_| fail("backup", "declined")).await;
+            succeed(&job, "log").await?;
+            backup
+        });
+        world.order_with(RetryPolicy::default().attempts(2)).await;
+        assert_eq!(world.failure().await, "declined");
+        assert_eq!(effects(0).await, ["card", "backup", "log", "backup"]);
+    });
+}
+
+#[test]
+fn w6_a_result_that_cannot_be_stored_fails_the_job_and_is_not_caught() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        for (number, len) in [(f64::NAN, 0), (0.0, 600_000)] {
+            program(move |job| async move {
+                _ = job
+                    .step("pay", |_| outside("pay", (number, "x".repeat(len))))
+                    .await;
+                succeed(&job, "backup").await
+            });
+            world.order_with(RetryPolicy::default().attempts(2)).await;
+            assert!(world.failure().await.contains(r#""pay" cannot be stored"#));
+            assert_eq!(effects(0).await, ["pay"]);
+        }
+    });
+}
+
+#[test]
+fn w7_progress_resets_the_attempts_of_a_job() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let done = EFFECTS.with_borrow(Vec::len);
+            succeed(&job, &done.to_string()).await?;
+            if done < 5 {
+                Err("again".into())
+            } else {
+                Ok(())
+            }
+        });
+        world.order_with(RetryPolicy::default().attempts(2)).await;
+        assert_eq!(world.outcome().await, JobOutcome::NoResult);
+    });
+}
+
+#[test]
+fn w7_a_step_backs_off_without_a_worker_and_its_last_error_ends_the_job() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            job.step_with(
+                "card",
+                RetryPolicy::default().attempts(4).backoff(HOUR),
+                |_| fail("card", "declined"),
+            )
+            .await
+        });
+        world.order_with(RetryPolicy::default().attempts(1)).await;
+        for failures in 1..=3 {
+            sleep(8_000).await;
+            assert_eq!(effects(0).await.len(), failures);
+            let job = world.await_job(|_| true).await;
+            assert_eq!(
+                (job.running, job.failures, job.step.unwrap()),
+                (false, failures as u32, "card".to_owned())
+            );
+            assert_eq!(
+                reason(&world, world.owner("a"), "jobs-failing").is_some(),
+                failures == 3
+            );
+            world.client.retry_job("room", "a", "order").await.unwrap();
+        }
+        assert!(
+            world
+                .failure()
+                .await
+                .contains(r#""card" has failed: declined"#)
+        );
+    });
+}
+
+#[test]
+fn w8_a_race_keeps_its_winner_and_leaves_the_other_signals() {
+    on_both_stores(async |world| {
+        program(async |job| {
+            job.wait_for::<u64>("begin", HOUR).await?;
+            let winner = job
+                .race("race")
+                .signal("a")
+                .signal("b")
+                .signal("c")
+                .await?
+                .unwrap();
+            effect(winner.value::<u64>()?);
+            job.wait_for::<u64>("a", HOUR).await?;
+            Ok(job.sleep("again", SECOND).await?)
+        });
+        world.order().await;
+        for (name, value) in [("b", 1), ("c", 2), ("a", 3), ("begin", 0)] {
+            assert!(world.signal(name, value).await);
+        }
+        assert_eq!(world.take_unread().await, "");
+        world.await_no_job().await;
+        assert_eq!(effects(0).await, ["1", "1"]);
+        assert_eq!(
+            [world.take_unread().await, world.take_unread().await],
+            ["c=2", ""]
+        );
+    });
+}
+
+#[test]
+fn w8_a_race_that_a_step_has_failed_fails_in_every_attempt() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            effect(
+                job.race("race")
+                    .signal("stop")
+                    .step("card", |_| fail("card", "declined"))
+                    .await
+                    .is_err(),
+            );
+            Ok(job.sleep("again", 5 * SECOND).await?)
+        });
+        world.order().await;
+        world.await_wait("again").await;
+        world.signal("stop", 1).await;
+        assert_eq!(effects(3).await, ["card", "true", "true"]);
+    });
+}
+
+#[test]
+fn w8_steps_beside_a_wait_finish_and_a_second_wait_is_an_error() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let steps = async {
+                job.step("slow", async |_| {
+                    sleep(1_000).await;
+                    outside("slow", ()).await
+                })
+                .await?;
+                succeed(&job, "next").await
+            };
+            _ = tokio::join!(job.wait_for::<u64>("go", HOUR), steps);
+            _ = tokio::join!(job.sleep("a", HOUR), job.sleep("b", HOUR));
+            Ok(())
+        });
+        world.order().await;
+        world.await_wait("go").await;
+        assert_eq!(effects(0).await, ["slow", "next"]);
+        world.signal("go", 1).await;
+        let error = world
+            .await_job(|job| job.failures > 0)
+            .await
+            .last_error
+            .unwrap();
+        assert!(error.contains(r#""a" and "b" at once"#), "{error}");
+    });
+}
+
+#[test]
+fn w8_a_signal_between_a_wait_and_its_suspension_wakes_the_job() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let signal =
+                job.update(async |mut room| Ok(room.signal_job("order", "go", &1).await?));
+            let (received, _) = tokio::join!(job.wait_for::<u64>("go", HOUR), signal);
+            Ok(job.set_result(&received?).await?)
+        });
+        world.order().await;
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(1));
+    });
+}
+
+#[test]
+fn w9_events_reach_a_job_that_starts_itself_anew_once_and_in_order() {
+    on_both_stores(async |world| {
+        program(async |job| {
+            for round in ["first", "second"] {
+                let Some(event) = job.next_event::<u64>("item", 5 * SECOND).await? else {
+                    return Ok(());
+                };
+                job.step(round, |_| outside(event, ())).await?;
+            }
+            job.update_once("continue", |room| {
+                room.start_job("order");
+                Ok(())
+            })
+            .await
+        });
+        world
+            .change("a", async |mut room| {
+                for event in 0..6 {
+                    // The first event is for a job that is replaced.
+                    if event < 2 {
+                        room.start_job("order");
+                    }
+                    room.ensure_job("order");
+                    assert!(room.send_event("order", "item", &event).await.unwrap());
+                }
+            })
+            .await;
+        assert_eq!(effects(5).await, ["1", "2", "3", "4", "5"]);
+        world.await_no_job().await;
+        assert_eq!(world.take_unread().await, "item=0");
+    });
+}
+
+#[test]
+fn w10_an_aborted_job_undoes_the_step_that_was_cut_off() {
+    async fn undo(job: Job<Room>, _: String) -> Result<(), BoxError> {
+        for step in ["reserve", "ship"] {
+            effect(job.begun(step).await?.unwrap_or_default());
+        }
+        Ok(())
+    }
+    simulate(async {
+        let world = World::with(|| {
+            Entities::builder().kind(kind().job("order", order).on_job_failed(undo))
+        })
+        .await;
+        program(async |job| {
+            job.step("reserve", |id| {
+                effect(id);
+                std::future::pending::<Result<(), BoxError>>()
+            })
+            .await?;
+            succeed(&job, "ship").await
+        });
+        world.order().await;
+        let id = effects(1).await.remove(0);
+        assert!(
+            world
+                .client
+                .abort_job("room", "a", "order", "unwanted")
+                .await
+                .unwrap()
+        );
+        assert_eq!(world.failure().await, "unwanted");
+        assert_eq!(effects(0).await, [&id, &id, ""]);
+    });
+}
+
+#[test]
+fn w10_requests_and_jobs_get_the_outcome_of_the_latest_start() {
+    on_both_stores(async |world| {
+        program(async |job| {
+            if job.key() != "a" {
+                effect(format!(
+                    "{:?}",
+                    job.wait_for_job::<u64>("join", "room", "a", "order")
+                        .await?
+                ));
+                return Ok(());
+            }
+            match job.wait_for::<u64>("go", HOUR).await? {
+                Some(0) => Err(GiveUp::new("no").into()),
+                result => Ok(job.set_result(&result).await?),
+            }
+        });
+        world.order().await;
+        world.signal("go", 0).await;
+        assert_eq!(world.failure().await, "no");
+        world.order().await;
+        world
+            .change("b", async |mut room| room.start_job("order"))
+            .await;
+        let early = world
+            .client
+            .job_outcome::<u64>("room", "a", "order", 5 * SECOND)
+            .await;
+        assert_eq!(early, Ok(JobOutcome::Running));
+        world.signal("go", 7).await;
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
+        assert_eq!(effects(1).await, ["Succeeded(7)"]);
+    });
+}
+
+#[test]
+fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {
+    simulate(async {
+        let mut world = World::new(|_| Some(rooms()));
+        world.describe = Box::new(|_, builder| {
+            builder.versions(VersionRange {
+                newest: 6,
+                ..VersionRange::SPOKEN
+            })
+        });
+        world.start_all().await;
+        program(async |job| {
+            let late = job.wait_for::<u64>("late", HOUR).await?.unwrap();
+            let early = job.race("race").signal("early").await?.unwrap();
+            Ok(job.set_result(&(late + early.value::<u64>()?)).await?)
+        });
+        world.order().await;
+        world.signal("early", 1).await;
+        world.await_wait("late").await;
+        world.stop_all().await;
+        world.describe = Box::new(|_, builder| builder);
+        world.start_all().await;
+        assert!(!world.signal("early", 9).await && world.signal("late", 2).await);
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(3));
+    });
+}
+
+#[test]
+fn a_scheduled_timer_knows_its_planned_time_in_every_attempt() {
+    async fn tick(room: Entity<Room>, _: String) -> Result<(), BoxError> {
+        effect(
+            room.planned_time()
+                .unwrap()
+                .duration_since(std::time::UNIX_EPOCH)?
+                .as_millis()
+                % 10_000,
+        );
+        Err("again".into())
+    }
+    simulate(async {
+        let repeat = || Repeat::cron("3/10 * * * * *", "UTC").unwrap();
+        let _world = World::with(move || {
+            Entities::builder().kind(kind().on_timer(tick).schedule("a", "tick", repeat()))
+        })
+        .await;
+        assert_eq!(effects(3).await, ["3000"; 3]);
+    });
+}
