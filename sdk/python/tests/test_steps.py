@@ -6,9 +6,10 @@ from datetime import UTC, timedelta
 from itertools import islice
 
 import pytest
-from funk_cluster import FunkError, Job, Kind, transaction
+from funk_cluster import FunkError, Job, Kind, check_cron_sync, transaction
 from funk_cluster._session import Session
-from processes import AskRuns, Hold, Ticket, flows, tickets
+from funk_cluster.testing import Cluster
+from processes import AskRuns, Hold, Ticket, by_price, flows, tickets
 
 FORMS = pytest.mark.parametrize("form", ["task", "thread"])
 
@@ -118,6 +119,38 @@ def test_a_job_on_a_route_cannot_fail_for_good(key: str) -> None:
         entity.start_job("1", attempts=1)
     with pytest.raises(TypeError, match=r"\(job, reason\)"):
         Kind("kind").on_job_failed(lambda job: None)
+
+
+def test_threads_run_in_parallel_and_a_test_skips_their_waits(beside: Cluster, key: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.ensure_job("branches", attempts=1)
+        with pytest.raises(FunkError, match="commit"):
+            flows.job_result_sync(key, "branches")
+    beside.skip_wait(flows, key, "branches", "divide")
+    with pytest.raises(TimeoutError):
+        flows.job_result_sync(key, "branches", timeout=0.01)
+    beside.skip_wait(flows, key, "branches")
+    assert flows.job_result_sync(key, "branches", Hold, timeout=60) == Hold("aabbccquick")
+    with pytest.raises(FunkError, match="has ended"):
+        beside.skip_wait(flows, key, "branches")
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_scheduled_timer_knows_its_time_and_an_expression_can_be_checked(key: str) -> None:
+    flows.schedule(key, "planned", cron="* * * * * *")
+    assert noted(key, 1) == ["000000"]
+    check_cron_sync("0 9 * * *", "Etc/GMT+5")
+    with pytest.raises(ValueError, match="cannot be read"):
+        check_cron_sync("0 25 * * *")
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_part_of_a_tuple_bounds_a_count(key: str) -> None:
+    for number, owner in enumerate([key, key, f"{key}x"]):
+        with transaction(f"{key}-{number}", kind=tickets) as ticket:
+            ticket.set(Ticket(owner, number))
+    assert by_price.count_sync(from_=(key,), through=(key,)) == 2
+    assert by_price.count_sync(after=(key,), through=(f"{key}x",)) == by_price.count_sync(prefix=(key,), up_to=1) == 1
 
 
 def store_a_ticket(job: Job) -> None:

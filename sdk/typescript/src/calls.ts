@@ -1,17 +1,22 @@
-// What reaches other entities: calls, queries, and waiting for a log. They work on any node, with or without an entity.
+// What reaches other entities: calls, queries, schedules, and waiting for a log or a job. They work on any node, with or without an entity.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { FunkError } from './error.js';
+import { JobFailed } from './failures.js';
 import { encodeMessage, type Message } from './messages.js';
-import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body } from './protocol.js';
+import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body, type Stored } from './protocol.js';
 import type { Session } from './session.js';
 
 const RETRY_TIMEOUT_MS = 20_000;
 const FIRST_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
+/** The proxy allows no longer wait. */
+const MAX_WAIT_SECONDS = 60;
+/** Fewer failures of a schedule are normal while a node starts. */
+const FAILURES_PER_WARNING = 60;
 
 /** The session whose handler is running. The proxy finds cycles among the calls that use their sessions' URLs. */
 export const running = new AsyncLocalStorage<Session | undefined>();
@@ -79,5 +84,51 @@ export async function* tail<T>(waitOnce: (options: WaitOptions) => Promise<Entry
     });
     yield* entries;
     after = entries.at(-1)?.id ?? after;
+  }
+}
+
+export type Outcome = Body & { state: 'running' | 'ended' | 'failed'; reason?: string };
+
+export async function askOutcome(session: Session | undefined, kind: string, key: string, job: string, seconds: number): Promise<Outcome> {
+  const target = `/result?${address(kind, key)}&${query({ job: checkName(job), timeout: Math.min(seconds, MAX_WAIT_SECONDS).toFixed(3) })}`;
+  return json.decode((await retry(session, (url) => request('GET', url + target), undefined, isDisconnected)).text);
+}
+
+export function resultOf(outcome: Outcome): Stored | undefined {
+  if (outcome.state === 'failed') throw new JobFailed(outcome.reason);
+  return (outcome.text ?? outcome.base64) === undefined ? undefined : bodyOf(outcome);
+}
+
+export async function awaitResult(session: Session | undefined, kind: string, key: string, job: string, seconds: number): Promise<Stored | undefined> {
+  if (session?.isInTransaction && session.entity?.kind === kind && session.entity.key === key) {
+    throw new TypeError('the job cannot run while this transaction is open; await commit() first');
+  }
+  const deadline = performance.now() + seconds * 1000;
+  do {
+    const outcome = await askOutcome(session, kind, key, job, (deadline - performance.now()) / 1000);
+    if (outcome.state !== 'running') return resultOf(outcome);
+  } while (performance.now() < deadline);
+  throw new DOMException(`the job ${job} is still running`, 'TimeoutError');
+}
+
+/** Rejects with a `FunkError` of status 422 and the reason, unless a timer can repeat by this expression. It leaves the transaction alone. */
+export async function checkCron(expression: string, zone = 'UTC'): Promise<void> {
+  // Users' input may have any type, and be malformed or too long for a URL.
+  const clean = (text: unknown) => Buffer.from(String(text).slice(0, 1000)).toString();
+  const target = `/schedule?${query({ cron: clean(expression), zone: clean(zone) })}`;
+  await retry(running.getStore(), (url) => request('GET', url + target));
+}
+
+/** Retries until the proxy serves, which it does only after its program has started. */
+export async function setSchedule(timer: string, parameters: string): Promise<void> {
+  for (let failures = 1; ; failures++) {
+    try {
+      return void (await request('PUT', `${await secretUrl()}/schedule?${parameters}`));
+    } catch (error) {
+      const isFinal = !process.env['FUNK_STATE_URL_FILE'] || (error instanceof FunkError && [400, 413].includes(error.status));
+      if (isFinal || failures % FAILURES_PER_WARNING === 0) console.error(`the timer ${timer} is not scheduled: ${String(error)}`);
+      if (isFinal) return;
+    }
+    await sleep(MAX_BACKOFF_MS, undefined, { ref: false });
   }
 }

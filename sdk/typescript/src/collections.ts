@@ -1,5 +1,6 @@
 import { tail, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
+import { reading } from './failures.js';
 import { bodyOf, escape, query, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
@@ -42,7 +43,7 @@ class Collection<T, Page> {
 export class MapReader<T> extends Collection<T, Rows> {
   async get(item: string): Promise<T | undefined> {
     const stored = await this.session.read(`${this.path}/${escape(item)}`);
-    return stored === null ? undefined : this.codec.decode(stored);
+    return stored === null ? undefined : reading(() => this.codec.decode(stored));
   }
 
   async length(): Promise<number> {
@@ -56,7 +57,7 @@ export class MapReader<T> extends Collection<T, Rows> {
       for (const row of rows) {
         const item = decodeURIComponent(row.item);
         Object.assign(bounds, bounds.reverse ? { before: item } : { from: undefined, after: item });
-        yield [item, this.codec.decode(bodyOf(row))];
+        yield [item, reading(() => this.codec.decode(bodyOf(row)))];
       }
       // The rows of a snapshot may be newer than its length.
       if (rows.length === 0 || (rows.length === length && this instanceof DurableMap)) return;
@@ -129,7 +130,7 @@ export class LogReader<T> extends Collection<T, Entries> {
   }
 
   #decode({ entries }: Entries): Entry<T>[] {
-    return entries.map((entry) => ({ index: entry.index, id: entry.id, value: this.codec.decode(bodyOf(entry)) }));
+    return entries.map((entry) => ({ index: entry.index, id: entry.id, value: reading(() => this.codec.decode(bodyOf(entry))) }));
   }
 }
 

@@ -52,17 +52,31 @@ export class Definition<T> {
     this.indexes.set(name, { version, derive });
   }
 
-  /** The operations that set the terms of a value. They come from its bytes, as they do when an index is built. */
-  deriveTerms(stored: Stored): string[] {
+  /**
+   * The operations that set the terms of a value. They come from its bytes, as they do when an index is built.
+   *
+   * If those of the `previous` value fail too, the index leaves the entity out.
+   */
+  deriveTerms(stored: Stored, previous?: Stored | null): string[] {
     const value = this.codec.decode(stored);
     return Array.from(this.indexes, ([name, { version, derive }]) => {
-      try {
+      const path = `/indexes/${name}?version=${version}`;
+      function lines(value: T): string {
         const terms = derive(value) ?? [];
         // A string would be taken for its characters.
         if (!Array.isArray(terms) && !types.isSet(terms)) throw new TypeError('its function must return an array of terms, such as [value.status]');
-        return operation('PUT', `/indexes/${name}?version=${version}`, Array.from(terms as Iterable<Term>, (term) => `${escapeTerm(term)}\n`).join(''));
+        return Array.from(terms as Iterable<Term>, (term) => `${escapeTerm(term)}\n`).join('');
+      }
+      try {
+        return operation('PUT', path, lines(value));
       } catch (cause) {
-        throw new TypeError(`the index ${name} of the kind ${this.name}: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
+        const reason = cause instanceof Error ? cause.message : String(cause);
+        try {
+          if (previous) lines(this.codec.decode(previous));
+        } catch {
+          return operation('PUT', `${path}&error=${escapeTerm(Buffer.from(reason.slice(0, 256)))}`);
+        }
+        throw new TypeError(`the index ${name} of the kind ${this.name}: ${reason}`, { cause });
       }
     });
   }

@@ -3,10 +3,11 @@ import { call, wait, type CallOptions, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
+import { reading } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import type { Kind } from './kind.js';
 import { encodeMessage, type Message } from './messages.js';
-import { address, checkName, query, requireV2, type Stored } from './protocol.js';
+import { address, bodyOf, checkName, checkNewName, query, requireV2, type Body, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
 import { escapeTerm, unescapeBytes, type Term } from './terms.js';
@@ -17,9 +18,9 @@ export type When = { after: number } | { at: Date };
 /** At an interval in seconds, or at the times of a cron expression. `zone` is a name such as `Europe/Berlin`, and `UTC` by default. */
 export type Repeat = { every: number } | { cron: string; zone?: string | undefined };
 
-/** When a job that fails is retried. */
+/** When a job or a step that fails is retried. */
 export interface RetryPolicy {
-  /** After so many between one wait and the next, the job fails for good. Without it there is no limit. */
+  /** After so many without progress, it fails for good. Without it there is no limit. */
   attempts?: number | undefined;
   /** The first delay in seconds, which then doubles: 0.1 by default. */
   backoff?: number | undefined;
@@ -33,9 +34,22 @@ export function time(when: When): string {
   return `${name}=${seconds}`;
 }
 
+export function repetition(repeat: Repeat): string {
+  const { every, cron, zone, ...others } = { ...repeat } as { every?: number; cron?: string; zone?: string };
+  const isValid = cron === undefined ? Number.isFinite(every) && zone === undefined : typeof cron === 'string' && every === undefined;
+  if (!isValid || Object.keys(others).length > 0) throw new TypeError('give the times as { every: SECONDS } or { cron: EXPRESSION, zone: ZONE }');
+  return query({ every, cron, zone });
+}
+
+export function retries(policy?: RetryPolicy): string {
+  const { attempts, backoff, maxBackoff, ...others } = { ...policy };
+  for (const other of Object.keys(others)) throw new TypeError(`a policy for retries has no ${other}; use attempts, backoff and maxBackoff`);
+  return query({ attempts, backoff, max_backoff: maxBackoff });
+}
+
 const toDate = (seconds: Stored | null) => (seconds === null ? undefined : new Date(Math.round(Number(seconds) * 1000)));
 
-export type Origin = Pick<Entity, 'kind' | 'key' | 'epoch' | 'timerName' | 'jobName' | 'jobFailure' | 'traceparent'> & { caller?: string; attempt?: string | undefined };
+export type Origin = Pick<Entity, 'kind' | 'key' | 'epoch' | 'timerName' | 'jobName' | 'jobFailure' | 'traceparent'> & { caller?: string; attempt?: string | undefined; planned?: string | undefined };
 
 /** Reads of what is durable. They do not wait for the lock, and each may see a later commit than the one before. */
 export interface Snapshot<T> {
@@ -58,6 +72,8 @@ export class Entity<T = unknown> {
   readonly epoch: string;
   /** The timer that is due, in the handler of a timer. */
   readonly timerName?: string | undefined;
+  /** In the handler of a repeating timer: the time that it fires for, in every attempt. After downtime that is the first that it missed. */
+  readonly plannedTime?: Date | undefined;
   /** The job to run, in the handler of a job. */
   readonly jobName?: string | undefined;
   /** Why that job has failed for good, if it has. The handler must then compensate, and not run the job. */
@@ -77,25 +93,27 @@ export class Entity<T = unknown> {
     this.key = origin.key;
     this.epoch = origin.epoch;
     this.timerName = origin.timerName;
+    this.plannedTime = toDate(origin.planned ?? null);
     this.jobName = origin.jobName;
     this.jobFailure = origin.jobFailure;
     this.traceparent = origin.traceparent;
     this.#session = session;
+    session.entity = origin;
     this.#caller = origin.caller;
     this.#attempt = origin.attempt;
     this.#definition = definition;
     this.#codec = definition?.codec ?? (untyped as Codec<T>);
     // In the session, so that it also covers a value that middleware without the kind sets.
     if (definition?.indexes.size) {
-      session.deriveTerms = (stored) => {
+      session.deriveTerms = (stored, previous) => {
         requireV2(session.url, 'indexes');
         this.#requireAttached(definition);
-        return definition.deriveTerms(stored);
+        return definition.deriveTerms(stored, previous);
       };
     }
   }
 
-  /** Which attempt of its timer, message or job this is, from 1. A job counts anew after each wait. Anywhere else it is 1. */
+  /** Which attempt of its timer, message or job this is, from 1. A job counts anew after a wait or a new result. Anywhere else it is 1. */
   get attempt(): number {
     requireV2(this.#session.url, 'attempt numbers');
     return Number(this.#attempt ?? 1);
@@ -190,18 +208,15 @@ export class Entity<T = unknown> {
 
   /** Sets or moves a timer. */
   setTimer(name: string, when: When): void {
-    this.#requireHandler(this.#definition, 'timer', checkName(name));
+    this.#requireHandler(this.#definition, 'timer', checkNewName(name));
     this.#session.write('PUT', `/timers/${checkName(name)}?${time(when)}`);
   }
 
   /** Sets a timer that fires until it is cancelled or replaced, and only once after downtime. Setting it again in the same way changes nothing. */
   setRepeatingTimer(name: string, repeat: Repeat): void {
     requireV2(this.#session.url, 'repeating timers');
-    this.#requireHandler(this.#definition, 'timer', checkName(name));
-    const { every, cron, zone, ...others } = { ...repeat } as { every?: number; cron?: string; zone?: string };
-    const isValid = cron === undefined ? Number.isFinite(every) && zone === undefined : typeof cron === 'string' && every === undefined;
-    if (!isValid || Object.keys(others).length > 0) throw new TypeError('give the times as { every: SECONDS } or { cron: EXPRESSION, zone: ZONE }');
-    this.#session.write('PUT', `/timers/${name}?${query({ every, cron, zone })}`);
+    this.#requireHandler(this.#definition, 'timer', checkNewName(name));
+    this.#session.write('PUT', `/timers/${name}?${repetition(repeat)}`);
   }
 
   async timer(name: string): Promise<Date | undefined> {
@@ -225,12 +240,18 @@ export class Entity<T = unknown> {
     this.#session.write('DELETE', '/expiry');
   }
 
-  /** Starts a job, or starts it anew. Store its input in the same transaction. */
+  /** Starts a job, or starts it anew. Store its input in the same transaction. A job that starts itself anew keeps its unread signals. */
   startJob(name: string, policy?: RetryPolicy): void {
-    this.#requireHandler(this.#definition, 'job', checkName(name));
-    const { attempts, backoff, maxBackoff, ...others } = { ...policy };
-    for (const other of Object.keys(others)) throw new TypeError(`a policy for retries has no ${other}; use attempts, backoff and maxBackoff`);
-    const parameters = query({ attempts, backoff, max_backoff: maxBackoff });
+    this.#startJob(name, retries(policy));
+  }
+
+  /** Starts a job unless it is running. */
+  ensureJob(name: string, policy?: RetryPolicy): void {
+    this.#startJob(name, ['replace=false', retries(policy)].filter(Boolean).join('&'));
+  }
+
+  #startJob(name: string, parameters: string): void {
+    this.#requireHandler(this.#definition, 'job', checkNewName(name));
     if (parameters) requireV2(this.#session.url, 'policies for retries');
     this.#session.write('PUT', `/jobs/${name}${parameters && `?${parameters}`}`);
   }
@@ -242,8 +263,30 @@ export class Entity<T = unknown> {
    */
   signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
     requireV2(this.#session.url, 'signals');
-    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkName(name)}`, checked(codec).encode(value));
+    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}`, checked(codec).encode(value));
     return logIfIgnored(sent.then(({ status }) => status === 204));
+  }
+
+  /** Sends a job one of the values that it takes in order, with `nextEvent(name)`. Returns `false` if it has ended or failed for good. */
+  sendEvent<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
+    const sent = this.#session.writeNow('POST', `/jobs/${checkName(job)}/events/${checkNewName(name)}`, checked(codec).encode(value));
+    return logIfIgnored(sent.then(({ status }) => status === 204));
+  }
+
+  /**
+   * Removes and returns the signals and events that jobs of this name had not consumed when they ended or were replaced.
+   *
+   * A job's own transaction also gets those that wait for it. It returns at most 1,000, so repeat it until it returns none.
+   */
+  async takeUnreadSignals<S>(job: string, codec: Codec<S> = json): Promise<{ name: string; value: S }[]> {
+    const reply = await this.#session.writeNow('POST', `/jobs/${checkName(job)}/unread`, '');
+    const { signals } = json.decode<{ signals: (Body & { name: string })[] }>(bodyOf(reply));
+    return signals.map((signal) => ({ name: signal.name, value: reading(() => codec.decode(bodyOf(signal))) }));
+  }
+
+  /** Cancels a job, and has `onJobFailed` compensate for it. Nothing happens if it has ended or failed already. */
+  abortJob(name: string, reason: string): void {
+    this.#session.write('POST', `/jobs/${checkName(name)}/abort`, Buffer.from(reason?.trim() || 'it was aborted'));
   }
 
   async hasJob(name: string): Promise<boolean> {
@@ -285,7 +328,7 @@ export class Entity<T = unknown> {
   }
 
   #decode(stored: Stored | null): T | undefined {
-    return stored === null ? undefined : this.#codec.decode(stored);
+    return stored === null ? undefined : reading(() => this.#codec.decode(stored));
   }
 
   /** The path of an index whose terms the program sets one by one. */

@@ -83,6 +83,7 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
     jobName: get('funk-job'),
     jobFailure: failure && decodeURIComponent(failure),
     attempt: get('funk-attempt'),
+    planned: caller === 'timer' ? get('funk-planned') : undefined,
     traceparent: get('traceparent'),
   };
   return { session, origin, entity: new Entity<T>(session, origin, expected?.definition), isFirst: !existing };

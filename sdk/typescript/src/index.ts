@@ -1,11 +1,12 @@
 export type { Posted } from './caller.js';
-export type { CallOptions, WaitOptions } from './calls.js';
+export { checkCron, type CallOptions, type WaitOptions } from './calls.js';
 export * from './client.js';
 export type { DurableLog, DurableMap, Entry, LogReader, MapReader, Range } from './collections.js';
 export type { Derive, KindOptions } from './definition.js';
 export type { Entity, Repeat, RetryPolicy, Snapshot, When } from './entity.js';
+export { GiveUp, JobFailed } from './failures.js';
 export { nodeHandler, ownership, withEntity } from './handlers.js';
-export { GiveUp, type Job } from './job.js';
+export type { Job, Race, StepOptions } from './job.js';
 export { Kind, type KeyIn } from './kind.js';
 export { message, type Message, type MessageType } from './messages.js';
 export { transaction, type TransactionOptions } from './outside.js';

@@ -1,20 +1,18 @@
-// The steps and waits of a job, and how its attempt ends (docs/building/steps.md).
-import { AsyncLocalStorage } from 'node:async_hooks';
+// The entity of a running job, with its steps and waits (docs/building/steps.md).
+import { NOT_YET, type Attempt } from './attempt.js';
+import { askOutcome, resultOf, type Outcome } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Definition } from './definition.js';
-import { Entity, time, type Origin, type When } from './entity.js';
+import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
+import { excuse } from './failures.js';
 import { logIfIgnored } from './ignored.js';
-import { bodyOf, checkName, never, operation, requireV2, run, type Method, type Reply, type Stored } from './protocol.js';
-import { checked } from './readback.js';
+import type { Kind } from './kind.js';
+import { bodyOf, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
-/** The proxy keeps no more of a reason. */
-const MAX_REASON_CHARACTERS = 1024;
-
-/** Throw it, or an error with it as a `cause`, to make a job fail for good. The kind's `onJobFailed` gets the reason. */
-export class GiveUp extends Error {
-  override readonly name = 'GiveUp';
-}
+/** How a job asks for the end of another: for a second each time, at growing intervals. */
+const POLL_SECONDS = 1;
+const POLL_POLICY = { maxBackoff: 30 };
 
 /** JSON, but an action may also return nothing. */
 const resultJson: Codec<unknown> = {
@@ -22,8 +20,19 @@ const resultJson: Codec<unknown> = {
   decode: (stored) => (stored.length === 0 ? undefined : json.decode(stored)),
 };
 
-/** The `updateOnce` whose change is running. */
-const updating = new AsyncLocalStorage<Promise<void>>();
+/** With a field of the policy, the step is retried by itself. */
+export interface StepOptions<R> extends RetryPolicy {
+  codec?: Codec<R>;
+}
+
+export interface Race<V> {
+  signals?: readonly string[];
+  events?: readonly string[];
+  /** Each action gets its id, and a signal that aborts when it has lost. */
+  steps?: Record<string, (id: string, signal: AbortSignal) => V | Promise<V>>;
+  timeout?: When;
+  codec?: Codec<V>;
+}
 
 /**
  * The entity of a running job. Each step, wait and sleep has a name of its own, by which later attempts find its outcome.
@@ -34,190 +43,138 @@ const updating = new AsyncLocalStorage<Promise<void>>();
 export class Job<T = unknown> extends Entity<T> {
   declare readonly jobName: string;
   readonly #session: Session;
-  /** The steps and waits that have not settled. */
-  readonly #unsettled = new Set<Promise<unknown>>();
-  /** Set while an `updateOnce` needs the transaction for itself. */
-  #update: Promise<void> | undefined;
-  #hasEnded = false;
-  /** Ends the attempt with an error. */
-  #fail: (error: unknown) => void = () => {};
+  readonly #attempt: Attempt;
 
   /** @internal */
-  constructor(session: Session, origin: Origin, definition: Definition<T>) {
+  constructor(session: Session, origin: Origin, definition: Definition<T>, attempt: Attempt) {
     super(session, origin, definition);
     this.#session = session;
+    this.#attempt = attempt;
   }
 
   /**
    * Runs `action` and stores its result, unless an earlier attempt has stored one. Then it returns that.
    *
    * An action that fails or is cut off runs again, with the same `id`. Pass that to the outside service as an idempotency key.
+   * If the job catches its error and goes on, later attempts get that error, and do not run the action.
    */
-  step<R>(name: string, action: (id: string) => R | Promise<R>, codec = resultJson as Codec<NoInfer<R>>): Promise<R> {
-    return this.#track(this.#step(name, action, codec, (send) => this.#inTurn(send)));
+  step<R>(name: string, action: (id: string) => R | Promise<R>, options: Codec<NoInfer<R>> | StepOptions<NoInfer<R>> = {}): Promise<R> {
+    const { codec = resultJson as Codec<R>, ...rest } = 'encode' in options ? { codec: options } : options;
+    const policy = retries(rest);
+    return this.#attempt.track(() => this.#attempt.step({ name, action, codec, policy }));
   }
 
   /** A step that changes the entity. Its result is committed with its changes, so they take effect exactly once. If it throws, they are discarded. */
   updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, codec = resultJson as Codec<NoInfer<R>>): Promise<R> {
-    return this.#track(
-      this.#inTurn(async () => {
-        let release = () => {};
-        const update = (this.#update = new Promise((resolve) => (release = resolve)));
-        const action = async () => {
-          try {
-            return await updating.run(update, change, this);
-          } catch (error) {
-            await this.#orEnd(() => this.#session.end('rollback'));
-            throw error;
-          }
-        };
-        try {
-          return await this.#step(name, action, codec, (send) => send());
-        } finally {
-          this.#update = undefined;
-          release();
-        }
-      }),
-    );
+    return this.#attempt.track(() => this.#attempt.updateOnce({ name, action: () => change(this), codec }));
   }
 
   /** The stored result of a step, if it has one. It runs nothing, and locks the key like any read. */
   result<R>(name: string, codec = resultJson as Codec<R>): Promise<R | undefined> {
-    return this.#orEnd(async () => {
-      const stored = await this.#session.read(this.#path('steps', name));
-      return stored === null ? undefined : codec.decode(stored);
+    return this.#attempt.track(() => this.#read(name, '', codec));
+  }
+
+  /** The id of a step whose action may have run, with or without a result. `undefined` if it has never begun. Compensate by this id. */
+  begun(name: string): Promise<string | undefined> {
+    return this.#attempt.track(async () => {
+      this.#attempt.requireWorkflows();
+      return this.#read(name, '/id', { decode: String });
     });
   }
 
   /**
    * The value of the signal `name`, or `undefined` if the timeout has come first. That counts from the first attempt that gets here.
    *
-   * If it has to wait, the attempt ends. The job later starts again from its first line.
+   * If it has to wait, the attempt ends as soon as no step runs. The job later starts again from its first line.
    */
   waitFor<S>(name: string, timeout?: When, codec: Codec<S> = json): Promise<S | undefined> {
-    return this.#wait(() => this.#path('waits', name) + (timeout === undefined ? '' : `?${time(timeout)}`), (stored) => codec.decode(stored));
+    return this.#wait('waits', name, () => (timeout === undefined ? undefined : time(timeout)), codec);
+  }
+
+  /** The next event of this name, or `undefined` if the timeout has come first. Call it in a loop. */
+  nextEvent<S>(name: string, timeout?: When, codec: Codec<S> = json): Promise<S | undefined> {
+    return this.#wait('events', name, () => (timeout === undefined ? undefined : time(timeout)), codec);
   }
 
   /** Waits for a time, in the same way as `waitFor`. */
   sleep(name: string, when: When): Promise<void> {
-    return this.#wait(() => `${this.#path('sleeps', name)}?${time(when)}`, () => {});
+    return this.#wait<undefined>('sleeps', name, () => time(when), json);
+  }
+
+  /**
+   * The first of these signals, events and steps, or `undefined` after the timeout. Later attempts get the same.
+   *
+   * A step that fails first makes it reject. Signals and events that lose stay for a later wait.
+   */
+  race<V = unknown>(name: string, race: Race<V>): Promise<{ name: string; value: V } | undefined> {
+    const { signals = [], events = [], steps = {}, timeout, codec = resultJson as Codec<V>, ...others } = race;
+    for (const other of Object.keys(others)) throw new TypeError(`a race has no ${other}; use signals, events, steps and timeout`);
+    const attempt = this.#attempt;
+    const actions = new Map(Object.entries(steps));
+    const sources = [...signals.map((signal) => ({ signal })), ...events.map((event) => ({ event })), ...Object.keys(steps).map((step) => ({ step }))];
+    const lost = new AbortController();
+    const stop = () => lost.abort(new DOMException('the race is over', 'AbortError'));
+    const started = new Map<string, Promise<V>>();
+    let hasEnded = false;
+    function run(step: string): Promise<V> {
+      const action = actions.get(step) ?? attempt.abort(excuse(new TypeError(`the step "${step}" has won the race "${name}", which no longer has it`)));
+      const ended = started.get(step) ?? attempt.step({ name: step, action: (id) => action(id, lost.signal), codec, lost: lost.signal }).finally(() => (hasEnded = true));
+      started.set(step, ended);
+      return ended;
+    }
+    function start() {
+      for (const step of actions.keys()) attempt.track(() => run(step)).catch(() => {});
+      return () => hasEnded;
+    }
+    return attempt.track(async () => {
+      attempt.requireWorkflows();
+      this.signal.addEventListener('abort', stop, { signal: lost.signal });
+      try {
+        const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), JSON.stringify(sources), start);
+        if (reply.status !== 200) return undefined;
+        const winner = json.decode<Body & { type: string; name: string }>(bodyOf(reply));
+        return { name: winner.name, value: await (winner.type === 'step' ? run(winner.name) : attempt.decode(bodyOf(winner), codec)) };
+      } finally {
+        stop();
+      }
+    });
+  }
+
+  /** Sets what those who wait for the job get once it has ended. It stays until the job is started again. */
+  setResult<R>(value: R, codec: Codec<R> = json): void {
+    this.#attempt.requireWorkflows();
+    this.#session.write('PUT', '/result', this.#attempt.encode(this.jobName, value, codec));
+  }
+
+  /** A step that waits for another job of any entity, as `Kind.jobResult` does. Several can run at once. */
+  async waitForJob<R>(name: string, kind: Pick<Kind, 'name'>, key: string, job: string, codec: Codec<R> = json): Promise<R | undefined> {
+    const ask = async (): Promise<Outcome> => {
+      const outcome = await askOutcome(this.#session, kind.name, key, job, POLL_SECONDS);
+      if (outcome.state === 'running') throw NOT_YET;
+      return outcome;
+    };
+    const stored = resultOf(await this.step(name, ask, POLL_POLICY));
+    return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }
 
   override commit(): Promise<void> {
-    return logIfIgnored(this.#inTurn(() => this.#session.end('commit')));
+    return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('commit')));
   }
 
   override rollback(): Promise<void> {
-    return logIfIgnored(this.#inTurn(() => this.#session.end('rollback')));
+    return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
   }
 
-  /**
-   * Returns when the handler and its steps have ended, or a wait has begun.
-   *
-   * @internal
-   */
-  async run(handler: () => unknown): Promise<void> {
-    const finish = async () => {
-      await handler();
-      while (this.#unsettled.size > 0) await Promise.allSettled(this.#unsettled);
-    };
-    try {
-      await new Promise<void>((resolve, reject) => {
-        [this.#session.onSuspend, this.#fail] = [resolve, reject];
-        finish().then(resolve, reject);
-      }).finally(() => (this.#hasEnded = true));
-    } catch (error) {
-      const reason = reasonToGiveUp(error);
-      // The handler of a failure cannot give up.
-      if (reason !== undefined && this.jobFailure === undefined && !this.signal.aborted) await this.#giveUp(reason);
-      throw error;
-    }
+  async #read<R>(step: string, rest: string, codec: Pick<Codec<R>, 'decode'>): Promise<R | undefined> {
+    const stored = await this.#attempt.orAbort(() => this.#session.read(this.#attempt.path('steps', step) + rest));
+    return stored === null ? undefined : this.#attempt.decode(stored, codec);
   }
 
-  /**
-   * After the response: stops what the attempt has left running.
-   *
-   * @internal
-   */
-  cutOff(): void {
-    if (this.#unsettled.size > 0) this.#session.controller.abort(new DOMException('this attempt of the job has ended', 'AbortError'));
+  #wait<S>(resource: string, name: string, when: () => string | undefined, codec: Codec<S>): Promise<S | undefined> {
+    return this.#attempt.track(async () => {
+      if (resource === 'events') this.#attempt.requireWorkflows();
+      const reply = await this.#attempt.wait(resource, name, when);
+      return reply.status === 200 ? this.#attempt.decode(bodyOf(reply), codec) : undefined;
+    });
   }
-
-  async #giveUp(reason: string): Promise<void> {
-    await this.#session.abort();
-    // As bytes, because the cut may split a surrogate pair. The rollback clears an error, which would fail the next operation.
-    const fail = operation('POST', '/fail', Buffer.from(reason.slice(0, MAX_REASON_CHARACTERS)));
-    await run(requireV2(this.#session.url, 'jobs that give up'), [operation('POST', '/rollback'), fail]);
-  }
-
-  async #step<R>(name: string, action: (id: string) => R | Promise<R>, codec: Codec<R>, schedule: (send: () => Promise<Reply>) => Promise<Reply>): Promise<R> {
-    const send = (method: Method, body?: Stored) => schedule(() => this.#session.step(method, this.#path('steps', name), body));
-    const begun = await this.#orEnd(() => send('POST'));
-    if (begun.status === 200) return this.#orEnd(() => codec.decode(bodyOf(begun)));
-    let result: R;
-    try {
-      result = await action(String(bodyOf(begun)));
-    } catch (error) {
-      // The job must not take a cancellation for a failure of the outside service.
-      if (this.#hasEnded || this.signal.aborted) return this.#end(error);
-      throw error;
-    }
-    await this.#orEnd(() => send('PUT', checked(codec).encode(result)));
-    return result;
-  }
-
-  #wait<S>(path: () => string, decode: (stored: Stored) => S): Promise<S | undefined> {
-    return this.#track(
-      this.#orEnd(async () => {
-        const reply = await this.#inTurn(() => this.#session.wait(path()));
-        return reply.status === 200 ? decode(bodyOf(reply)) : undefined;
-      }),
-    );
-  }
-
-  #path(resource: string, name: string): string {
-    requireV2(this.#session.url, 'steps and waits');
-    return `/${resource}/${checkName(name)}`;
-  }
-
-  /** Runs what ends the transaction, but not in the middle of an `updateOnce`. */
-  async #inTurn<R>(work: () => Promise<R>): Promise<R> {
-    if (this.#update && this.#update === updating.getStore()) {
-      return this.#end(new TypeError('updateOnce() is one transaction; move steps, waits, commit() and rollback() out of it'));
-    }
-    while (this.#update) await this.#update;
-    return work();
-  }
-
-  /** An error ends the attempt. A job that caught it would continue as if a step had failed, or a wait were over. */
-  async #orEnd<R>(work: () => R | Promise<R>): Promise<R> {
-    if (this.#hasEnded) return never();
-    try {
-      const result = await work();
-      return this.#hasEnded ? never() : result;
-    } catch (error) {
-      return this.#end(error);
-    }
-  }
-
-  #end(error: unknown): Promise<never> {
-    this.#hasEnded = true;
-    this.#fail(error);
-    return never();
-  }
-
-  #track<R>(step: Promise<R>): Promise<R> {
-    const remove = () => this.#unsettled.delete(step);
-    this.#unsettled.add(step);
-    step.then(remove, remove);
-    return logIfIgnored(step);
-  }
-}
-
-function reasonToGiveUp(error: unknown): string | undefined {
-  for (const seen = new Set(); error instanceof Error && !seen.has(error); error = error.cause) {
-    if (error instanceof GiveUp) return error.message.trim() || 'the job has given up';
-    seen.add(error);
-  }
-  return undefined;
 }

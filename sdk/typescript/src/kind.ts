@@ -1,14 +1,14 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
-import { call, running, tail, wait, type CallOptions, type WaitOptions } from './calls.js';
+import { awaitResult, call, running, setSchedule, tail, wait, type CallOptions, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { Definition, type Derive, type KindOptions } from './definition.js';
-import type { Entity } from './entity.js';
+import { repetition, type Entity, type Repeat } from './entity.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
 import type { Job } from './job.js';
 import type { Message, MessageType } from './messages.js';
 import { transactionOf, type TransactionOptions } from './outside.js';
-import { checkName } from './protocol.js';
+import { address, checkName, checkNewName, query } from './protocol.js';
 import { Index } from './queries.js';
 import type { Term } from './terms.js';
 
@@ -95,6 +95,28 @@ export class Kind<T = unknown> {
   timer(name: string, handler: (entity: Entity<T>, suffix: string) => unknown): this {
     this.definition.register('timer', checkName(name), handler);
     return this;
+  }
+
+  /**
+   * Sets a repeating timer of one entity as soon as the cluster serves. Call it at the program's start, after its handler is registered.
+   *
+   * It returns at once, logs its errors, and needs FUNK_STATE_URL_FILE. The timer stays until it is cancelled.
+   */
+  schedule(key: string, timer: string, repeat: Repeat): this {
+    this.definition.handler('timer', checkNewName(timer));
+    void setSchedule(timer, [address(this.name, key), query({ timer }), repetition(repeat)].join('&'));
+    return this;
+  }
+
+  /**
+   * Waits for the end of a job, and returns what it has given to `setResult`. Commit the transaction that starts it first.
+   *
+   * Returns `undefined` if the job has set no result, was cancelled, or was never started. Rejects with `JobFailed`, or with a
+   * `TimeoutError` after `timeout` seconds.
+   */
+  async jobResult<R>(key: string, job: string, { timeout = 20, codec = json }: { timeout?: number; codec?: Codec<R> } = {}): Promise<R | undefined> {
+    const stored = await awaitResult(running.getStore(), this.name, key, job, timeout);
+    return stored === undefined ? undefined : codec.decode(stored);
   }
 
   /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work. */

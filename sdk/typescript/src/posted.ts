@@ -2,9 +2,11 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
 import type { Server } from 'node:net';
 import { buffer } from 'node:stream/consumers';
+import { Attempt } from './attempt.js';
 import { callerOf } from './caller.js';
 import type { Definition } from './definition.js';
 import { FunkError } from './error.js';
+import { isExcused } from './failures.js';
 import { header, kindOf, open, ownership, runHandler } from './handlers.js';
 import { Job } from './job.js';
 import type { Kind } from './kind.js';
@@ -21,8 +23,8 @@ function respond(response: ServerResponse, status: number, body = ''): void {
 /** What follows the colon in the name of a timer or job. */
 const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
 
-/** This status uses up no attempt, because another version of the program may know the job. */
-const UNKNOWN_JOB = 501;
+/** This status uses up no attempt, because another version of the program may be able to run the job. */
+const EXCUSED = 501;
 
 function handleJob(definition: Definition<unknown>, job: Job): unknown {
   const handler = definition.handler('job', job.jobName);
@@ -32,10 +34,14 @@ function handleJob(definition: Definition<unknown>, job: Job): unknown {
 
 async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
   const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key });
-  const job = caller === 'job' ? new Job(session, origin, definition) : undefined;
+  const attempt = caller === 'job' ? new Attempt(session, 'funk-steps' in request.headers) : undefined;
+  const job = attempt && new Job(session, origin, definition, attempt);
+  // A shutdown must not count as a crash of the job.
+  const stop = () => response.destroyed || respond(response, EXCUSED, 'the job was stopped');
+  job?.signal.addEventListener('abort', stop);
   try {
     const reply = await runHandler(session, true, async () => {
-      if (job) return void (await job.run(() => handleJob(definition, job)));
+      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';
@@ -51,12 +57,13 @@ async function serve(definition: Definition<unknown>, caller: string, request: I
     if (!entity.signal.aborted) respond(response, reply === undefined ? 204 : 200, reply);
   } catch (error) {
     if (entity.signal.aborted) return;
-    const failed = job && !definition.findHandler('job', job.jobName) ? UNKNOWN_JOB : 500;
+    const failed = job && (isExcused(error) || !definition.findHandler('job', job.jobName)) ? EXCUSED : 500;
     const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : failed;
     if (status >= 500) console.error(error);
     respond(response, status, error instanceof Error ? error.message : String(error));
   } finally {
-    job?.cutOff();
+    job?.signal.removeEventListener('abort', stop);
+    attempt?.cutOff();
   }
 }
 
@@ -81,7 +88,7 @@ export function attach<S extends Server>(server: S, kinds: readonly Kind<any>[])
     const definition = isPosted ? definitions.get(kind) : undefined;
     if (definition) serve(definition, caller, request, response).catch((error: Error) => respond(response, 500, error.message));
     else if (request.url !== PATH) return false;
-    else if (isPosted) respond(response, caller === 'job' ? UNKNOWN_JOB : 500, `the program has no kind ${kind}; pass it to attach()`);
+    else if (isPosted) respond(response, caller === 'job' ? EXCUSED : 500, `the program has no kind ${kind}; pass it to attach()`);
     else respond(response, 403, 'this path is reserved for the proxy');
     return true;
   }

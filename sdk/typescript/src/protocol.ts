@@ -5,6 +5,7 @@ import { FunkError } from './error.js';
 
 const MAX_BATCH_BYTES = 2 << 20;
 const MAX_BATCH_OPERATIONS = 4096;
+const MAX_NAME_BYTES = 128;
 /** Common servers accept a response header of 4 KiB. */
 const MAX_HEADER_BYTES = 4000;
 
@@ -102,6 +103,12 @@ export function changesHeader(operations: string[]): string | undefined {
 export function checkName(name: string): string {
   if (typeof name === 'string' && /^[!-~]+$/.test(name) && !/[/?]/.test(name)) return name;
   throw new TypeError(`the name ${JSON.stringify(name)} must be visible ASCII without "/" and "?"; try encodeURIComponent`);
+}
+
+/** Checks the name of a timer, job or signal that is being set. */
+export function checkNewName(name: string): string {
+  if (checkName(name).length <= MAX_NAME_BYTES) return name;
+  throw new FunkError(413, `a name has at most ${MAX_NAME_BYTES} characters, but "${name.slice(0, 40)}..." has ${name.length}`);
 }
 
 /** Encodes a key or an item. A missing one must not become "undefined". */

@@ -2,7 +2,7 @@
 import { find, running } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import { bodyOf, query as parameters, type Body } from './protocol.js';
-import { escapeTerm, unescapeBytes, type Term } from './terms.js';
+import { escapeTerm, unescapeBytes, upperBound, type Term } from './terms.js';
 
 /** The start of a text or of bytes, or the first items of a tuple. */
 export type Prefix<K> = K extends string ? string : K extends Uint8Array ? Uint8Array : K extends readonly unknown[] ? Readonly<Partial<K>> : never;
@@ -10,6 +10,7 @@ export type Prefix<K> = K extends string ? string : K extends Uint8Array ? Uint8
 /** Conditions on terms of the type `K`, all of which must hold. */
 export interface Query<K = Term> {
   equal?: K;
+  /** Leave it out for all terms: `undefined` is an error. */
   prefix?: Prefix<K> | undefined;
   /** The inclusive lower bound. */
   from?: K | Prefix<K> | undefined;
@@ -40,12 +41,14 @@ export interface Page<V = undefined> {
   next: string | undefined;
 }
 
-function conditions({ reverse, limit, cursor, values, ...terms }: Query): string[] {
+function conditions(query: Query): string[] {
+  if (Object.prototype.toString.call(query) !== '[object Object]') throw new TypeError('a query is an object, such as { equal: TERM }');
+  const { reverse, limit, cursor, values, ...terms } = query;
   // A misspelt condition, or a term that is missing by mistake, must not match every entity.
-  const given = Object.entries(terms).filter(([name, term]) => term !== undefined || name === 'equal');
+  const given = Object.entries(terms).filter(([name, term]) => term !== undefined || name === 'equal' || name === 'prefix');
   const escaped = given.map(([name, term]) => {
     if (!['equal', 'prefix', 'from', 'after', 'through', 'before'].includes(name)) throw new TypeError(`a query has no condition ${name}; use equal, prefix, from, after, through or before`);
-    return `${name === 'equal' ? 'term' : name}=${escapeTerm(term as Term)}`;
+    return `${name === 'equal' ? 'term' : name}=${escapeTerm(name === 'after' || name === 'through' ? upperBound(term as Term) : (term as Term))}`;
   });
   return [...escaped, parameters({ reverse, limit, cursor: cursor ?? undefined, values })].filter(Boolean);
 }
@@ -69,7 +72,6 @@ export class Index<V, K = Term> {
   find(query: Query<K> & { values: true }): Promise<Page<V>>;
   find(query?: Query<K>): Promise<Page>;
   async find(query: Query<K> = {}): Promise<Page<V | undefined>> {
-    if (Object.prototype.toString.call(query) !== '[object Object]') throw new TypeError('a query is an object, such as { equal: TERM }');
     const text = await find(running.getStore(), [this.#target, ...conditions(query as Query)].join('&'));
     const { entries, next } = json.decode<{ entries: (Body & { key: string; term: string })[]; next: string | null }>(text);
     const decode = (entry: Body) => ((entry.text ?? entry.base64) === undefined ? undefined : this.#codec.decode(bodyOf(entry)));
@@ -77,6 +79,12 @@ export class Index<V, K = Term> {
       entries: entries.map((entry) => ({ key: unescapeBytes(entry.key).toString(), term: unescapeBytes(entry.term), value: decode(entry) })),
       next: next ?? undefined,
     };
+  }
+
+  /** The number of entries in all pages. It stops at `upTo`, which is at most 100,000. */
+  async count(query: Query<K> = {}, upTo = 10_000): Promise<number> {
+    const text = await find(running.getStore(), [this.#target, parameters({ count: upTo }), ...conditions(query as Query)].join('&'));
+    return json.decode<{ count: number }>(text).count;
   }
 
   /** The entries of all pages. An entity whose term changes meanwhile may appear twice, or not at all. */

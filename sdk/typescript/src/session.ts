@@ -34,7 +34,9 @@ export class Session {
   isSuspended = false;
   onSuspend = (): void => {};
   /** The operations that set the terms of a value in its kind's indexes. */
-  deriveTerms: (value: Stored) => string[] = () => [];
+  deriveTerms: (value: Stored, previous?: Stored | null) => string[] = () => [];
+  /** The kind and the key of its entity. */
+  entity: { kind: string; key: string } | undefined;
   #buffer: string[] = [];
   #bufferedCharacters = 0;
   /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
@@ -67,6 +69,24 @@ export class Session {
 
   get isClosed(): boolean {
     return this.#isClosed;
+  }
+
+  get hasChanges(): boolean {
+    return this.#buffer.length > 0 || this.#hasSentWrites || this.#updates.size > 0;
+  }
+
+  get isInTransaction(): boolean {
+    return !this.#isClosed && (this.isLocked || this.hasChanges);
+  }
+
+  /** Waits for the calls in flight, and rejects if one has failed. */
+  async checkCalls(): Promise<void> {
+    await this.#lastCall;
+  }
+
+  /** Returns whether calls were in flight, once they have succeeded. */
+  async awaitCalls(): Promise<boolean> {
+    return (await this.#lastCall?.then(() => true, () => false)) ?? false;
   }
 
   checkOpen(): void {
@@ -152,7 +172,7 @@ export class Session {
 
   setValue(value: Stored): void {
     if (!this.#acceptsWrite() || isSame(value, this.#cache.value)) return;
-    const writes = [operation('PUT', '', value), ...this.deriveTerms(value)];
+    const writes = [operation('PUT', '', value), ...this.deriveTerms(value, this.#cache.value)];
     const replaced = this.#valueWrites?.end === this.#buffer.length ? this.#valueWrites : undefined;
     this.#push(writes);
     if (replaced) this.#bufferedCharacters -= this.#buffer.splice(replaced.start, replaced.end - replaced.start).join('').length;
@@ -162,7 +182,7 @@ export class Session {
 
   /** Sets the terms of the value as it is. */
   reindex(): Promise<void> {
-    return this.withValue((value) => this.#push(value === null ? [] : this.deriveTerms(value)));
+    return this.withValue((value) => this.#push(value === null ? [] : this.deriveTerms(value, value)));
   }
 
   deleteAll(): void {
@@ -194,9 +214,15 @@ export class Session {
     return this.#end('commit', operation(method, path, body));
   }
 
-  /** Commits, and returns the outcome of a wait or a sleep. If it has none yet, the session is suspended. */
-  wait(path: string): Promise<Reply> {
-    return this.#end('wait', operation('POST', path));
+  /** Reports the error of a step, which leaves the transaction alone. */
+  report(path: string, body: Stored): Promise<Reply> {
+    this.checkOpen();
+    return this.#call([operation('PUT', path, body)]);
+  }
+
+  /** Commits, and returns the outcome of a wait or a sleep. If the attempt is to end, the session is suspended. */
+  wait(path: string, body?: string): Promise<Reply> {
+    return this.#end('wait', operation('POST', path, body));
   }
 
   async #end(how: 'commit' | 'rollback' | 'wait', last = COMMIT): Promise<Reply> {

@@ -48,6 +48,12 @@ export function encodeTerm(term: Term): Uint8Array {
   throw new TypeError(`${what} is no term; use well-formed text, a boolean, a finite number, a bigint of 64 bits, a valid Date, bytes, or an array of these`);
 }
 
+/** That of a tuple also includes all tuples that start with its items: they have the byte 0 where this ends with 1. */
+export function upperBound(term: Term): Term {
+  if (!Array.isArray(term)) return term;
+  return term.length === 0 ? Buffer.alloc(256, 255) : Buffer.from([...encodeTerm(term).subarray(0, -1), 1]);
+}
+
 /** For a path, a parameter or a line. */
 export function escapeTerm(term: Term): string {
   const characters = Buffer.from(encodeTerm(term)).toString('latin1');

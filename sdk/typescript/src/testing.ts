@@ -4,11 +4,14 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Client, FunkError } from './client.js';
 import native from './program.cjs';
 import { address, checkName, operation, request, run } from './protocol.js';
 
 const MAX_LOG_CHARACTERS = 64 << 10;
+const SKIP_TIMEOUT_MS = 30_000;
+const POLL_INTERVAL_MS = 100;
 
 export interface ClusterOptions {
   /** The program and its arguments. It must listen on `PORT`. */
@@ -105,10 +108,28 @@ export class Cluster {
     const [entity, timer] = [address(typeof kind === 'string' ? kind : kind.name, key), `/timers/${checkName(name)}`];
     const url = await this.#begin(entity);
     const isSet = (await run(url, [operation('GET', timer)])).status === 200;
-    await run(url, isSet ? [operation('PUT', `${timer}?at=0`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
+    await run(url, isSet ? [operation('PUT', `${timer}?at=${Date.now() / 1000 - 1}`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
     if (!isSet) throw new FunkError(404, `the entity has no timer ${name}`);
     // A transaction begins after the timers that are due, and its read waits until their changes are durable.
     await run(await this.#begin(entity), [operation('GET', timer), operation('POST', '/rollback')]);
+  }
+
+  /**
+   * Waits until a job sleeps, waits or backs off in a step, and lets that time pass. `name` chooses the sleep, wait or step.
+   *
+   * The job continues in the background. Fails with 404 if it has ended, or does not wait within 30 s.
+   */
+  async skipWait(kind: string | { name: string }, key: string, job: string, name?: string): Promise<void> {
+    const path = `/jobs/${checkName(job)}`;
+    const skip = operation('POST', `${path}/skip${name === undefined ? '' : `/${checkName(name)}`}`);
+    const body = `[${[skip, operation('GET', path), operation('POST', '/commit')].join()}]`;
+    for (const deadline = performance.now() + SKIP_TIMEOUT_MS; performance.now() < deadline; await sleep(POLL_INTERVAL_MS)) {
+      const url = await this.#begin(address(typeof kind === 'string' ? kind : kind.name, key));
+      const [skipped, found] = JSON.parse((await request('POST', `${url}/batch`, { body })).text) as { status: number }[];
+      if (skipped?.status === 204) return;
+      if (found?.status === 404) break;
+    }
+    throw new FunkError(404, `the job ${job} has ended, or does not wait for ${name ?? 'anything'}`);
   }
 
   /** Begins a transaction on the entity's owner, and returns its URL. */

@@ -66,9 +66,13 @@ export function testOrders(cluster) {
       [{ prefix: ['ann'], limit: 1, reverse: true }, 'dcba'],
       [{ from: ['ann', 2], through: ['ann', 10] }, 'bc'],
       [{ after: ['ann', 2], before: ['ann', 10.5] }, 'c'],
+      [{ from: ['ann'], through: ['ann'] }, 'abcd'],
+      [{ after: ['ann'], before: ['anne'] }, ''],
     ]) {
       assert.deepEqual(await keys('total', query), [...expected].map((key) => `paged-${key}`));
     }
+    const count = (upTo) => client.post('/orders/count', ['total', { prefix: ['ann'] }, upTo]);
+    assert.deepEqual([await count(3), await count(9)], [3, 4]);
     const first = await find('keys', { prefix: 'paged-', limit: 3, values: true });
     const last = await find('keys', { prefix: 'paged-', limit: 3, cursor: first.next });
     assert.deepEqual([first.entries.map(({ value }) => value.total), last.entries.map(({ key }) => key), last.next], [[-3, 2, 10], ['paged-d'], undefined]);
@@ -89,6 +93,7 @@ export function testOrders(cluster) {
     await assert.rejects(order('bad', 'set', [{ tags: ['x'.repeat(257)] }]), /256/);
     await assert.rejects(order('bad', 'method', ['addTerm', 'status', 'x']), /come from the value/);
     await assert.rejects(find('status', { term: 'x' }), /no condition term/);
+    await assert.rejects(client.post('/orders/undefinedPrefix', null), /undefined is no term/);
     await assert.rejects(find('status', 'unpaid'), /a query is an object/);
     await assert.rejects(find('status', { cursor: '!' }), { status: 400 });
     assert.equal(await order('bad', 'get'), null);
@@ -101,7 +106,7 @@ export function testOrders(cluster) {
     assert.equal(await signal('late', 'fulfil:0.05', 'payment', 1), false);
   });
 
-  for (const [how, expected] of Object.entries({ catch: [], race: [], forget: [], beside: ['cut off'], callback: ['callback'] })) {
+  for (const [how, expected] of Object.entries({ catch: [], commit: [], forget: [], beside: ['finished'], callback: ['callback'] })) {
     test(`a job does not get past a wait: ${how}`, async () => {
       await start(how, `evade:${how}`, { attempts: 1 });
       await waits(how, '"go"');
@@ -149,6 +154,29 @@ export function testOrders(cluster) {
     for (const times of [60, { every: 1, cron: '* * * * *' }, { cron: '* * * * *', timeZone: 'UTC' }]) await assert.rejects(repeat('cron', times), /give the times as/);
     await assert.rejects(repeat('cron', { cron: '* * * * *', zone: 'Mars' }), /Mars/);
     assert.equal(await resultOf('ticks'), 3);
+  });
+
+  test('a timer is scheduled at the start, knows its time, and an expression can be checked', async () => {
+    assert.equal(await resultOf('scheduled'), true);
+    assert.equal(await client.post('/orders/checkCron', ['0 9 * * *', 'Etc/GMT+3']), true);
+    await assert.rejects(client.post('/orders/checkCron', ['0 25 * * *']), { status: 422 });
+    await assert.rejects(process('long', 'method', ['setTimer', `tick:${'x'.repeat(128)}`, { after: 1 }]), /at most 128/);
+  });
+
+  test('a test skips the time of a wait', async () => {
+    await start('skipped', 'fulfil:86400');
+    await cluster.skipWait('process', 'skipped', 'fulfil:86400', 'payment');
+    assert.equal((await resultOf('skipped'))[1], 'timeout');
+    await assert.rejects(cluster.skipWait('process', 'skipped', 'fulfil:86400'), { status: 404 });
+  });
+
+  test('an old value without valid terms is left out of its index, and can still be changed', async () => {
+    await order('invalid', 'set', [{ tags: ['skipped', null] }], 'old');
+    assert.deepEqual(await keys('tags', { equal: 'skipped' }), []);
+    await order('invalid', 'merge', { status: 'changed' });
+    assert.deepEqual(await keys('status', { equal: 'changed' }), ['invalid']);
+    await order('invalid', 'merge', { tags: ['skipped'] });
+    assert.deepEqual(await keys('tags', { equal: 'skipped' }), ['invalid']);
   });
 
   // Last, because the index stays incomplete: no running program derives its new version.

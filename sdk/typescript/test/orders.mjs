@@ -1,11 +1,11 @@
 // The part of kinds.mjs with indexes and steps. /order/KEY/FRAMEWORK/ACTION runs an action, and /orders/ACTION one without a key.
 import { subscribe } from 'node:diagnostics_channel';
-import { once } from 'node:events';
 import { json } from 'node:stream/consumers';
+import { setTimeout } from 'node:timers/promises';
 import { getRequestListener } from '@hono/node-server';
 import express from 'express';
 import Fastify from 'fastify';
-import { GiveUp, Kind, message, nodeHandler, structured } from 'funk-cluster';
+import { GiveUp, Kind, checkCron, message, nodeHandler, structured } from 'funk-cluster';
 import { Hono } from 'hono';
 
 export const orders = new Kind('order');
@@ -51,21 +51,18 @@ const evasions = {
       note(job, 'wrong');
     }
   },
-  async race(job, wait) {
+  async commit(job, wait) {
     const waiting = wait();
-    // What follows is queued behind the wait.
     job.log('early').append(1);
-    return (await Promise.race([waiting, job.commit()])) ?? note(job, 'wrong');
+    return (await Promise.all([waiting, job.commit()]))[0];
   },
   async forget(job, wait) {
     void wait().then((value) => finish(job, value));
   },
   async beside(job, wait) {
     const slow = job.step('slow', async () => {
-      if (events[job.key]) return;
-      await once(job.signal, 'abort');
-      note(job, 'cut off');
-      throw job.signal.reason;
+      await setTimeout(300, undefined, { signal: job.signal });
+      note(job, 'finished');
     });
     const caught = slow.catch(() => note(job, 'wrong'));
     return (await Promise.all([wait(), caught]))[0];
@@ -123,10 +120,13 @@ processes.timer('tick', async (entity) => {
   finish(entity, ticks);
 });
 
+processes.timer('scheduled', (entity) => finish(entity, entity.plannedTime.getTime() % 1000 === 0)).schedule('scheduled', 'scheduled', { cron: '* * * * * *' });
+
 const find = ([index, query]) => indexes[index].find(query);
 const actions = {
   get: (entity) => entity.get(),
   set: (entity, values) => values.forEach((value) => entity.set(value)),
+  merge: (entity, fields) => entity.update((value) => ({ ...value, ...fields })),
   delete: (entity) => entity.delete(),
   method: (entity, [name, ...parameters]) => entity[name](...parameters),
   terms: async (entity, index) => (await entity.terms(index)).map((term) => [...term]),
@@ -166,6 +166,9 @@ routes.post('/order/:key/mixed/:action', orders.nodeHandler('key', (order, reque
 
 const keyless = {
   find,
+  count: ([index, query, upTo]) => indexes[index].count(query, upTo),
+  undefinedPrefix: () => indexes.status.find({ prefix: undefined }),
+  checkCron: (parameters) => checkCron(...parameters).then(() => true),
   events: (key) => events[key] ?? [],
   async findAll([index, query]) {
     const keys = [];

@@ -3,11 +3,13 @@
 from ._client import AsyncClient, Client
 from ._collections import AsyncLog, AsyncMap, Entry, Log, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
-from ._job import AsyncJob, GiveUp, Job
+from ._errors import GiveUp, JobFailed
+from ._job import AsyncJob, Job, Winner
 from ._kind import Kind
 from ._messages import CallError, message
 from ._query import Found, Index, Page, QueryError
 from ._terms import Term
+from ._times import check_cron, check_cron_sync
 from ._wire import FunkError
 
 __all__ = [
@@ -26,6 +28,7 @@ __all__ = [
     "GiveUp",
     "Index",
     "Job",
+    "JobFailed",
     "Kind",
     "Log",
     "Map",
@@ -33,6 +36,9 @@ __all__ = [
     "QueryError",
     "Snapshot",
     "Term",
+    "Winner",
+    "check_cron",
+    "check_cron_sync",
     "message",
     "transaction",
 ]

@@ -66,8 +66,9 @@ class BaseMap(Collection[T]):
         return f"{self._path}/{escape(item)}"
 
     def _decode(self, item: str, data: bytes) -> Any:
-        data = self._schema.read(self._model, data)
-        return load(self._model, data) if self._is_snapshot else self._session.codec.decode(self._model, data, self._row(item))
+        with self._session.reading():
+            data = self._schema.read(self._model, data)
+            return load(self._model, data) if self._is_snapshot else self._session.codec.decode(self._model, data, self._row(item))
 
     def _get(self, *items: str) -> Steps[list[T | None]]:
         rows = yield from self._session.read(*map(self._row, items))
@@ -139,7 +140,8 @@ class BaseLog(Collection[T]):
         return range(page["first"], page["next"])
 
     def _entries(self, page: Any) -> list[Entry[T]]:
-        return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
+        with self._session.reading():
+            return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
 
     def _wait(self, after: str | None, timeout: float) -> Steps[list[Entry[T]]]:
         session = self._session

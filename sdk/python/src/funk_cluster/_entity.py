@@ -1,9 +1,10 @@
 """The state of one key, as handlers see it."""
 
+import json
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, overload
+from typing import Any, Unpack, overload
 
 from . import _running, _wire
 from ._caller import Posted, WrongCaller, check_caller
@@ -12,15 +13,12 @@ from ._collections import AsyncLog, AsyncMap, Log, Map
 from ._kind import DEFAULT_KIND, Kind
 from ._schema import Migrate, Schema
 from ._session import OutsideSession, Session, initial
-from ._wire import FunkError, Steps, T, escape, named, query
-
-
-def _seconds(delay: float | timedelta) -> str:
-    return f"{delay.total_seconds() if isinstance(delay, timedelta) else delay:f}"
+from ._times import Retries, repetition, retry_policy, seconds
+from ._wire import FunkError, Steps, T, body_of, escape, named, new_name, query
 
 
 def _after(delay: float | timedelta) -> str:
-    return f"after={_seconds(delay)}"
+    return f"after={seconds(delay)}"
 
 
 def _when(after: float | timedelta | None, at: datetime | None) -> str:
@@ -53,7 +51,10 @@ class View:
             return (yield from self._session.get(model, default))
         self._session.check_model(model)
         [data] = yield from self._session.read("/snapshot")
-        return initial(model, default) if data is None else load(model, self._session.schema.read(model, data))
+        if data is None:
+            return initial(model, default)
+        with self._session.reading():
+            return load(model, self._session.schema.read(model, data))
 
 
 class Snapshot(View):
@@ -107,9 +108,15 @@ class BaseEntity(View):
 
     @property
     def attempt(self) -> int:
-        """Counts the attempts of a timer, a message or a job from 1. That of a job begins again after each wait. Elsewhere it is 1."""
+        """Counts the attempts of a timer, a message or a job from 1. A job counts anew after a wait or a new result. Elsewhere it is 1."""
         self._session.require_current()
         return self._session.attempt
+
+    @property
+    def planned_time(self) -> datetime | None:
+        """In the handler of a repeating timer: the time that it fires for, in every attempt. After downtime that is the first that it missed."""
+        planned = self._session.planned_time
+        return None if planned is None else datetime.fromtimestamp(planned, UTC)
 
     @property
     def cancelled(self) -> threading.Event:
@@ -168,15 +175,14 @@ class BaseEntity(View):
     def set_timer(self, name: str, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
         """Sets or replaces a timer, for the handler of its name or for `--timer`. A number is in seconds."""
         self._check_handler("timer", name)
-        self._session.write("PUT", f"{named('timers', name)}?{_when(after, at)}")
+        self._session.write("PUT", f"{new_name('timers', name)}?{_when(after, at)}")
 
     def set_repeating_timer(self, name: str, *, every: float | timedelta | None = None, cron: str | None = None, zone: str = "UTC") -> None:
         """Sets a timer that fires at an interval, or by a cron expression in a time zone. Setting the same again changes nothing."""
-        if (every is None) == (cron is None) or (cron is None and zone != "UTC"):
-            raise ValueError("give either `every`, or `cron` and its `zone`")
+        times = repetition(every, cron, zone)
         self._check_handler("timer", name)
         self._session.require_current()
-        self._session.write("PUT", named("timers", name) + query({"cron": cron, "zone": zone} if every is None else {"every": _seconds(every)}))
+        self._session.write("PUT", new_name("timers", name) + query(times))
 
     def cancel_timer(self, name: str) -> None:
         self._session.write("DELETE", named("timers", name))
@@ -194,22 +200,31 @@ class BaseEntity(View):
         """Starts a job anew. Its handler, or `--job`, runs until it succeeds, so store its input in this transaction.
 
         The delay after a failure doubles from `backoff` (0.1 s) to `max_backoff` (300 s). After `attempts` failures it fails for good.
+        A job that starts itself anew keeps the signals and events that it has not consumed.
         """
+        self._start_job(name, retry_policy({"attempts": attempts, "backoff": backoff, "max_backoff": max_backoff}))
+
+    def ensure_job(self, name: str, **retries: Unpack[Retries]) -> None:
+        """Starts a job as `start_job` does, unless it is running."""
+        self._start_job(name, retry_policy(retries) | {"replace": "false"})
+
+    def _start_job(self, name: str, policy: dict[str, str]) -> None:
         self._check_handler("job", name)
-        delays = {"backoff": backoff, "max_backoff": max_backoff}
-        policy = {parameter: _seconds(delay) for parameter, delay in delays.items() if delay is not None}
-        if attempts is not None:
+        if "attempts" in policy:
             # A route would take the report of the failure for one more attempt.
             if not self._session.kind:
                 raise TypeError("a job with `attempts` needs a Kind, and a handler that is registered with `.job`")
             self._session.kind._handler("job", name)
-            policy["attempts"] = f"{attempts:d}"
         if policy:
             self._session.require_current()
-        self._session.write("PUT", named("jobs", name) + (query(policy) if policy else ""))
+        self._session.write("PUT", new_name("jobs", name) + (query(policy) if policy else ""))
 
     def cancel_job(self, name: str) -> None:
         self._session.write("DELETE", named("jobs", name))
+
+    def abort_job(self, name: str, reason: str) -> None:
+        """Cancels a job, and has `on_job_failed` compensate for it. Nothing happens if it has ended or failed already."""
+        self._session.write("POST", named("jobs", name) + "/abort", (reason.strip() or "it was aborted").encode(errors="replace"))
 
     def follow(self, log: str, *, last: int | None = None, not_before: int | None = None, max_age: float | timedelta | None = None) -> None:
         """Makes the proxy replace the body of a 2xx response by this log, as server-sent events.
@@ -231,12 +246,18 @@ class BaseEntity(View):
     def _has_job(self, name: str) -> Steps[bool]:
         return (yield from self._session.read(named("jobs", name))) != [None]
 
-    def _signal_job(self, job: str, name: str, value: object) -> Steps[bool]:
+    def _signal_job(self, job: str, name: str, value: object, *, is_event: bool = False) -> Steps[bool]:
         if value is None:
             raise TypeError("None stands for a timeout; send another value, such as True")
         self._session.require_current()
-        path, data = named("jobs", job) + named("signals", name), Codec().encode(type(value), value, is_strict=True)
-        return (yield from self._session.write_now("PUT", path, data)) != 404
+        path = named("jobs", job) + new_name("events" if is_event else "signals", name)
+        reply = yield from self._session.write_now("POST" if is_event else "PUT", path, Codec().encode(type(value), value, is_strict=True))
+        return bool(reply["status"] != 404)
+
+    def _take_unread_signals(self, job: str, model: Any) -> Steps[list[tuple[str, Any]]]:
+        reply = yield from self._session.write_now("POST", named("jobs", job) + "/unread")
+        with self._session.reading():
+            return [(signal["name"], load(model, body_of(signal))) for signal in json.loads(body_of(reply))["signals"]]
 
 
 class Entity(BaseEntity, Snapshot):
@@ -261,6 +282,17 @@ class Entity(BaseEntity, Snapshot):
         Returns False, and sends nothing, if the wait has timed out or has its signal, or if the job has ended or failed for good.
         """
         return self._session.run(self._signal_job(job, name, value))
+
+    def send_event(self, job: str, name: str, value: object) -> bool:
+        """Commits one of the values that the job takes in order, with `next_event(name)`. False if the job has ended or failed for good."""
+        return self._session.run(self._signal_job(job, name, value, is_event=True))
+
+    def take_unread_signals(self, job: str, model: Any = Any) -> list[tuple[str, Any]]:
+        """Removes and returns the names and values of the signals and events that jobs of this name had not consumed when they ended.
+
+        A job's own transaction also gets those that wait for it. It returns at most 1,000, so repeat it until it returns none.
+        """
+        return self._session.run(self._take_unread_signals(job, model))
 
     @overload
     def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
@@ -302,6 +334,14 @@ class AsyncEntity(BaseEntity, AsyncSnapshot):
     async def signal_job(self, job: str, name: str, value: object) -> bool:
         """See `Entity.signal_job`."""
         return await self._session.arun(self._signal_job(job, name, value))
+
+    async def send_event(self, job: str, name: str, value: object) -> bool:
+        """See `Entity.send_event`."""
+        return await self._session.arun(self._signal_job(job, name, value, is_event=True))
+
+    async def take_unread_signals(self, job: str, model: Any = Any) -> list[tuple[str, Any]]:
+        """See `Entity.take_unread_signals`."""
+        return await self._session.arun(self._take_unread_signals(job, model))
 
     @overload
     async def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...

@@ -1,126 +1,121 @@
 """Jobs: entities with steps and waits."""
 
+import functools
 import inspect
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from datetime import timedelta
-from typing import Any, overload
+import json
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Unpack, overload
 
-from ._codec import Codec, load
-from ._entity import AsyncEntity, BaseEntity, Entity, _after
-from ._session import Session, Suspended
-from ._wire import FunkError, Steps, T, body_of, named, operation
+from ._attempt import TIMED_OUT, Action, Attempt, NotYet, complete
+from ._entity import AsyncEntity, BaseEntity, Entity
+from ._kind import Kind
+from ._outcomes import ask_outcome, result_of
+from ._session import Session
+from ._times import Duration, Retries, retry_policy, seconds
+from ._wire import Steps, T, body_of, check_may_block, named
 
-NOT_STORED, WAITING, TIMED_OUT = 201, 202, 204
+# With a mapping, each name has the model of its value.
+Names = Iterable[str] | Mapping[str, Any]
+# Each action may come with the model of its result.
+Actions = Mapping[str, Action | tuple[Action, Any]]
 
-
-class GiveUp(Exception):
-    """Raise `GiveUp(reason)` in a job or in one of its steps to fail for good. The kind's `on_job_failed` handler gets the reason."""
-
-
-def reason_to_give_up(error: BaseException | None) -> str | None:
-    """Also if a task group or `raise ... from` has wrapped it."""
-    if isinstance(error, GiveUp):
-        return str(error).strip() or "the job gave up"
-    if error is None:
-        return None
-    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    return next(filter(None, map(reason_to_give_up, (*inner, error.__cause__))), None)
+# How a job asks for the end of another: for a second each time, at growing intervals.
+POLL_SECONDS = 1
+POLL_POLICY = retry_policy({"max_backoff": 30})
 
 
-def give_up(session: Session, reason: str) -> Steps[None]:
-    session.require_current()
-    yield from session.end("rollback")
-    yield from session.commit_with(operation("POST", "/fail", reason.encode(errors="replace")))
+@dataclass(frozen=True)
+class Winner:
+    """The signal, event or step that has won a race."""
+
+    name: str
+    value: Any
+
+
+def _models(names: Names) -> Mapping[str, Any]:
+    return names if isinstance(names, Mapping) else dict.fromkeys([names] if isinstance(names, str) else names, Any)
+
+
+def _complete(work: Coroutine[Any, Any, T]) -> T:
+    with closing(work):
+        check_may_block()
+        return complete(work)
 
 
 class BaseJob(BaseEntity):
-    def __init__(self, session: Session, name: str) -> None:
+    def __init__(self, session: Session, name: str, attempt: Attempt | None = None) -> None:
         super().__init__(session)
         self.name = name
-        # The names of the steps whose actions are running.
-        self._running: list[str] = []
+        self._attempt = attempt or Attempt(session)
 
-    def _check_alone(self, others: int) -> None:
-        """All steps share one transaction, so one would commit or discard what another has changed so far."""
-        if others and self._session.has_changes():
-            self._session.failure = FunkError(500, "steps that overlap cannot change the entity; change it in a step of its own")
-            raise self._session.failure
-
-    def _post(self, path: str) -> Steps[dict[str, Any]]:
-        self._session.require_current()
-        self._check_alone(len(self._running))
-        return (yield from self._session.commit_with(operation("POST", path)))
-
-    def _begin(self, name: str) -> Steps[tuple[bool, bytes]]:
-        """Whether the step has to run, and then its id, or else its result."""
-        reply = yield from self._post(named("steps", name))
-        if must_run := reply["status"] == NOT_STORED:
-            self._running.append(name)
-        return must_run, body_of(reply)
-
-    def _finish(self, name: str, model: Any, result: object) -> Steps[bytes]:
-        data = Codec().encode(model, result, is_strict=True)
-        self._check_alone(len(self._running) - 1)
-        yield from self._session.commit_with(operation("PUT", named("steps", name), data))
-        return data
-
-    def _undo(self) -> Steps[None]:
-        """The job may catch the error of a step, and must not commit half of its changes then."""
-        if self._session.failure or self._session.is_waiting:
-            return
-        with suppress(FunkError):
-            if len(self._running) == 1:
-                yield from self._session.end("rollback")
-            else:
-                self._check_alone(len(self._running) - 1)
+    def set_result(self, value: object) -> None:
+        """Sets what those who wait for the job get once it has ended. It stays until the job is started again."""
+        self._attempt.require_workflows()
+        self._session.write("PUT", "/result", self._attempt.encode(self.name, type(value), value))
 
     def _result(self, step: str, model: Any) -> Steps[Any]:
         self._session.require_current()
         [data] = yield from self._session.read(named("steps", step))
-        return None if data is None else load(model, data)
+        return None if data is None else self._attempt.decode(model, data)
 
-    def _before_wait(self) -> Steps[None]:
-        """The callbacks of `after_commit` may use the entity, which they cannot once the job waits."""
-        if self._session.has_callbacks:
-            self._check_alone(len(self._running))
-            yield from self._session.end("commit")
+    def _begun(self, step: str) -> Steps[str | None]:
+        self._attempt.require_workflows()
+        [data] = yield from self._session.read(named("steps", step) + "/id")
+        return None if data is None else data.decode()
 
-    def _wait(self, resource: str, name: str, model: Any, timeout: float | timedelta | None) -> Steps[Any]:
-        reply = yield from self._post(named(resource, name) + ("" if timeout is None else f"?{_after(timeout)}"))
-        if reply["status"] == WAITING:
-            self._session.is_waiting = True
-            raise Suspended
-        return None if reply["status"] == TIMED_OUT else load(model, body_of(reply))
+    async def _wait(self, resource: str, name: str, model: Any, timeout: Duration | None) -> Any:
+        if resource == "events":
+            self._attempt.require_workflows()
+        reply = await self._attempt.wait(resource, name, None if timeout is None else seconds(timeout))
+        return None if reply["status"] == TIMED_OUT else self._attempt.decode(model, body_of(reply))
+
+    async def _race(self, name: str, signals: Names, events: Names, steps: Actions, timeout: Duration | None) -> Winner | None:
+        actions = {step: action if isinstance(action, tuple) else (action, Any) for step, action in steps.items()}
+        runs = {step: functools.partial(self._attempt.step, step, *action) for step, action in actions.items()}
+        models: dict[str, Mapping[str, Any]] = {"signal": _models(signals), "event": _models(events), "step": steps}
+        sources = [{sort: source} for sort, names in models.items() for source in names]
+        if (winner := await self._attempt.race(name, sources, runs, None if timeout is None else seconds(timeout))) is None:
+            return None
+        if "value" not in winner:
+            winner["value"] = self._attempt.decode(models[winner["type"]].get(winner["name"], Any), body_of(winner))
+        return Winner(winner["name"], winner["value"])
+
+    async def _ask_outcome(self, kind: Kind, key: str, job: str) -> bytes:
+        outcome = await self._attempt.beside(ask_outcome(self._session.url_for_others, kind.name, key, job, POLL_SECONDS))
+        if outcome["state"] == "running":
+            raise NotYet
+        return json.dumps(outcome).encode()
+
+    async def _wait_for_job(self, name: str, ask: Action, model: Any) -> Any:
+        data = result_of(json.loads(await self._attempt.step(name, ask, bytes, POLL_POLICY)))
+        return None if data is None else self._attempt.decode(model, data)
 
 
 class Job(BaseJob, Entity):
     """What the handler of a job gets. It starts again from its first line after an error, a crash or a wait, and skips the stored steps.
 
-    Each step, wait and sleep has a name of its own, and commits the open transaction.
+    Each step, wait and sleep has a name of its own, and commits the open transaction. They raise only the exceptions of your own actions.
+    To wait, or after any other error, they end the attempt with an exception that `except Exception` does not catch. `finally` blocks run.
     """
 
-    def step(self, name: str, action: Callable[[str], T], model: Any = Any) -> T:
+    def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T:
         """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
 
         An action that fails or is cut off runs again with the same id: pass that to the outside service as an idempotency key.
         What it changes in the entity is committed with its result, exactly once.
+
+        If the job catches the action's exception and goes on, later attempts get that exception, and do not run the action.
+        With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last attempt.
         """
-        must_run, data = self._session.run(self._begin(name))
-        if must_run:
-            try:
-                data = self._session.run(self._finish(name, model, action(data.decode())))
-            except BaseException:
-                self._session.run(self._undo())
-                raise
-            finally:
-                self._running.remove(name)
-        result: T = load(model, data)
+        result: T = _complete(self._attempt.step(name, action, model, retry_policy(retries)))
         return result
 
     def update_once(self, name: str, change: Callable[[Any], T], model: Any = Any) -> T:
-        """A step that calls `change(value)` with the entity's value."""
-        return self.step(name, lambda _: change(self.get()), model)
+        """A step that calls `change(value)` with the entity's value. Other branches of the job wait for it."""
+        result: T = _complete(self._attempt.step(name, lambda _: change(self.get()), model, is_update=True))
+        return result
 
     @overload
     def result(self, step: str, model: type[T]) -> T | None: ...
@@ -130,43 +125,53 @@ class Job(BaseJob, Entity):
         """The stored result of a step, or None. It runs nothing, and locks the key as any read does."""
         return self._session.run(self._result(step, model))
 
-    @overload
-    def wait_for(self, name: str, model: type[T], *, timeout: float | timedelta | None = None) -> T | None: ...
-    @overload
-    def wait_for(self, name: str, model: Any = Any, *, timeout: float | timedelta | None = None) -> Any: ...
-    def wait_for(self, name: str, model: Any = Any, *, timeout: float | timedelta | None = None) -> Any:
-        """The signal of this name, or None if `timeout` has passed first. It counts from the first attempt that gets here.
+    def begun(self, step: str) -> str | None:
+        """The id of a step whose action may have run, with or without a result. None if it has never begun. Compensate by this id."""
+        return self._session.run(self._begun(step))
 
-        If the job has to wait, this ends the attempt with an exception that `except Exception` does not catch. `finally` blocks run.
+    @overload
+    def wait_for(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
+    @overload
+    def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
+        """The signal of this name, or None if `timeout` has passed first. It counts from the first attempt that gets here."""
+        return _complete(self._wait("waits", name, model, timeout))
+
+    @overload
+    def next_event(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
+    @overload
+    def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
+        """The next event of this name, or None if `timeout` has passed first. Call it in a loop."""
+        return _complete(self._wait("events", name, model, timeout))
+
+    def sleep(self, name: str, duration: Duration) -> None:
+        """Waits for a time. A number is in seconds."""
+        _complete(self._wait("sleeps", name, None, duration))
+
+    def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
+        """The first of these signals, events and steps, or None after `timeout`. Later attempts get the same.
+
+        A step that fails first raises its exception. Signals and events that lose stay for a later wait. Steps that lose are cancelled
+        if they are tasks.
         """
-        self._session.run(self._before_wait())
-        return self._session.run(self._wait("waits", name, model, timeout))
+        return _complete(self._race(name, signals, events, steps or {}, timeout))
 
-    def sleep(self, name: str, duration: float | timedelta) -> None:
-        """Waits in the same way, for a time alone. A number is in seconds."""
-        self._session.run(self._before_wait())
-        self._session.run(self._wait("sleeps", name, None, duration))
+    def wait_for_job(self, name: str, kind: Kind, key: str, job: str, model: Any = Any) -> Any:
+        """A step that waits for another job of any entity, as `Kind.job_result` does. Several can run at once."""
+        return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
 
 class AsyncJob(BaseJob, AsyncEntity):
     """A `Job` whose steps and waits are awaited. An action may be `async`."""
 
     @overload
-    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any) -> T: ...
+    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
     @overload
-    async def step(self, name: str, action: Callable[[str], T], model: Any = Any) -> T: ...
-    async def step(self, name: str, action: Callable[[str], Any], model: Any = Any) -> Any:
+    async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
+    async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
         """See `Job.step`."""
-        must_run, data = await self._session.arun(self._begin(name))
-        if must_run:
-            try:
-                data = await self._session.arun(self._finish(name, model, await _resolved(action(data.decode()))))
-            except BaseException:
-                await self._session.arun(self._undo())
-                raise
-            finally:
-                self._running.remove(name)
-        return load(model, data)
+        return await self._attempt.step(name, action, model, retry_policy(retries))
 
     @overload
     async def update_once(self, name: str, change: Callable[[Any], Awaitable[T]], model: Any = Any) -> T: ...
@@ -176,9 +181,10 @@ class AsyncJob(BaseJob, AsyncEntity):
         """See `Job.update_once`."""
 
         async def action(_: str) -> Any:
-            return await _resolved(change(await self.get()))
+            result = change(await self.get())
+            return await result if inspect.isawaitable(result) else result
 
-        return await self.step(name, action, model)
+        return await self._attempt.step(name, action, model, is_update=True)
 
     @overload
     async def result(self, step: str, model: type[T]) -> T | None: ...
@@ -187,19 +193,41 @@ class AsyncJob(BaseJob, AsyncEntity):
     async def result(self, step: str, model: Any = Any) -> Any:
         return await self._session.arun(self._result(step, model))
 
+    async def begun(self, step: str) -> str | None:
+        """See `Job.begun`."""
+        return await self._session.arun(self._begun(step))
+
     @overload
-    async def wait_for(self, name: str, model: type[T], *, timeout: float | timedelta | None = None) -> T | None: ...
+    async def wait_for(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
     @overload
-    async def wait_for(self, name: str, model: Any = Any, *, timeout: float | timedelta | None = None) -> Any: ...
-    async def wait_for(self, name: str, model: Any = Any, *, timeout: float | timedelta | None = None) -> Any:
+    async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
         """See `Job.wait_for`."""
-        await self._session.arun(self._before_wait())
-        return await self._session.arun(self._wait("waits", name, model, timeout))
+        return await self._wait("waits", name, model, timeout)
 
-    async def sleep(self, name: str, duration: float | timedelta) -> None:
-        await self._session.arun(self._before_wait())
-        await self._session.arun(self._wait("sleeps", name, None, duration))
+    @overload
+    async def next_event(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
+    @overload
+    async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
+        """See `Job.next_event`."""
+        return await self._wait("events", name, model, timeout)
 
+    async def sleep(self, name: str, duration: Duration) -> None:
+        await self._wait("sleeps", name, None, duration)
 
-async def _resolved(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
+    async def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
+        """See `Job.race`."""
+        return await self._race(name, signals, events, steps or {}, timeout)
+
+    async def wait_for_job(self, name: str, kind: Kind, key: str, job: str, model: Any = Any) -> Any:
+        """See `Job.wait_for_job`."""
+        return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
+
+    async def commit(self) -> None:
+        async with self._attempt.turn():
+            await super().commit()
+
+    async def rollback(self) -> None:
+        async with self._attempt.turn():
+            await super().rollback()

@@ -7,9 +7,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
+from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
 from ._schema import Migrate, Schema
-from ._wire import FunkError, Steps, T, named
+from ._tasks import start_thread
+from ._times import Duration, repetition, set_schedule
+from ._wire import FunkError, Steps, T, named, new_name, query
 
 F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[..., Any]
@@ -64,6 +67,32 @@ class Kind:
         """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
         register: Callable[[F], F] = self._registrar("failure", "of a job")
         return register(handler)
+
+    def schedule(self, key: str, timer: str, *, every: Duration | None = None, cron: str | None = None, zone: str = "UTC") -> None:
+        """Sets a repeating timer of one entity as soon as the cluster serves. Call it at the program's start, after its handler is registered.
+
+        It returns at once, logs its errors, and needs FUNK_STATE_URL_FILE. The timer stays until it is cancelled.
+        """
+        new_name("timers", timer)
+        self._handler("timer", timer)
+        start_thread(set_schedule, timer, query({"kind": self.name, "key": key, "timer": timer, **repetition(every, cron, zone)}))
+
+    async def job_result(self, key: str, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
+        """Waits for the end of a job, and returns what it has given to `set_result`. Raises `JobFailed`, or `TimeoutError` while it runs.
+
+        Returns None if the job has set no result, was cancelled, or was never started. Commit the transaction that starts it first.
+        """
+        return await _wire.arun(self._job_result(key, job, model, timeout))
+
+    def job_result_sync(self, key: str, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
+        """`job_result` for threads."""
+        _wire.check_may_block()
+        return _wire.run(self._job_result(key, job, model, timeout))
+
+    def _job_result(self, key: str, job: str, model: Any, timeout: Duration) -> Steps[Any]:
+        if any(own.is_in_transaction and (own.kind_name, own.key) == (self.name, key) for own in _running.open_sessions()):
+            raise FunkError(500, "the job cannot run while this transaction is open; commit() first")
+        return _running.from_here(lambda url: await_result(url, self.name, key, job, model, timeout))
 
     def index(self, name: str, terms: Derive, *, version: int = 1) -> Index:
         """Declares an index: `by_status = orders.index("status", lambda order: [order.status])`.

@@ -3,19 +3,21 @@
 import asyncio
 import functools
 import inspect
+import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from ._attempt import Attempt
 from ._entity import AsyncEntity, Entity
-from ._job import AsyncJob, Job, give_up, reason_to_give_up
+from ._job import AsyncJob, Job
 from ._kind import Handler, Kind
 from ._messages import Envelope, pack_reply
 from ._running import TRACE_HEADERS
 from ._session import Session
 from ._tasks import in_thread, logger
-from ._wire import FunkError, unescape
+from ._wire import EXCUSED, FunkError, unescape
 
 PATH = "/.funk"
 
@@ -33,9 +35,12 @@ class Reply:
         return [*(content | self.added).items()]
 
 
-STOPPED = Reply(503, b"the job was stopped")
-# This status uses up no attempt, because another version of the program may know the job.
-UNKNOWN_JOB = 501
+STOPPED = Reply(EXCUSED, b"the job was stopped")
+# In seconds: how long an attempt waits for the steps of one that was stopped. A thread cannot be cancelled, and may hang.
+MAX_OVERLAP_WAIT = 30
+
+# The latest attempt of each job in this process, by kind, key and name. Running steps keep it alive.
+_attempts: weakref.WeakValueDictionary[tuple[str, str, str], Attempt] = weakref.WeakValueDictionary()
 
 
 def is_posted(session: Session, path: str) -> bool:
@@ -63,6 +68,8 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
         is_rejection = isinstance(error, FunkError) and session.caller == "call" and 400 <= error.status < 500
         if not (is_rejection or session.is_interrupted_by(error)):
             logger.exception("the handler of a %s for the kind %s failed", session.caller, session.kind_name)
+        if session.caller == "job" and session.is_unreadable(error):
+            return Reply(EXCUSED, f"this program cannot read what is stored: {error}".encode(errors="replace"))
         if isinstance(error, FunkError):
             return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"))
         # This becomes the reason of its failure, and reaches no client.
@@ -75,7 +82,7 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
 
 async def _run(session: Session, header: Callable[[str], str], body: bytes) -> Any:
     if not (kind := session.kind):
-        raise FunkError(UNKNOWN_JOB if session.caller == "job" else 500, f"the program has no kind {session.kind_name}; add it to `kinds`")
+        raise FunkError(EXCUSED if session.caller == "job" else 500, f"the program has no kind {session.kind_name}; add it to `kinds`")
     if session.caller == "index":
         return await session.arun(session.write_terms())
     if session.caller == "job":
@@ -94,20 +101,15 @@ async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> Non
     try:
         own = kind._handler("job", name)
     except FunkError as error:
-        raise FunkError(UNKNOWN_JOB, error.message) from None
+        raise FunkError(EXCUSED, error.message) from None
     if not (handler := kind._on_job_failed if failure else own):
         return
-    try:
-        await _invoke(handler, AsyncJob(session, name), Job(session, name), [failure] if failure else _suffix(handler, name))
-    except asyncio.CancelledError:
-        raise
-    except BaseException as error:
-        # Once it waits, nothing that the handler does counts.
-        if session.is_waiting:
-            return
-        if failure or not (reason := reason_to_give_up(error)):
-            raise
-        await session.arun(give_up(session, reason))
+    if earlier := _attempts.get((kind.name, session.key, name)):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(earlier.drained(), MAX_OVERLAP_WAIT)
+    attempt = _attempts[kind.name, session.key, name] = Attempt(session)
+    arguments = [failure] if failure else _suffix(handler, name)
+    await attempt.run(_invoke(handler, AsyncJob(session, name, attempt), Job(session, name, attempt), arguments), may_give_up=not failure)
 
 
 def _suffix(handler: Handler, name: str) -> list[Any]:

@@ -9,8 +9,8 @@ import httpx2
 
 from . import _running, _wire
 from ._codec import load
-from ._terms import Term, encode
-from ._wire import FunkError, Steps, T, body_of, exchange, named, query, unescape
+from ._terms import Term, encode, upper_bound
+from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
 
 if TYPE_CHECKING:
     from ._kind import Kind
@@ -96,6 +96,27 @@ class Index:
         _wire.check_may_block()
         return _wire.run(read_page(self.kind, self, states, conditions))
 
+    async def count(self, *, up_to: int = 10_000, **conditions: Unpack[Conditions]) -> int:
+        """The number of entries in all pages. It stops at `up_to`, which is at most 100,000."""
+        return int((await _wire.arun(_find(self.kind, self, {"count": up_to}, conditions)))["count"])
+
+    def count_sync(self, *, up_to: int = 10_000, **conditions: Unpack[Conditions]) -> int:
+        """`count` for threads."""
+        _wire.check_may_block()
+        return int(_wire.run(_find(self.kind, self, {"count": up_to}, conditions))["count"])
+
+    def _request(self, value: object, stored: Callable[[], object] | None) -> tuple[str, bytes]:
+        """The path and the body that set the terms. If those of the stored value fail too, the index leaves the entity out."""
+        try:
+            return self._path, self._lines(value)
+        except Exception as error:
+            try:
+                if stored:
+                    self._lines(stored())
+            except Exception:
+                return f"{self._path}&error={escape(f'{type(error).__name__}: {error}'[:256])}", b""
+            raise
+
     def _lines(self, value: object) -> bytes:
         """The body that sets the terms of a value."""
         terms = self._derive(value)
@@ -114,19 +135,18 @@ def _parameters(conditions: Mapping[str, Any]) -> str:
         raise TypeError(f"a query has no condition {unknown[0]}; it takes {', '.join(Conditions.__annotations__)} and states")
     terms = {parameter: conditions[name] for name, parameter in TERMS.items() if name in conditions}
     terms |= {parameter: conditions[name] for name, parameter in BOUNDS.items() if conditions.get(name) is not None}
+    terms |= {parameter: upper_bound(terms[parameter]) for parameter in ("after", "through") if parameter in terms}
     return "".join(f"&{parameter}={_escaped(term)}" for parameter, term in terms.items())
 
 
-def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Conditions) -> Steps[Page[Any]]:
-    if states is not None:
-        kind._check_model(states)
+def _find(kind: "Kind", index: Index | None, options: Mapping[str, str | int | None], conditions: Conditions) -> Steps[Any]:
     wanted = query(
         {
             "kind": kind.name,
             "index": index.name if index else None,
             "version": index.version if index else None,
             "reverse": "true" if conditions.get("reverse") else None,
-            "values": None if states is None else "true",
+            **options,
             "limit": conditions.get("limit"),
             "cursor": conditions.get("cursor"),
         }
@@ -135,10 +155,16 @@ def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Condit
         response = yield from _running.from_here(lambda url: exchange(httpx2.Request("GET", f"{url()}/find{wanted}")))
     except FunkError as error:
         raise QueryError(error.status, error.message) from error
+    return response.json()
+
+
+def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Conditions) -> Steps[Page[Any]]:
+    if states is not None:
+        kind._check_model(states)
 
     def found(entry: dict[str, str]) -> Found[Any]:
         value = load(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None
         return Found(unescape(entry["key"]), unquote_to_bytes(entry["term"]), value)
 
-    page = response.json()
+    page = yield from _find(kind, index, {"values": None if states is None else "true"}, conditions)
     return Page([*map(found, page["entries"])], page["next"])

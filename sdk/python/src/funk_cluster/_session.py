@@ -8,8 +8,8 @@ import json
 import re
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import EllipsisType
 from typing import Any, Literal
@@ -19,6 +19,7 @@ import httpx2
 from . import _wire
 from ._caller import caller_of
 from ._codec import Codec, dump, load
+from ._errors import causes
 from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
 from ._schema import Schema
@@ -42,7 +43,7 @@ PENDING, COMPLETE = operation("PUT", "/pending"), operation("DELETE", "/pending"
 
 
 class Suspended(BaseException):
-    """Ends the attempt of a job that has to wait. Catching it changes nothing: each further use of the entity raises it again."""
+    """Ends the attempt of a job that has to wait, or cannot continue. Catching it changes nothing: each further step raises it again."""
 
 
 @dataclass
@@ -86,6 +87,13 @@ class Session:
         self.attempt = 1
         # Whether a job has begun a wait, which its response commits.
         self.is_waiting = False
+        # Whether the proxy stores the errors of steps, and has races.
+        self.has_workflows = False
+        # Whether the proxy has yet to learn that a job's pending wait was cancelled.
+        self.has_abandoned_wait = False
+        self.planned_time: float | None = None
+        # The last error of reading what is stored.
+        self._unreadable: BaseException | None = None
         # Whether the request only reads, by its method.
         self.is_safe = False
         self.cancelled = threading.Event()
@@ -130,6 +138,9 @@ class Session:
         if _wire.is_current(session._url):
             session.kind_name = header("funk-kind") or DEFAULT_KIND
             session.attempt = int(header("funk-attempt") or 1)
+            session.has_workflows = session.caller == "job" and bool(header("funk-steps"))
+            if session.caller == "timer" and header("funk-planned"):
+                session.planned_time = float(header("funk-planned"))
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
             session._is_locked = True
@@ -156,6 +167,26 @@ class Session:
     def is_streaming(self) -> bool:
         """Whether what the program sends reaches a client at once, ahead of any commit."""
         return self.caller == "client" and self.headers is None
+
+    @property
+    def is_busy(self) -> bool:
+        return self._lock.locked() or self._async_lock.locked()
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self._is_locked or bool(self._writes or self._tracked)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Notes an error of decoding. Another version of the program may have written the data, so a job uses up no attempt."""
+        try:
+            yield
+        except Exception as error:
+            self._unreadable = error
+            raise
+
+    def is_unreadable(self, error: BaseException) -> bool:
+        return any(cause is self._unreadable for cause in causes(error))
 
     def has_changes(self) -> bool:
         return bool(self._writes or self._has_sent_writes or (self._tracked and self._tracked.has_changed()))
@@ -263,10 +294,10 @@ class Session:
         replies = yield from self._send([operation("GET", path) for path in paths], is_snapshot)
         return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(replies) - len(paths) :]]
 
-    def write_now(self, method: str, path: str, body: bytes) -> Steps[int]:
-        """For a write whose status the program needs."""
+    def write_now(self, method: str, path: str, body: bytes = b"") -> Steps[dict[str, Any]]:
+        """For a write whose reply the program needs."""
         self.write(method, path, body)
-        return int((yield from self._send([], is_snapshot=False))[-1]["status"])
+        return (yield from self._send([], is_snapshot=False))[-1]
 
     def _send(self, reads: list[str], is_snapshot: bool) -> Steps[list[dict[str, Any]]]:
         # Writes would take the lock that a snapshot avoids.
@@ -287,8 +318,13 @@ class Session:
         if self._tracked and self._tracked.model == model:
             return self._tracked.value
         self._write_value()
-        data = self.schema.read(model, self._stored) if isinstance(self._stored, bytes) else None
-        value = initial(model, default) if data is None else self.codec.decode(model, data, "")
+        data = None
+        if isinstance(self._stored, bytes):
+            with self.reading():
+                data = self.schema.read(model, self._stored)
+                value = self.codec.decode(model, data, "")
+        else:
+            value = initial(model, default)
         if value is not None:
             clean = dump(model, value)
             # The next request would generate another, and this one may show it.
@@ -322,6 +358,9 @@ class Session:
     def commit_with(self, last: str) -> Steps[dict[str, Any]]:
         """Ends the transaction with an operation of a job, and returns its reply."""
         changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        if self.has_abandoned_wait:
+            self.has_abandoned_wait = False
+            changes.append(operation("DELETE", "/waits"))
         # A wait leaves the commit to the response, which the mark would fail.
         replies = yield from self._call([*changes, *[COMPLETE] * self._is_pending, last])
         self._has_sent_writes = self._is_pending = self._is_locked = False
@@ -408,7 +447,9 @@ class Session:
             return []
         self.require_current()
         value = load(self.kind.model, dump(self.kind.model, value))
-        return [(index._path, index._lines(value)) for index in self.kind._indexes.values()]
+        model, stored = self.kind.model, self._stored
+        old = (lambda: load(model, self.schema.read(model, stored))) if isinstance(stored, bytes) else None
+        return [index._request(value, old) for index in self.kind._indexes.values()]
 
     def _untrack(self) -> None:
         tracked, self._tracked = self._tracked, None

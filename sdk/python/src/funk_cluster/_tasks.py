@@ -38,7 +38,7 @@ def spawn(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None =
     return future
 
 
-async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
+def start_thread(function: Callable[..., T], *arguments: Any) -> Future[T]:
     """Not in a pool, whose threads could all be waiting for the lock of a handler that has none. The proxy limits their number."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
@@ -52,7 +52,11 @@ async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
             future.set_exception(RuntimeError(f"the handler raised {error!r}"))
 
     threading.Thread(target=contextvars.copy_context().run, args=(run,), daemon=True).start()
-    return await asyncio.wrap_future(future)
+    return future
+
+
+async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    return await asyncio.wrap_future(start_thread(function, *arguments))
 
 
 class Shutdown:

@@ -40,6 +40,13 @@ def encode(term: Term) -> bytes:
     raise TypeError(f"a {type(term).__name__} is no term; use text, an enum, a number, a time, or a tuple of these")
 
 
+def upper_bound(term: Term) -> bytes:
+    """That of a tuple also includes all tuples that start with its items: they have the byte 0 where this ends with 1."""
+    if not isinstance(term, tuple):
+        return encode(term)
+    return encode(term)[:-1] + b"\1" if term else b"\xff" * 256
+
+
 def _float(number: float) -> bytes:
     if not math.isfinite(number):
         raise ValueError(f"{number} is no term; use a finite number")

@@ -33,6 +33,9 @@ Steps = Generator[httpx2.Request | Pause, Any, T]
 
 MAX_BATCH_BYTES = 2 << 20
 MAX_BATCH_OPERATIONS = 4096
+MAX_NAME_BYTES = 128
+# With this status a job uses up no attempt, because another version of the program may be able to run it.
+EXCUSED = 501
 # Tells the proxy's 410 from that of a handler.
 EXPIRED_URL = "state URL has expired"
 # With a limit on connections, calls that wait for a lock would starve its holder. The proxy limits their number and their time.
@@ -66,6 +69,13 @@ def named(resource: str, name: str) -> str:
     if not re.fullmatch(r"[!-~]+", name) or "/" in name or "?" in name:
         raise ValueError(f"a name must be visible ASCII without '/' and '?', not {name!r}")
     return f"/{resource}/{name}"
+
+
+def new_name(resource: str, name: str) -> str:
+    """The path of a timer, job or signal that is being set."""
+    if len(name) > MAX_NAME_BYTES:
+        raise FunkError(413, f"a name has at most {MAX_NAME_BYTES} characters, but {name[:40]!r}... has {len(name)}")
+    return named(resource, name)
 
 
 def query(parameters: Mapping[str, str | float | None]) -> str:

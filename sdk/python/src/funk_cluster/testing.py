@@ -79,9 +79,25 @@ class Cluster(Client):
         timer, rollback = named("timers", name), operation("POST", "/rollback")
         if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
             raise FunkError(404, f"the entity has no timer {name}")
-        self._transact(entity, operation("PUT", f"{timer}?at=0"), operation("POST", "/commit"))
+        self._transact(entity, operation("PUT", f"{timer}?at={time.time() - 1:f}"), operation("POST", "/commit"))
         # A transaction begins after the timers that are due, and its read waits until their changes are durable.
         self._transact(entity, operation("GET", timer), rollback)
+
+    def skip_wait(self, kind: Kind | str, key: str, job: str, name: str | None = None, *, timeout: float = 30) -> None:
+        """Waits until a job sleeps, waits or backs off in a step, and lets that time pass. `name` chooses the sleep, wait or step.
+
+        The job continues in the background. Raises `FunkError` with 404 if it has ended, or does not wait within `timeout` seconds.
+        """
+        entity = query({"key": key, "kind": kind if isinstance(kind, str) else kind.name})
+        path, deadline = named("jobs", job), time.monotonic() + timeout
+        skip = operation("POST", path + (named("skip", name) if name else "/skip"))
+        while True:
+            skipped, found, _ = self._transact(entity, skip, operation("GET", path), operation("POST", "/commit"))
+            if skipped["status"] != 404:
+                return
+            if found["status"] == 404 or time.monotonic() >= deadline:
+                raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'anything'}")
+            time.sleep(POLL_INTERVAL)
 
     def _transact(self, entity: str, *operations: str) -> Any:
         """Tries each node until it finds the owner."""

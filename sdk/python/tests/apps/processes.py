@@ -1,6 +1,8 @@
 """A kind with indexes and one with steps. Each job that has steps is there as a task and as a thread."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -164,3 +166,29 @@ async def second_try(flow: AsyncEntity, hold: Hold) -> None:
     if flow.attempt == 1:
         raise ConnectionError
     flow.log("notes", str).append(f"attempt {flow.attempt}: {await flow.signal_job('task', 'payment', hold)}")
+
+
+@flows.job("branches")
+def branches(job: Job) -> None:
+    """Threads that record their steps, a step that loses a race, and one that backs off for a day."""
+    is_decided = threading.Event()
+
+    def branch(name: str) -> None:
+        job.step(name, lambda _: runs.setdefault(job.key, []).append(name))
+        job.update_once(f"record-{name}", lambda value: value.append(name))
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(branch, "abc"))
+    winner = job.race("race", steps={"slow": lambda _: is_decided.wait(), "quick": (Hold, Hold)})
+    is_decided.set()
+    assert winner and isinstance(winner.value, Hold)
+    with suppress(ZeroDivisionError):
+        job.step("divide", lambda _: 1 / 0, attempts=2, backoff=86_400)
+    job.sleep("week", 7 * 86_400)
+    job.set_result(Hold("".join([*sorted(job.get() + runs[job.key]), winner.name])))
+
+
+@flows.timer("planned")
+def planned(flow: Entity) -> None:
+    flow.log("notes", str).append(f"{flow.planned_time:%f}")
+    flow.cancel_timer("planned")

@@ -1,0 +1,389 @@
+"""One attempt of a job: its steps and waits, which may run at once, and how it ends.
+
+The logic is written once, as coroutines. For a `def` handler they block instead of suspending, so `complete` can run them in any thread.
+"""
+
+import asyncio
+import inspect
+import json
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from typing import Any, NoReturn
+
+from . import _wire
+from ._codec import Codec, load
+from ._errors import GiveUp, causes, load_error, reason_to_give_up, store_error
+from ._session import Session, Suspended
+from ._tasks import start_thread
+from ._wire import EXCUSED, FunkError, Pause, Steps, T, body_of, named, operation, query
+
+Reply = dict[str, Any]
+Action = Callable[[str], Any]
+
+NOT_STORED, WAITING, FAILED, TIMED_OUT, PENDING = 201, 202, 203, 204, 205
+MAX_RESULT_BYTES = 512 << 10
+# In seconds: how often a wait asks for its outcome while steps run, and how long a branch may take from one step to the next.
+POLL_INTERVAL = 0.1
+SETTLING_TIME = 0.002
+# A result needs several turns of the event loop to pass through nested tasks.
+SETTLING_TURNS = 20
+
+# The turn that the running code holds, and whether that code is the action of a step.
+_turn: ContextVar[object] = ContextVar("funk_turn", default=None)
+_is_in_step: ContextVar[bool] = ContextVar("funk_is_in_step", default=False)
+
+
+class NotYet(Exception):
+    """With this an action asks to run again, although nothing has failed."""
+
+
+def complete(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("only tasks suspend")
+
+
+def _retrieve(task: Any) -> None:
+    """Keeps asyncio from logging the exception of a task that nobody awaits any more."""
+    if not task.cancelled():
+        task.exception()
+
+
+def _pause(seconds: float, until: Future[Any] | None = None) -> Steps[None]:
+    yield Pause(seconds, until)
+
+
+class Attempt:
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._lock = threading.RLock()
+        # Completed and replaced whenever one of the following fields changes.
+        self._changed: Future[None] = Future()
+        # The steps and waits that have begun and not ended, and how many of them are pending.
+        self._open = self._pending = 0
+        self._steps: set[str] = set()
+        self._wait: str | None = None
+        # Who has the transaction for itself.
+        self._holder: object = None
+        # The steps whose actions are running.
+        self._running: set[str] = set()
+        # The steps that have lost a race but still run. The job has the transaction again, so their outcomes are dropped.
+        self._lost: set[str] = set()
+        self._raised: dict[str, BaseException] = {}
+        # Once this is set, running steps still store their results, but no other begins.
+        self.error: BaseException | None = None
+
+    def _notify(self, opened: int = 0, pending: int = 0) -> None:
+        with self._lock:
+            self._open += opened
+            self._pending += pending
+            changed, self._changed = self._changed, Future()
+        changed.set_result(None)
+
+    async def beside(self, steps: Steps[T]) -> T:
+        """Runs what is no part of the transaction."""
+        return await _wire.arun(steps) if _wire.is_in_event_loop() else _wire.run(steps)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while (changed := self._changed) and not condition():
+            await self.beside(_pause(60, changed))
+
+    async def _run(self, steps: Steps[T]) -> T:
+        if not _wire.is_in_event_loop():
+            return self._session.run(steps)
+        # A branch that is cancelled must not fail the transaction of the others.
+        task = asyncio.ensure_future(self._session.arun(steps))
+        task.add_done_callback(_retrieve)
+        return await asyncio.shield(task)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Keeps other branches from ending the transaction."""
+        if self._holder is not None and self._holder is _turn.get():
+            yield
+            return
+        own = object()
+
+        def take() -> bool:
+            with self._lock:
+                self._holder = self._holder or own
+                return self._holder is own
+
+        await self._until(take)
+        token = _turn.set(own)
+        try:
+            yield
+        finally:
+            _turn.reset(token)
+            self._holder = None
+            self._notify()
+
+    def abort(self, error: BaseException) -> NoReturn:
+        """Ends the attempt. A job that caught this error would continue as if a step had failed, or a wait were over."""
+        self.error = self.error or error
+        self._notify()
+        raise Suspended from error
+
+    @contextmanager
+    def _or_abort(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.abort(error)
+
+    def _check_alone(self, others: int) -> None:
+        """All steps share one transaction, so one would commit or discard what another has changed so far."""
+        if others and self._session.has_changes():
+            text = "steps that overlap cannot change the entity; use update_once(), and not inside a step"
+            self._session.failure = FunkError(500, text)
+            raise self._session.failure
+
+    async def _commit(self, method: str, path: str, body: bytes = b"", *, others: int | None = None) -> Reply:
+        async with self.turn():
+            with self._or_abort():
+                self._check_alone(len(self._running) if others is None else others)
+                return await self._run(self._session.commit_with(operation(method, path, body)))
+
+    def encode(self, name: str, model: Any, result: object) -> bytes:
+        """A retry would only repeat the action, so a result that cannot be stored ends the job."""
+        try:
+            data = Codec().encode(model, result, is_strict=True)
+            if len(data) > MAX_RESULT_BYTES:
+                raise ValueError(f"it has {len(data)} bytes; at most {MAX_RESULT_BYTES} are allowed")
+        except Exception as error:
+            self.abort(GiveUp(f"the result of {name!r} cannot be stored: {error}"))
+        return data
+
+    def decode(self, model: Any, data: bytes) -> Any:
+        with self._or_abort(), self._session.reading():
+            return load(model, data)
+
+    def require_workflows(self) -> None:
+        if not self._session.has_workflows:
+            self.abort(FunkError(EXCUSED, "this needs `funk proxy` 0.1.3 or later on all nodes"))
+
+    @contextmanager
+    def _opened(self) -> Iterator[None]:
+        self._session.require_current()
+        if self.error:
+            raise Suspended
+        # What a step awaits is a part of its branch.
+        count = int(not _is_in_step.get())
+        self._notify(opened=count)
+        try:
+            yield
+        finally:
+            self._notify(opened=-count)
+
+    async def _idle(self, is_due: Callable[[], bool] = bool) -> None:
+        """Returns when a pending operation should ask again. Ends the attempt if all are pending."""
+
+        def is_idle() -> bool:
+            return self._pending >= self._open and not is_due() and not self._session.is_busy
+
+        self._notify(pending=1)
+        try:
+            deadline = time.monotonic() + POLL_INTERVAL
+            while not (self.error or self._session.is_waiting):
+                changed = self._changed
+                if is_idle():
+                    await self._settle()
+                    if is_idle() and not self.error:
+                        async with self.turn():
+                            await self._commit("POST", "/suspend", others=0)
+                            self._session.is_waiting = True
+                # Asking would commit the transaction of a running step.
+                elif (is_due() or time.monotonic() >= deadline) and not (self._running and self._session.is_in_transaction):
+                    return
+                else:
+                    await self.beside(_pause(POLL_INTERVAL, changed))
+            raise Suspended
+        finally:
+            self._notify(pending=-1)
+
+    async def _settle(self) -> None:
+        for _ in range(SETTLING_TURNS * _wire.is_in_event_loop()):
+            await asyncio.sleep(0)
+        await self.beside(_pause(SETTLING_TIME))
+
+    async def step(self, name: str, action: Action, model: Any, policy: Mapping[str, str] | None = None, *, is_update: bool = False) -> Any:
+        with self._opened():
+            with self._or_abort(), self._lock:
+                path = named("steps", name)
+                if name in self._steps:
+                    raise FunkError(500, f"the job runs the step {name!r} twice at once; give each its own name")
+                if policy:
+                    self.require_workflows()
+                self._steps.add(name)
+            try:
+                async with self.turn() if is_update else nullcontext():
+                    while (data := await self._try(name, path, action, model, policy, is_update)) is None:
+                        await self._idle()
+                return self.decode(model, data)
+            except Exception as error:
+                self._raised[name] = error
+                raise
+            finally:
+                self._steps.remove(name)
+                self._lost.discard(name)
+
+    async def _try(self, name: str, path: str, action: Action, model: Any, policy: Mapping[str, str] | None, is_update: bool) -> bytes | None:
+        """Returns None while the step waits for its retry."""
+        session = self._session
+        is_exclusive = is_update and not _is_in_step.get()
+
+        def others() -> int:
+            return 0 if is_exclusive else len(self._running) - 1
+
+        while (reply := await self._commit("POST", path + "?errors=true" * session.has_workflows))["status"] == NOT_STORED:
+            if name in self._lost:
+                raise Suspended
+            self._running.add(name)
+            token = _is_in_step.set(True)
+            try:
+                result = action(body_of(reply).decode())
+                result = await result if _wire.is_in_event_loop() and inspect.isawaitable(result) else result
+                if name in self._lost:
+                    raise Suspended
+                data = self.encode(name, model, result)
+            except BaseException as error:
+                if name in self._lost or not await self._fail(path, error, policy, others):
+                    raise
+            else:
+                async with self.turn():
+                    await self._commit("PUT", path, data, others=others())
+                return data
+            finally:
+                _is_in_step.reset(token)
+                self._running.discard(name)
+        if reply["status"] == FAILED:
+            with self._or_abort(), session.reading():
+                stored = load_error(body_of(reply))
+            raise stored
+        return None if reply["status"] == PENDING else body_of(reply)
+
+    async def _fail(self, path: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
+        """Discards the changes of an action, and reports its error. Returns whether the policy retries the step."""
+        session = self._session
+        if session.is_waiting or session.cancelled.is_set() and not isinstance(error, Exception):
+            return False
+        async with self.turn():
+            if session.failure:
+                self.abort(session.failure)
+            with self._or_abort():
+                self._check_alone(others())
+                if not others():
+                    await self._run(session.end("rollback"))
+            if session.is_unreadable(error):
+                self.abort(error)
+            if not (isinstance(error, Exception) and session.has_workflows):
+                return False
+            parameters = query(policy) if policy and not reason_to_give_up(error) else ""
+            stored = b"" if isinstance(error, NotYet) else store_error(error)
+            return bool((await self._commit("PUT", f"{path}/error{parameters}", stored, others=others()))["status"] == PENDING)
+
+    async def wait(self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool) -> Reply:
+        """`start` is called if the wait is pending. Its result says when to ask again at once."""
+        session = self._session
+        with self._opened():
+            with self._or_abort(), self._lock:
+                path = named(resource, name) + query({"after": after, "poll": "true" if session.has_workflows else None}).removesuffix("?")
+                if self._wait is not None:
+                    advice = "use race() for the first of them, or wait for one after the other"
+                    raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
+                self._wait = name
+            try:
+                # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
+                if session.has_callbacks:
+                    await self._commit("POST", "/commit")
+                is_due = None
+                while (reply := await self._commit("POST", path, body))["status"] == PENDING:
+                    await self._idle(is_due := is_due or start())
+            except asyncio.CancelledError:
+                session.has_abandoned_wait = session.has_workflows
+                raise
+            finally:
+                self._wait = None
+            if reply["status"] == WAITING:
+                session.is_waiting = True
+                raise Suspended
+            return reply
+
+    async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Callable[[], Coroutine[Any, Any, Any]]], after: str | None) -> Reply | None:
+        """The winner. One that is a step has its result as `value`."""
+        self.require_workflows()
+        started: dict[str, Any] = {}
+
+        def end(task: Any) -> None:
+            _retrieve(task)
+            self._notify(opened=-1)
+
+        def start() -> Callable[[], bool]:
+            self._lost -= steps.keys() - self._steps
+            for step, run in steps.items():
+                # Counted from now, because its task or thread may be slow to start.
+                self._notify(opened=1)
+                started[step] = asyncio.create_task(run()) if _wire.is_in_event_loop() else start_thread(complete, run())
+                started[step].add_done_callback(end)
+            return lambda: any(task.done() for task in started.values())
+
+        try:
+            reply = await self.wait("races", name, after, json.dumps(sources).encode(), start)
+            if reply["status"] == TIMED_OUT:
+                return None
+            winner: Reply = json.loads(body_of(reply))
+            if winner["type"] != "step":
+                return winner
+            if winner["name"] not in steps:
+                self.abort(FunkError(EXCUSED, f"the step {winner['name']!r} has won the race {name!r}, which no longer has it"))
+            if (task := started.get(winner["name"])) is None:
+                return winner | {"value": await steps[winner["name"]]()}
+            await self._until(task.done)
+            if self.error:
+                raise Suspended
+            return winner | {"value": task.result()}
+        finally:
+            if cancelled := [task for task in started.values() if task.cancel()]:
+                await asyncio.wait(cancelled)
+            # A thread cannot be cancelled, so the attempt waits for it before it ends.
+            self._lost |= {step for step, task in started.items() if not task.done()}
+            self._running -= self._lost
+
+    async def drained(self) -> None:
+        await self._until(lambda: self._open <= 0)
+
+    async def run(self, handler: Awaitable[object], may_give_up: bool) -> None:
+        """Returns when the handler and all steps have ended, or the job waits."""
+        session = self._session
+        try:
+            await handler
+        except asyncio.CancelledError:
+            raise
+        except BaseException as raised:
+            self.error = self.error or raised
+            self._notify()
+            # No running step may commit what the handler has left.
+            async with self.turn():
+                with suppress(FunkError):
+                    self._check_alone(len(self._running))
+        await self.drained()
+        # Once it waits, nothing that the handler does counts.
+        if session.is_waiting or not (error := self.error):
+            return
+        reason = reason_to_give_up(error) if may_give_up else None
+        unhandled = [name for name, own in self._raised.items() if any(own is cause for cause in causes(error))]
+        if reason or (unhandled and session.has_workflows and not session.cancelled.is_set()):
+            await session.arun(session.end("rollback"))
+            if reason:
+                await session.arun(session.commit_with(operation("POST", "/fail", reason.encode(errors="replace"))))
+                return
+            for name in unhandled:
+                await session.arun(session.commit_with(operation("DELETE", f"/steps/{name}/error")))
+        raise error

@@ -1,0 +1,53 @@
+"""The exceptions of steps come back in a form that the same `except` handles."""
+
+import json
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from decimal import Decimal
+from http import HTTPStatus
+
+import httpx2
+import pytest
+from funk_cluster._errors import load_error, store_error
+from pydantic import TypeAdapter
+
+
+@dataclass
+class Declined(Exception):
+    status: HTTPStatus
+    amount: Decimal
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [
+        lambda: open("/missing"),
+        lambda: {"other": 1}["key"],
+        lambda: json.loads("{"),
+        lambda: b"\xff".decode(),
+        lambda: subprocess.run("false", check=True),
+        lambda: TypeAdapter(int).validate_python("a"),
+        lambda: float("\U0001f600" * 100_000),
+    ],
+)
+def test_an_exception_keeps_its_class_and_its_text(fail: Callable[[], object]) -> None:
+    with pytest.raises(Exception) as raised:
+        fail()
+    loaded = load_error(store_error(raised.value))
+    assert isinstance(loaded, raised.type) and str(raised.value)[:500] in str(loaded)
+
+
+def test_fields_and_groups_are_kept() -> None:
+    declined = Declined(HTTPStatus.PAYMENT_REQUIRED, Decimal("1.10"))
+    loaded = load_error(store_error(ExceptionGroup("tools", [declined])))
+    assert isinstance(loaded, ExceptionGroup) and loaded.exceptions == (declined,)
+
+
+def test_the_status_of_a_response_is_kept_and_the_credentials_of_its_request_are_not() -> None:
+    request = httpx2.Request("GET", "http://127.0.0.1/", headers={"authorization": "secret"})
+    with pytest.raises(httpx2.HTTPStatusError) as raised:
+        httpx2.Response(402, request=request).raise_for_status()
+    loaded = load_error(stored := store_error(raised.value))
+    assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.status_code == 402
+    assert b"secret" not in stored
