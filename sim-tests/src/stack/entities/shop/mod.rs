@@ -1,5 +1,6 @@
-//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W5 and E27).
+//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W10 and E27).
 
+mod bills;
 mod items;
 mod orders;
 mod ticks;
@@ -42,6 +43,7 @@ enum Program {
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     versions: versions::Versions,
+    bills: bills::Observations,
     orders: orders::Observations,
     /// The nodes whose latest incarnation runs an older program.
     outdated: BTreeSet<usize>,
@@ -122,6 +124,7 @@ impl Shop {
         entities
             .kind(self.items(program))
             .kind(self.orders(program))
+            .kind(self.bills())
             .kind(self.metronomes())
     }
 
@@ -177,8 +180,9 @@ impl Shop {
             let (shop, client, choice) = (self.clone(), client.clone(), random.below(100));
             environment.spawn(async move {
                 match choice {
-                    0..40 => shop.change_item(&client).await,
-                    40..60 => shop.query_items(&client).await,
+                    0..30 => shop.change_item(&client).await,
+                    30..42 => shop.change_bill(&client).await,
+                    42..60 => shop.query_items(&client).await,
                     60..62 => shop.drop_index(&client).await,
                     62..78 => shop.place_order(&client).await,
                     78..94 => shop.pay_any_order(&client).await,
@@ -210,6 +214,7 @@ impl World {
             return Ok(());
         };
         self.eventually(&shop, Shop::check_orders)?;
+        self.eventually(&shop, Shop::check_bills)?;
         self.eventually(&shop, Shop::check_items)?;
         self.eventually(&shop, Shop::check_metronomes)
     }

@@ -343,9 +343,12 @@ impl Shop {
         self.check_ended(&order);
         let stored = client.get(KIND, vec![key]).await?.unwrap_or_default();
         let jobs = client.jobs_of(KIND, vec![key]).await?;
-        require("W5", stored.maps.is_empty() && jobs.is_empty(), || {
-            format!("a job has left {:?} and {jobs:?}", stored.maps)
-        })?;
+        // Its outcome and its unread signals stay (W9, W10).
+        require(
+            "W5",
+            stored.maps.keys().all(|map| map == "funk jobs") && jobs.is_empty(),
+            || format!("a job has left {:?} and {jobs:?}", stored.maps),
+        )?;
         Ok(order)
     }
 }
