@@ -22,6 +22,7 @@ class Scenario:
 SCENARIOS = {
     "caught": Scenario("backup receipt", declined={"card": 1}),
     "retried": Scenario("flaky receipt", declined={"flaky": 1}),
+    "two-errors": Scenario("fallback"),
     "unstorable": Scenario("paid", outcome="cannot be stored"),
     "progress": Scenario("flaky-0 flaky-1 flaky-2 flaky-3", declined={f"flaky-{number}": 1 for number in range(4)}),
     "exhausted": Scenario("", outcome="last attempt of the step", declined={"card": 3}),

@@ -136,6 +136,10 @@ class Embedded(Cluster):
             variables = {f"FUNK_{name}": value for name, value in settings.items()}
             node.program = node.proxy = self.spawn(node.name, self.program, XDG_DATA_HOME=str(self.folder), **variables)
 
+    def start(self, nodes: Sequence[Node]) -> None:
+        self.launch(nodes)
+        until("a settled cluster", lambda: all(request(node.probe_port, "/settledz").status == 200 for node in self.nodes))
+
 
 def crash(nodes: Sequence[Node]) -> None:
     processes = [node.proxy for node in nodes] + [node.program for node in nodes]

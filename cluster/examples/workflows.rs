@@ -118,6 +118,19 @@ async fn run(job: Flow) -> Result {
             job.sleep("pause", MOMENT).await?;
             call(job, "receipt").await
         }
+        "two-errors" => {
+            let first = tokio::try_join!(
+                fail(job, "slow", 6 * MOMENT),
+                fail(job, "quick", Duration::ZERO)
+            )
+            .unwrap_err();
+            marked(
+                job,
+                job.step(&format!("after-{first}"), |id| outside(job, "fallback", id)),
+            )
+            .await?;
+            marked(job, job.sleep("pause", 8 * MOMENT)).await
+        }
         "unstorable" => {
             let pay = async |id| {
                 outside(job, "paid", id)
@@ -215,6 +228,16 @@ async fn run(job: Flow) -> Result {
             marked(job, job.set_result(&7)).await
         }
     }
+}
+
+async fn fail(job: &Flow, name: &str, delay: Duration) -> Result {
+    let action = |_| async move {
+        funk_cluster::node::runtime::Environment::current()
+            .sleep(delay)
+            .await;
+        Err(name.to_owned())
+    };
+    job.step(name, action).await
 }
 
 async fn start(job: &Flow, name: &str) -> Result {

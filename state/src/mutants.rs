@@ -135,6 +135,8 @@ funk::declare_mutants! {
     StepsOutliveJob = "steps-outlive-job",
     /// A job goes on from the error of a step, which is not stored (rule W6).
     CaughtErrorForgotten = "caught-error-forgotten",
+    /// A step that its job has dropped runs again in a later attempt (rule W6).
+    CutOffStepRunsAgain = "cut-off-step-runs-again",
     /// A stored error that ends an attempt stays, so its step is never retried (rule W6).
     UnhandledErrorKept = "unhandled-error-kept",
     /// A step whose result cannot be stored runs again (rule W6).

@@ -47,7 +47,8 @@ def test_fields_and_groups_are_kept() -> None:
 def test_the_status_of_a_response_is_kept_and_the_credentials_of_its_request_are_not() -> None:
     request = httpx2.Request("GET", "http://127.0.0.1/", headers={"authorization": "secret"})
     with pytest.raises(httpx2.HTTPStatusError) as raised:
-        httpx2.Response(402, request=request).raise_for_status()
+        httpx2.Response(402, request=request, json={"code": 7}).raise_for_status()
     loaded = load_error(stored := store_error(raised.value))
     assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.status_code == 402
+    assert loaded.response.json() == {"code": 7}
     assert b"secret" not in stored

@@ -153,6 +153,13 @@ def test_a_part_of_a_tuple_bounds_a_count(key: str) -> None:
     assert by_price.count_sync(after=(key,), through=(f"{key}x",)) == by_price.count_sync(prefix=(key,), up_to=1) == 1
 
 
+@pytest.mark.usefixtures("outside")
+def test_steps_that_the_job_has_cancelled_do_not_run_again(key: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.start_job("cancelling", attempts=1)
+    assert flows.job_result_sync(key, "cancelling", timeout=50) == ["card", "hotel", "undo"]
+
+
 def store_a_ticket(job: Job) -> None:
     job._session.kind = tickets
     job.set(Ticket())

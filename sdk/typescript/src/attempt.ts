@@ -21,8 +21,8 @@ const MAX_OVERLAP_WAIT_MS = 30_000;
 /** An action throws this to run again, although nothing has failed. */
 export const NOT_YET = Symbol('not yet');
 
-/** The step whose action is running, with the turn that it holds if it is an `updateOnce`. */
-const inside = new AsyncLocalStorage<{ attempt: Attempt; update: Promise<void> | undefined }>();
+/** The step whose action is running, with the turn that it holds if it is an `updateOnce`, and the number of operations that it awaits. */
+const inside = new AsyncLocalStorage<{ attempt: Attempt; update: Promise<void> | undefined; nested: number }>();
 /** For each job of this process that was stopped during a step: the end of its actions. */
 const stopped = new Map<string, Promise<void>>();
 
@@ -50,6 +50,9 @@ export class Attempt {
   #update: Promise<void> | undefined;
   /** The last error of each step. */
   readonly #raised = new Map<string, unknown>();
+  /** The stored errors that are about to be thrown. */
+  readonly #replaying = new Set<{ at: number }>();
+  #hasReturned = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
   /** Each is called when one of the fields above has changed. */
@@ -105,8 +108,15 @@ export class Attempt {
 
   /** Runs an operation of the job. If the attempt ends meanwhile, the result never settles. */
   track<R>(work: () => Promise<R>): Promise<R> {
-    // What an action awaits is a part of its step, which has to end too.
-    if (inside.getStore()?.attempt === this) return logIfIgnored(work());
+    const outer = inside.getStore();
+    // The first operation that an action awaits takes the place of its step. It does settle, because that step has to end too.
+    if (outer?.attempt === this) {
+      if (outer.nested++ > 0) this.#open++;
+      return logIfIgnored(work().finally(() => {
+        if (--outer.nested > 0) this.#open--;
+        this.#notify();
+      }));
+    }
     if (this.#failure) return never();
     this.#open++;
     const ended = work().finally(() => {
@@ -154,9 +164,11 @@ export class Attempt {
         do await nextTurn();
         while (await this.session.awaitCalls());
         if (this.#failure) throw ENDED;
+        // The handler's last changes belong to the job's end, and the next attempt makes them again.
+        if (isIdle() && this.#hasReturned) await this.orAbort(() => this.session.end('rollback'));
         if (isIdle()) await this.orAbort(() => this.session.wait('/suspend'));
         // Asking would commit the transaction of a running step.
-      } while (this.#actions > 0 && this.session.isInTransaction);
+      } while ((this.#actions > 0 || this.#hasReturned) && this.session.isInTransaction);
     } finally {
       this.#pending--;
     }
@@ -198,7 +210,7 @@ export class Attempt {
     for (;;) {
       const begun = await send('POST', this.hasWorkflows ? '?errors=true' : '');
       if (begun.status === STORED) return this.decode(bodyOf(begun), codec);
-      if (begun.status === FAILED) throw await this.decode(bodyOf(begun), { decode: (stored) => loadError(String(stored)) });
+      if (begun.status === FAILED) throw await this.#replay(bodyOf(begun));
       if (begun.status === PENDING) {
         await this.#idle();
         continue;
@@ -229,6 +241,16 @@ export class Attempt {
     }
   }
 
+  /** Returns a stored error after the stored results of other branches, and after their earlier errors. */
+  async #replay(stored: Stored): Promise<unknown> {
+    const replay = await this.decode(stored, { decode: (stored) => loadError(String(stored)) });
+    this.#replaying.add(replay);
+    do await nextTurn();
+    while ((await this.session.awaitCalls()) || [...this.#replaying].some(({ at }) => at < replay.at));
+    this.#replaying.delete(replay);
+    return replay.error;
+  }
+
   /** Discards the open changes. If they may be those of a running step, that step must not store its result either. */
   async #discard(): Promise<void> {
     if (!this.session.hasChanges) return;
@@ -239,7 +261,7 @@ export class Attempt {
   async #act<R>(action: () => R | Promise<R>, update?: Promise<void>): Promise<R> {
     this.#actions++;
     try {
-      return await inside.run({ attempt: this, update }, action);
+      return await inside.run({ attempt: this, update, nested: 0 }, action);
     } finally {
       this.#actions--;
       this.#notify();
@@ -273,15 +295,14 @@ export class Attempt {
     signal.addEventListener('abort', () => {
       this.#failure ??= { error: signal.reason };
       this.#notify();
-      if (this.#actions > 0) stopped.set(id, this.#until(() => this.#actions === 0, MAX_OVERLAP_WAIT_MS).then(() => void stopped.delete(id)));
+      if (this.#actions > 0 && !session.isSuspended) stopped.set(id, this.#until(() => this.#actions === 0, MAX_OVERLAP_WAIT_MS).then(() => void stopped.delete(id)));
     });
     session.onSuspend = () => this.#notify();
-    let hasReturned = false;
     this.orAbort(handler).then(() => {
-      hasReturned = true;
+      this.#hasReturned = true;
       this.#notify();
     }, () => {});
-    const hasEnded = () => session.isSuspended || !!this.#failure || (hasReturned && this.#open === 0);
+    const hasEnded = () => session.isSuspended || !!this.#failure || (this.#hasReturned && this.#open === 0);
     // What follows a step that the handler has not awaited may begin another.
     do await this.#until(hasEnded).then(() => (this.#failure ? undefined : nextTurn()));
     while (!hasEnded());

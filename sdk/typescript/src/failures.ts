@@ -2,7 +2,8 @@
 import { inspect } from 'node:util';
 
 const MAX_STORED_BYTES = 16 << 10;
-const MAX_MESSAGE_CHARACTERS = 500;
+const MAX_MESSAGE_CHARACTERS = 2000;
+const MAX_LINE_CHARACTERS = 500;
 const MAX_FIELD_CHARACTERS = 2 << 10;
 const MAX_DEPTH = 5;
 /** HTTP clients put credentials into these fields of their errors. */
@@ -88,7 +89,9 @@ function matchByName(): void {
   function hasInstance(this: ErrorConstructor, value: object): boolean {
     if (usual.call(this, value)) return true;
     if (!replayed.get(value)?.includes(this.name)) return false;
-    Object.setPrototypeOf(value, this.prototype);
+    // A base class must not replace the name of the error's own.
+    const { constructor } = value;
+    Object.setPrototypeOf(value, this.name === constructor.name ? this.prototype : Object.create(this.prototype, { constructor: { value: constructor } }));
     return true;
   }
   Object.defineProperty(Error, Symbol.hasInstance, { value: hasInstance, configurable: true, writable: true });
@@ -111,7 +114,11 @@ function unpack(packed: Packed): unknown {
   if (tag === 'object') return fields;
   const message = String(fields['message']);
   const error = classes[0] === 'DOMException' ? new DOMException(message, String(fields['name'])) : new Error(message);
-  if (classes[0] !== error.constructor.name) matchByName();
+  if (classes[0] !== error.constructor.name) {
+    matchByName();
+    const standIn = Object.defineProperty(class extends Error {}, 'name', { value: classes[0] });
+    Object.setPrototypeOf(error, standIn.prototype);
+  }
   replayed.set(error, classes);
   return Object.defineProperties(error, Object.getOwnPropertyDescriptors(fields));
 }
@@ -119,14 +126,16 @@ function unpack(packed: Packed): unknown {
 /** A line for operators, and then JSON. */
 export function storeError(error: unknown): Uint8Array {
   const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error, { depth: 0 });
-  const line = text.slice(0, MAX_MESSAGE_CHARACTERS).replace(/\s+/g, ' ');
-  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify(packed)}`);
+  const line = text.slice(0, MAX_LINE_CHARACTERS).replace(/\s+/g, ' ');
+  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([performance.timeOrigin + performance.now(), packed])}`);
   const packed = pack(error, MAX_DEPTH);
   const whole = encode(packed);
   if (whole.length <= MAX_STORED_BYTES) return whole;
   return encode(Array.isArray(packed) && packed[0] === 'error' ? ['error', { name: packed[1]['name'] ?? '', message: packed[1]['message'] ?? '' }, packed[2]] : line);
 }
 
-export function loadError(stored: string): unknown {
-  return unpack(JSON.parse(stored.slice(stored.indexOf('\n'))) as Packed);
+/** The error, and when it occurred. */
+export function loadError(stored: string): { error: unknown; at: number } {
+  const [at, packed] = JSON.parse(stored.slice(stored.indexOf('\n'))) as [number, Packed];
+  return { error: unpack(packed), at };
 }

@@ -163,6 +163,11 @@ export function testOrders(cluster) {
     await assert.rejects(process('long', 'method', ['setTimer', `tick:${'x'.repeat(128)}`, { after: 1 }]), /at most 128/);
   });
 
+  test('the last changes of a job are committed once, also if it leaves a wait behind', async () => {
+    await start('leftover', 'leftover');
+    assert.equal(await client.post('/orders/result', 'leftover'), 1);
+  });
+
   test('a test skips the time of a wait', async () => {
     await start('skipped', 'fulfil:86400');
     await cluster.skipWait('process', 'skipped', 'fulfil:86400', 'payment');

@@ -107,6 +107,12 @@ processes.job('together', async (job) => {
   void job.step('forgotten', async () => finish(job, (await job.log('added').last(9)).map(({ value }) => value)));
 });
 
+processes.job('leftover', async (job) => {
+  await job.step('outer', () => job.sleep('nested', { after: 0.1 }));
+  await Promise.race([job.step('quick', () => 1), job.sleep('leftover', { after: 0.5 })]);
+  job.setResult(await job.update((count = 0) => count + 1));
+});
+
 const Flaky = message('Flaky');
 function secondAttempt(entity) {
   if (entity.attempt === 1) throw new Error('deliberate');
@@ -169,6 +175,7 @@ const keyless = {
   count: ([index, query, upTo]) => indexes[index].count(query, upTo),
   undefinedPrefix: () => indexes.status.find({ prefix: undefined }),
   checkCron: (parameters) => checkCron(...parameters).then(() => true),
+  result: (job) => processes.jobResult(job, job),
   events: (key) => events[key] ?? [],
   async findAll([index, query]) {
     const keys = [];

@@ -1,6 +1,7 @@
 // The jobs of .ci/programs/workflow_scenarios.py.
 import { once } from 'node:events';
 import { get } from 'node:http';
+import { setTimeout } from 'node:timers/promises';
 import express from 'express';
 import { GiveUp, JobFailed, Kind, attach } from 'funk-cluster';
 
@@ -79,6 +80,12 @@ const scenarios = {
     }
     await job.sleep('pause', { after: MOMENT });
     await call(job, 'receipt');
+  },
+  async 'two-errors'(job) {
+    const fail = (name, seconds) => job.step(name, () => setTimeout(seconds * 1000).then(() => Promise.reject(new Error(name))));
+    const first = await Promise.all([fail('slow', 6 * MOMENT), fail('quick', 0)]).catch(({ message }) => message);
+    await marked(job, job.step(`after-${first}`, (id) => outside(job, 'fallback', id)));
+    await marked(job, job.sleep('pause', { after: 8 * MOMENT }));
   },
   unstorable: (job) => job.step('paid', async (id) => (await outside(job, 'paid', id)).repeat(200_000)).catch(() => call(job, 'backup')),
   async progress(job) {

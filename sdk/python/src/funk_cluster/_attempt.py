@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 from . import _wire
 from ._codec import Codec, load
-from ._errors import GiveUp, causes, load_error, reason_to_give_up, store_error
+from ._errors import CutOff, GiveUp, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._session import Session, Suspended
 from ._tasks import start_thread
 from ._wire import EXCUSED, FunkError, Pause, Steps, T, body_of, named, operation, query
@@ -29,12 +29,16 @@ MAX_RESULT_BYTES = 512 << 10
 # In seconds: how often a wait asks for its outcome while steps run, and how long a branch may take from one step to the next.
 POLL_INTERVAL = 0.1
 SETTLING_TIME = 0.002
+# For so long a wait in a task of its own keeps the attempt running, because another branch may be on its way to a step.
+BRANCH_TIME = 2
+# How long a step waits to be cancelled as it was in an earlier attempt.
+CUT_OFF_TIME = 10
 # A result needs several turns of the event loop to pass through nested tasks.
 SETTLING_TURNS = 20
 
-# The turn that the running code holds, and whether that code is the action of a step.
+# The turn that the running code holds, and in the action of a step, one item for each operation that this awaits.
 _turn: ContextVar[object] = ContextVar("funk_turn", default=None)
-_is_in_step: ContextVar[bool] = ContextVar("funk_is_in_step", default=False)
+_nested: ContextVar[list[None] | None] = ContextVar("funk_nested", default=None)
 
 
 class NotYet(Exception):
@@ -76,13 +80,24 @@ class Attempt:
         self._running: set[str] = set()
         # The steps that have lost a race but still run. The job has the transaction again, so their outcomes are dropped.
         self._lost: set[str] = set()
+        # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
+        # When each of the stored errors occurred that are about to be raised.
+        self._replaying: list[float] = []
+        # The steps whose cancellation needs no record: those of a race, and those that replay an error.
+        self._recorded: set[str] = set()
+        self._turns = 0
+        self._task: object = None
+        self._has_returned = False
+        self._active_at = time.monotonic()
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
 
     def _notify(self, opened: int = 0, pending: int = 0) -> None:
         with self._lock:
             self._open += opened
+            if opened:
+                self._active_at = time.monotonic()
             self._pending += pending
             changed, self._changed = self._changed, Future()
         changed.set_result(None)
@@ -123,6 +138,7 @@ class Attempt:
         finally:
             _turn.reset(token)
             self._holder = None
+            self._turns += 1
             self._notify()
 
     def abort(self, error: BaseException) -> NoReturn:
@@ -174,18 +190,23 @@ class Attempt:
         self._session.require_current()
         if self.error:
             raise Suspended
-        # What a step awaits is a part of its branch.
-        count = int(not _is_in_step.get())
-        self._notify(opened=count)
+        # The first operation that a step awaits takes that step's place.
+        siblings = [None] if (nested := _nested.get()) is None else nested
+        self._notify(opened=bool(siblings))
+        siblings.append(None)
         try:
             yield
         finally:
-            self._notify(opened=-count)
+            siblings.pop()
+            self._notify(opened=-bool(siblings))
 
     async def _idle(self, is_due: Callable[[], bool] = bool) -> None:
         """Returns when a pending operation should ask again. Ends the attempt if all are pending."""
+        is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._task
 
         def is_idle() -> bool:
+            if is_branch and not self._has_returned and time.monotonic() < self._active_at + BRANCH_TIME:
+                return False
             return self._pending >= self._open and not is_due() and not self._session.is_busy
 
         self._notify(pending=1)
@@ -197,10 +218,15 @@ class Attempt:
                     await self._settle()
                     if is_idle() and not self.error:
                         async with self.turn():
+                            # The handler's last changes belong to the job's end, and the next attempt makes them again.
+                            if self._has_returned:
+                                await self._run(self._session.end("rollback"))
                             await self._commit("POST", "/suspend", others=0)
                             self._session.is_waiting = True
-                # Asking would commit the transaction of a running step.
-                elif (is_due() or time.monotonic() >= deadline) and not (self._running and self._session.is_in_transaction):
+                # Asking would commit the transaction of another branch.
+                elif (is_due() or time.monotonic() >= deadline) and not self._session.is_in_transaction:
+                    return
+                elif is_due() and not self._running:
                     return
                 else:
                     await self.beside(_pause(POLL_INTERVAL, changed))
@@ -227,17 +253,21 @@ class Attempt:
                     while (data := await self._try(name, path, action, model, policy, is_update)) is None:
                         await self._idle()
                 return self.decode(model, data)
-            except Exception as error:
+            except (Exception, asyncio.CancelledError) as error:
+                self._raised.pop(name, None)
                 self._raised[name] = error
+                if isinstance(error, asyncio.CancelledError) and self._session.has_workflows and name not in self._recorded:
+                    self._session.cancellations.append(operation("PUT", f"{path}/error", store_error(CutOff(f"the step {name} was cancelled"))))
                 raise
             finally:
                 self._steps.remove(name)
                 self._lost.discard(name)
+                self._recorded.discard(name)
 
     async def _try(self, name: str, path: str, action: Action, model: Any, policy: Mapping[str, str] | None, is_update: bool) -> bytes | None:
         """Returns None while the step waits for its retry."""
         session = self._session
-        is_exclusive = is_update and not _is_in_step.get()
+        is_exclusive = is_update and _nested.get() is None
 
         def others() -> int:
             return 0 if is_exclusive else len(self._running) - 1
@@ -246,7 +276,7 @@ class Attempt:
             if name in self._lost:
                 raise Suspended
             self._running.add(name)
-            token = _is_in_step.set(True)
+            token = _nested.set([])
             try:
                 result = action(body_of(reply).decode())
                 result = await result if _wire.is_in_event_loop() and inspect.isawaitable(result) else result
@@ -261,13 +291,31 @@ class Attempt:
                     await self._commit("PUT", path, data, others=others())
                 return data
             finally:
-                _is_in_step.reset(token)
+                _nested.reset(token)
                 self._running.discard(name)
         if reply["status"] == FAILED:
-            with self._or_abort(), session.reading():
-                stored = load_error(body_of(reply))
-            raise stored
+            self._recorded.add(name)
+            raise await self._replay(body_of(reply))
         return None if reply["status"] == PENDING else body_of(reply)
+
+    async def _replay(self, stored: bytes) -> Exception:
+        """Returns a stored error after the stored results of other branches, and after their earlier errors."""
+        with self._or_abort(), self._session.reading():
+            error, at = load_error(stored), time_of_error(stored)
+        if isinstance(error, CutOff):
+            await self.beside(_pause(CUT_OFF_TIME))
+            return error
+        self._replaying.append(at)
+        try:
+            # Other branches cannot run while an update has the turn.
+            while _turn.get() is None:
+                turns = self._turns
+                await self._settle()
+                if turns == self._turns and self._holder is None and at == min(self._replaying):
+                    break
+        finally:
+            self._replaying.remove(at)
+        return error
 
     async def _fail(self, path: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
         """Discards the changes of an action, and reports its error. Returns whether the policy retries the step."""
@@ -307,7 +355,7 @@ class Attempt:
                 while (reply := await self._commit("POST", path, body))["status"] == PENDING:
                     await self._idle(is_due := is_due or start())
             except asyncio.CancelledError:
-                session.has_abandoned_wait = session.has_workflows
+                session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
                 raise
             finally:
                 self._wait = None
@@ -327,6 +375,7 @@ class Attempt:
 
         def start() -> Callable[[], bool]:
             self._lost -= steps.keys() - self._steps
+            self._recorded |= steps.keys()
             for step, run in steps.items():
                 # Counted from now, because its task or thread may be slow to start.
                 self._notify(opened=1)
@@ -362,8 +411,10 @@ class Attempt:
     async def run(self, handler: Awaitable[object], may_give_up: bool) -> None:
         """Returns when the handler and all steps have ended, or the job waits."""
         session = self._session
+        self._task = asyncio.current_task()
         try:
             await handler
+            self._has_returned = True
         except asyncio.CancelledError:
             raise
         except BaseException as raised:
@@ -378,7 +429,11 @@ class Attempt:
         if session.is_waiting or not (error := self.error):
             return
         reason = reason_to_give_up(error) if may_give_up else None
-        unhandled = [name for name, own in self._raised.items() if any(own is cause for cause in causes(error))]
+        unhandled: list[str] = []
+        for name, own in self._raised.items():
+            # The branches that the error has cancelled run again with it.
+            if any(own is cause for cause in causes(error)) or (unhandled and isinstance(own, asyncio.CancelledError)):
+                unhandled.append(name)
         if reason or (unhandled and session.has_workflows and not session.cancelled.is_set()):
             await session.arun(session.end("rollback"))
             if reason:

@@ -1,6 +1,7 @@
 """The exceptions of jobs, and the form in which those of steps are stored."""
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
@@ -11,8 +12,9 @@ from typing import Any
 from uuid import UUID
 
 MAX_STORED_BYTES = 16 << 10
-MAX_MESSAGE_CHARACTERS = 500
-MAX_ITEM_BYTES = 2 << 10
+MAX_MESSAGE_CHARACTERS = 2000
+MAX_LINE_CHARACTERS = 500
+MAX_ITEM_BYTES = 6 << 10
 MAX_DEPTH = 6
 # The classes that are stored as their text, with what reads that.
 TEXTS: dict[str, Any] = {"Decimal": Decimal, "UUID": UUID, "date": date.fromisoformat, "datetime": datetime.fromisoformat}
@@ -24,6 +26,20 @@ class GiveUp(Exception):
 
 class JobFailed(Exception):
     """The awaited job has failed for good, or was aborted. The exception's text is the reason."""
+
+
+class CutOff(TimeoutError):
+    """An earlier attempt has cancelled this step and gone on, and this attempt has not cancelled it."""
+
+
+class StoredResponse(SimpleNamespace):
+    """What is kept of the response in the exception of an HTTP client."""
+
+    def json(self) -> Any:
+        return json.loads(self.text)
+
+
+CONTAINERS: dict[str, Any] = {"dict": dict, "object": SimpleNamespace, "response": StoredResponse}
 
 
 def causes(error: BaseException | None, depth: int = 32) -> Iterator[BaseException]:
@@ -71,7 +87,10 @@ def _pack(value: Any, depth: int) -> Any:
     if isinstance(value, Exception):
         return ["error", _pack_error(value, depth - 1)]
     # Such as the status of a response. Deeper parts, such as the headers of its request, may have secrets.
-    return ["object", {name: _pack(item, 0) for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}]
+    fields = {name: _pack(item, 0) for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    if "status_code" in fields and isinstance(content := getattr(value, "_content", None), bytes):
+        return ["response", fields | {"text": content[:MAX_MESSAGE_CHARACTERS].decode(errors="replace")}]
+    return ["object", fields]
 
 
 def _unpack(packed: Any) -> Any:
@@ -82,8 +101,8 @@ def _unpack(packed: Any) -> Any:
             return text.encode("latin-1")
         case ["list" | "tuple" as tag, *items]:
             return (list if tag == "list" else tuple)(map(_unpack, items))
-        case ["dict" | "object" as tag, fields]:
-            return (dict if tag == "dict" else SimpleNamespace)(**{name: _unpack(item) for name, item in fields.items()})
+        case ["dict" | "object" | "response" as tag, fields]:
+            return CONTAINERS[tag](**{name: _unpack(item) for name, item in fields.items()})
         case ["error", fields]:
             return _unpack_error(fields)
         case [tag, text]:
@@ -131,11 +150,16 @@ def _unpack_error(stored: dict[str, Any]) -> Exception:
 
 def store_error(error: BaseException) -> bytes:
     """A line for operators, and then JSON."""
-    line = " ".join(f"{type(error).__name__}: {error}"[:MAX_MESSAGE_CHARACTERS].split())
-    forms = (f"{line}\n{json.dumps(_pack_error(error, depth))}".encode(errors="replace") for depth in (MAX_DEPTH, 0))
+    line = " ".join(f"{type(error).__name__}: {error}"[:MAX_LINE_CHARACTERS].split())
+    packed = (_pack_error(error, depth) | {"at": time.time()} for depth in (MAX_DEPTH, 0))
+    forms = (f"{line}\n{json.dumps(one, ensure_ascii=False)}".encode(errors="replace") for one in packed)
     return next(form for form in forms if len(form) <= MAX_STORED_BYTES)
 
 
 def load_error(stored: bytes) -> Exception:
     """An exception of the same class, or of the nearest base class that the program still has."""
     return _unpack_error(json.loads(stored.partition(b"\n")[2]))
+
+
+def time_of_error(stored: bytes) -> float:
+    return float(json.loads(stored.partition(b"\n")[2])["at"])

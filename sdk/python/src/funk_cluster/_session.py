@@ -89,8 +89,8 @@ class Session:
         self.is_waiting = False
         # Whether the proxy stores the errors of steps, and has races.
         self.has_workflows = False
-        # Whether the proxy has yet to learn that a job's pending wait was cancelled.
-        self.has_abandoned_wait = False
+        # The operations that tell the proxy of cancelled steps and waits. They precede the next commit.
+        self.cancellations: list[str] = []
         self.planned_time: float | None = None
         # The last error of reading what is stored.
         self._unreadable: BaseException | None = None
@@ -351,6 +351,8 @@ class Session:
             self._discard()
             self.failure = None
         changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        if how == "commit":
+            changes, self.cancellations = self.cancellations + changes, []
         yield from self._end(changes, how)
         self._has_sent_writes = self._is_pending = self._is_locked = False
         self._due_callbacks += callbacks
@@ -358,9 +360,7 @@ class Session:
     def commit_with(self, last: str) -> Steps[dict[str, Any]]:
         """Ends the transaction with an operation of a job, and returns its reply."""
         changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
-        if self.has_abandoned_wait:
-            self.has_abandoned_wait = False
-            changes.append(operation("DELETE", "/waits"))
+        changes, self.cancellations = self.cancellations + changes, []
         # A wait leaves the commit to the response, which the mark would fail.
         replies = yield from self._call([*changes, *[COMPLETE] * self._is_pending, last])
         self._has_sent_writes = self._is_pending = self._is_locked = False

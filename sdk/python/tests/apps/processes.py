@@ -192,3 +192,37 @@ def branches(job: Job) -> None:
 def planned(flow: Entity) -> None:
     flow.log("notes", str).append(f"{flow.planned_time:%f}")
     flow.cancel_timer("planned")
+
+
+@flows.job("cancelling")
+async def cancelling(job: AsyncJob) -> None:
+    """Steps that a timeout and a task group cancel, nested steps, and a branch that is slow to reach its step."""
+    seen = runs.setdefault(job.key, [])
+
+    async def hang(name: str) -> None:
+        seen.append(name)
+        if name == "card":
+            timeout.reschedule(0)
+        await asyncio.Future()
+
+    async def fail() -> None:
+        while "hotel" not in seen:
+            await asyncio.sleep(0.01)
+        raise ConnectionError
+
+    async def slowly() -> None:
+        await asyncio.sleep(0.05)
+        await job.step("signal", lambda _: job.signal_job("cancelling", "go", True))
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.2 if seen else None) as timeout:
+            await job.step("card", lambda _: hang("card"))
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("hotel", lambda _: hang("hotel")))
+            group.create_task(job.step("flight", lambda _: fail()))
+    except* ConnectionError:
+        await job.step("undo", lambda _: seen.append("undo"))
+    await job.step("outer", lambda _: job.sleep("pause", 0.3))
+    await asyncio.gather(job.wait_for("go"), slowly())
+    job.set_result(seen)

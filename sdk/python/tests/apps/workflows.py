@@ -114,6 +114,19 @@ async def retried(job: AsyncJob) -> None:
 
 
 @scenario
+async def two_errors(job: AsyncJob) -> None:
+    async def fail(delay: float) -> None:
+        await asyncio.sleep(delay)
+        raise ValueError(delay)
+
+    try:
+        await asyncio.gather(job.step("slow", lambda _: fail(6 * MOMENT)), job.step("quick", lambda _: fail(0)))
+    except ValueError as first:
+        await marked(job, job.step(f"after-{first}", lambda id: outside(job, "fallback", id)))
+    await marked(job, job.sleep("pause", 8 * MOMENT))
+
+
+@scenario
 async def unstorable(job: AsyncJob) -> None:
     async def pay(id: str) -> str:
         return await outside(job, "paid", id) * 200_000

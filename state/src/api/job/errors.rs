@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::io;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,6 +31,22 @@ pub(super) fn reason_to_give_up(error: &BoxError) -> Option<String> {
     causes(error)
         .find(|cause| cause.is::<GiveUp>())
         .map(ToString::to_string)
+}
+
+/// The text of the error of a step whose future the job has dropped.
+const CUT_OFF: &str = "an earlier attempt has cut this step off";
+
+/// Its data is for how many milliseconds the step had run.
+pub(super) fn cut_off(after: Duration) -> StoredError {
+    StoredError {
+        message: CUT_OFF.to_owned(),
+        data: after.as_millis().to_string(),
+        is_final: false,
+    }
+}
+
+pub(super) fn cut_off_after(stored: &StoredError) -> Option<Duration> {
+    stored.data.parse().ok().map(Duration::from_millis)
 }
 
 struct ErrorType {

@@ -57,6 +57,7 @@ impl<T: EntityState> Jobs<T> {
                 branches: Default::default(),
                 error_types: error_types.clone(),
                 raised: Default::default(),
+                racing: Default::default(),
             });
             let running = handler(Job {
                 run: run.clone(),
@@ -87,11 +88,21 @@ impl Run {
         }
         // A boxed error has no identity, so it is taken for the latest one of a step with the same text.
         let texts = Vec::from_iter(causes(error).map(|cause| shortened(&cause.to_string())));
-        if let Some((step, _)) = lock(&self.raised)
-            .iter()
-            .rfind(|(_, text)| texts.contains(text))
-        {
+        let is_timeout = causes(error).any(|cause| cause.is::<tokio::time::error::Elapsed>());
+        let raised = lock(&self.raised);
+        if let Some(at) = raised.iter().rposition(|(_, text)| {
+            text.as_ref()
+                .map_or(is_timeout, |text| texts.contains(text))
+        }) {
+            let step = &raised[at].0;
             self.attempt.note_unhandled(step);
+            // The branches that this error has cut off run again with it.
+            for (cut_off, _) in raised[at + 1..]
+                .iter()
+                .take_while(|(_, text)| text.is_none())
+            {
+                self.attempt.note_unhandled(cut_off);
+            }
             if error.is::<StepError>() {
                 let job = &self.attempt.name;
                 tracing::warn!(

@@ -79,9 +79,11 @@ struct Run {
     attempt: Arc<Attempt>,
     kind: String,
     branches: Branches,
+    /// The steps of the current race, which records their fate itself.
+    racing: Mutex<Vec<String>>,
     error_types: Arc<ErrorTypes>,
-    /// Each step that has failed, with the text of its last error, oldest first.
-    raised: Mutex<Vec<(String, String)>>,
+    /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
+    raised: Mutex<Vec<(String, Option<String>)>>,
 }
 
 impl<T> fmt::Debug for Job<T> {

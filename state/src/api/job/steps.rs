@@ -1,9 +1,13 @@
 //! The steps of a [`Job`].
 
+use std::time::Duration;
+
+use funk::time::Time;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::errors::reason_to_give_up;
+use super::branches::OnDrop;
+use super::errors::{cut_off, cut_off_after, reason_to_give_up};
 use super::{Job, Run, Updated, VERSION, decode};
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
@@ -11,10 +15,14 @@ use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
 use crate::lock;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::steps::results::Step;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
+
+/// For how much longer than at first a step waits to be cut off again.
+const CUT_OFF_MARGIN: Duration = Duration::from_secs(10);
 
 /// Each step, wait and sleep of a job has a name of its own, by which later attempts find its outcome.
 ///
@@ -25,7 +33,9 @@ impl<T: EntityState> Job<T> {
     /// Runs `action` and stores its result, unless an earlier attempt has stored one. Then it returns that.
     ///
     /// An action that fails or is cut off runs again. It gets an id of 32 hexadecimal digits that is the same each time, and belongs to
-    /// no other step: pass it to the outside service as an idempotency key. Dropping the future counts as being cut off.
+    /// no other step: pass it to the outside service as an idempotency key.
+    ///
+    /// If the job drops the future and goes on, as after a timeout, later attempts do not run the action, and wait to be dropped again.
     ///
     /// # Errors
     ///
@@ -199,6 +209,38 @@ enum Update<R> {
 #[error("not yet")]
 pub(super) struct NotYet;
 
+/// Notes that the job has dropped a step which has begun and has no outcome (rule W6).
+struct Unfinished<'a> {
+    run: &'a Run,
+    name: &'a str,
+    since: Option<Time>,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        let Run {
+            attempt,
+            shell,
+            racing,
+            ..
+        } = self.run;
+        if let Some(since) = self.since
+            && attempt.has_workflows
+            && !attempt.is_suspended()
+            && !lock(racing).iter().any(|step| step == self.name)
+            && !mutated(Mutant::CutOffStepRunsAgain)
+        {
+            let failed = lock(&attempt.notes).step.clone();
+            attempt.note_error(
+                self.name,
+                cut_off(shell.node.environment().now().since(since)),
+            );
+            lock(&attempt.notes).step = failed;
+            self.run.remember(self.name, None);
+        }
+    }
+}
+
 impl Run {
     pub(super) async fn step<R, E, F>(
         &self,
@@ -215,8 +257,16 @@ impl Run {
         if policy.is_some() {
             self.or_abort(self.shell.gateway.check_workflows()).await;
         }
+        let called_at = self.shell.node.environment().now();
+        let mut unfinished = Unfinished {
+            run: self,
+            name,
+            since: None,
+        };
         loop {
-            let id = match Box::pin(self.begin(name)).await {
+            let step = Box::pin(self.begin(name)).await;
+            unfinished.since = matches!(step, Step::New(_) | Step::Pending).then_some(called_at);
+            let id = match step {
                 Step::New(id) => id,
                 Step::Done(stored) => return Ok(self.or_abort(decode(&stored)).await),
                 Step::Failed(error) => return Err(self.replay(name, error).await),
@@ -230,10 +280,12 @@ impl Run {
                 Ok(result) => {
                     let stored = self.encode(name, &result);
                     Box::pin(self.finish(name, stored)).await;
+                    unfinished.since = None;
                     return Ok(result);
                 }
                 Err(error) => {
                     if !Box::pin(self.report(name, &error, policy)).await {
+                        unfinished.since = None;
                         return Err(self.raise(name, error));
                     }
                 }
@@ -288,6 +340,11 @@ impl Run {
         }
         let stored = (!error.is::<NotYet>()).then(|| self.error_types.store(error));
         let policy = policy.filter(|_| reason_to_give_up(error).is_none());
+        // Without an await, so that of two steps that fail together only the one that the job sees is noted.
+        if let (Some(stored), None) = (&stored, policy) {
+            self.attempt.note_error(name, stored.clone());
+            return false;
+        }
         let mut transaction = self.open().await;
         let is_retried = self
             .steps(&mut transaction)
@@ -296,7 +353,18 @@ impl Run {
         self.commit(transaction, is_retried).await
     }
 
-    async fn replay(&self, name: &str, stored: StoredError) -> BoxError {
+    async fn replay(&self, name: &str, mut stored: StoredError) -> BoxError {
+        if let Some(after) = cut_off_after(&stored) {
+            let _dropped = OnDrop(|| self.remember(name, None));
+            self.shell
+                .node
+                .environment()
+                .sleep(after + CUT_OFF_MARGIN)
+                .await;
+            stored.data.clear();
+        }
+        // The other branches replay their steps first, because this error may cut them off.
+        drop(self.open().await);
         let unreadable = || {
             Error::new(
                 ErrorKind::Unreadable,
@@ -313,10 +381,13 @@ impl Run {
 
     /// Remembers an error, to recognise it if it ends the attempt.
     fn raise(&self, name: &str, error: BoxError) -> BoxError {
-        let text = shortened(&error.to_string());
+        self.remember(name, Some(shortened(&error.to_string())));
+        error
+    }
+
+    fn remember(&self, name: &str, text: Option<String>) {
         let mut raised = lock(&self.raised);
         raised.retain(|(step, _)| step != name);
         raised.push((name.to_owned(), text));
-        error
     }
 }

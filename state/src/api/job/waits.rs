@@ -15,6 +15,7 @@ use super::{Job, Run, decode};
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
 use crate::format::steps::Source;
+use crate::lock;
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 
@@ -164,8 +165,10 @@ impl<'a> Race<'a> {
 
     async fn decide(self) -> Result<Option<Named>, BoxError> {
         let run = self.run;
+        let _racing = OnDrop(|| lock(&run.racing).clear());
         let mut steps = Vec::new();
         for (name, step) in self.steps {
+            lock(&run.racing).push(name.clone());
             steps.push((name, maybe_done(step)));
         }
         let has_ended = Notify::new();

@@ -92,7 +92,7 @@ impl Node {
         &self.started().name
     }
 
-    pub(super) fn environment(&self) -> &Environment {
+    pub(crate) fn environment(&self) -> &Environment {
         &self.started().environment
     }
 

@@ -58,6 +58,7 @@ enum Change {
 impl Change {
     async fn apply_to(self, mut steps: Steps<'_>, attempt: &Attempt) -> Result<(), Error> {
         let job = &attempt.name;
+        steps.writer.changes.attempt = Some(attempt.id);
         match self {
             Self::Wake => steps.writer.renew_job(job, None),
             Self::Fail(reason) => {

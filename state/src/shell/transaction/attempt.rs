@@ -6,12 +6,15 @@ use std::sync::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::jobs::Failed;
-use crate::format::steps::{Begun, Deadline, StoredError};
+use crate::format::steps::{Begun, Deadline, Source, StoredError};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
+
+/// Of the errors that a step yields in a row, only so many are kept. Later attempts get the oldest of these in place of earlier ones.
+const MAX_UNSTORED_PER_STEP: u32 = 16;
 
 /// One attempt of a job, or of the handler of its failure.
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -44,6 +47,8 @@ pub(crate) struct Notes {
     pub(super) error_counts: BTreeMap<String, u32>,
     /// The errors that are stored once the job goes on, by step and number (rule W6).
     pub(super) unstored: BTreeMap<(String, u32), StoredError>,
+    /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
+    pub(super) losers: BTreeSet<String>,
     /// The steps whose latest errors have ended the attempt.
     pub(crate) unhandled: BTreeSet<String>,
     /// The step that has last yielded a stored error.
@@ -100,6 +105,37 @@ impl Attempt {
     /// Call once the result of a step is durable.
     pub fn note_progress(&self) {
         self.progressed.notify_one();
+    }
+
+    /// Keeps the error of a step until the job goes on (rule W6).
+    pub(crate) fn note_error(&self, step: &str, error: StoredError) {
+        let notes = &mut *lock(&self.notes);
+        notes.backoffs.remove(step);
+        if let Some(wait) = &mut notes.wait
+            && wait
+                .deadline
+                .sources
+                .contains(&Source::Step(step.to_owned()))
+        {
+            let first = wait.failed_step.get_or_insert(step.to_owned());
+            let others = wait
+                .deadline
+                .sources
+                .iter()
+                .map(Source::name)
+                .filter(|name| name != first);
+            notes.losers.extend(others.map(str::to_owned));
+        }
+        if notes.losers.contains(step) {
+            return;
+        }
+        let count = notes.error_counts.entry(step.to_owned()).or_default();
+        notes.unstored.insert((step.to_owned(), *count), error);
+        notes
+            .unstored
+            .remove(&(step.to_owned(), count.wrapping_sub(MAX_UNSTORED_PER_STEP)));
+        *count = count.saturating_add(1);
+        notes.step = Some(step.to_owned());
     }
 
     /// The latest error of this step ends the attempt, so the next one runs the step again (rule W6).

@@ -422,3 +422,44 @@ fn a_scheduled_timer_knows_its_planned_time_in_every_attempt() {
         assert_eq!(effects(3).await, ["3000"; 3]);
     });
 }
+
+#[test]
+fn w6_steps_that_the_job_has_dropped_do_not_run_again() {
+    async fn slow(name: &str) -> Result<(), BoxError> {
+        effect(name);
+        sleep(5_000).await;
+        Ok(())
+    }
+    on_both_stores(async |world| {
+        program(async |job| {
+            let card = Environment::current()
+                .timeout(SECOND, job.step("card", |_| slow("card")))
+                .await;
+            let flight = job.step("flight", async |_| {
+                sleep(500).await;
+                fail("flight", "full").await
+            });
+            let trip = tokio::try_join!(job.step("hotel", |_| slow("hotel")), flight);
+            assert!(card.is_none() && trip.is_err());
+            job.sleep("pause", SECOND).await?;
+            job.step("hotel", |_| outside("retried", ())).await
+        });
+        world.order().await;
+        assert_eq!(effects(4).await, ["card", "hotel", "flight", "retried"]);
+    });
+}
+
+#[test]
+fn w10_a_cancelled_job_has_no_result() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            job.set_result(&1).await?;
+            Ok(job.sleep("pause", HOUR).await?)
+        });
+        world.order().await;
+        world.await_wait("pause").await;
+        world.client.cancel_job("room", "a", "order").await.unwrap();
+        assert_eq!(world.outcome().await, JobOutcome::NoResult);
+    });
+}

@@ -2,19 +2,15 @@
 
 use super::{Steps, json, parse};
 use crate::format::record::State;
-use crate::format::steps::{
-    BEGUN, Begun, Source, StoredError, begun_row, error_row, error_rows, map_of,
-};
+use crate::format::steps::{BEGUN, Begun, StoredError, begun_row, error_row, error_rows, map_of};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
-use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::attempt::{Attempt, check_name};
 use crate::types::error::Error;
 use crate::types::items::Items;
 use crate::types::limits::{MAX_STEP_ERROR_BYTES, MAX_STEPS};
 use crate::types::retry::{RetryPolicy, shortened};
 
-/// Of the errors that a step yields in a row, only so many are kept. Later attempts get the oldest of these in place of earlier ones.
-const MAX_UNSTORED_PER_STEP: u32 = 16;
 /// So many rows of a job can be changed in one commit.
 const ROWS_PER_COMMIT: usize = 512;
 
@@ -78,7 +74,11 @@ impl Steps<'_> {
         policy: Option<RetryPolicy>,
     ) -> Result<bool, Error> {
         self.writer.records.gateway.check_workflows()?;
-        self.check_usable(attempt, step)?;
+        match policy {
+            Some(_) => self.check_usable(attempt, step)?,
+            // A step may be cut off just after its result was stored.
+            None => check_name(step)?,
+        }
         if let Some(error) = &mut error {
             error.message = shortened(&error.message);
             Error::check_size(
@@ -103,28 +103,9 @@ impl Steps<'_> {
         if error.is_final {
             self.put(&attempt.name, &error_row(step, number), json(&error))?;
         }
-        let mut notes = lock(&attempt.notes);
-        Error::check_size(
-            "the number of a job's errors",
-            notes.unstored.len(),
-            MAX_STEPS,
-        )?;
-        notes
-            .error_counts
-            .insert(step.to_owned(), number.saturating_add(1));
-        notes.unstored.insert((step.to_owned(), number), error);
-        notes
-            .unstored
-            .remove(&(step.to_owned(), number.wrapping_sub(MAX_UNSTORED_PER_STEP)));
-        notes.step = Some(step.to_owned());
-        if let Some(wait) = &mut notes.wait
-            && wait
-                .deadline
-                .sources
-                .contains(&Source::Step(step.to_owned()))
-        {
-            wait.failed_step.get_or_insert(step.to_owned());
-        }
+        let unstored = lock(&attempt.notes).unstored.len();
+        Error::check_size("the number of a job's errors", unstored, MAX_STEPS)?;
+        attempt.note_error(step, error);
         Ok(false)
     }
 

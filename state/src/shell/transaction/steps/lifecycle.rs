@@ -74,6 +74,10 @@ impl Writer<'_> {
     pub(crate) fn end_job(&mut self, job: &str) -> bool {
         self.remove_steps(job);
         self.remove_shared(&mailbox_row(job));
+        // A job that is cancelled has not succeeded, whatever it has set so far.
+        if !self.is_run_by(job) && self.content.head().jobs.contains_key(job) {
+            self.remove_shared(&result_row(job));
+        }
         self.content.edit_head(|head| {
             head.waits.remove(job);
             head.jobs.remove(job).is_some()

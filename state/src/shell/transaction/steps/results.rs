@@ -34,6 +34,7 @@ impl Steps<'_> {
         name: &str,
     ) -> Result<Step<State>, Error> {
         self.check_usable(attempt, name)?;
+        lock(&attempt.notes).losers.remove(name);
         // Asking again whether a retry is due does not mean that the job has gone on.
         let was_pending = lock(&attempt.notes).backoffs.remove(name).is_some();
         if !was_pending {

@@ -102,7 +102,7 @@ impl Steps<'_> {
             self.writer.records.gateway.check_workflows()?;
         }
         self.check_usable(attempt, &wait.name)?;
-        let earlier = lock(&attempt.notes).wait.take();
+        let earlier = lock(&attempt.notes).wait.clone();
         let is_repeated = earlier.is_some();
         match earlier {
             Some(earlier) if earlier.name != wait.name => {
@@ -113,6 +113,8 @@ impl Steps<'_> {
         }
         let waited = self.decide(attempt, &mut wait, is_repeated).await?;
         let mut notes = lock(&attempt.notes);
+        // A step may have failed during the reads.
+        wait.failed_step = notes.wait.take().and_then(|latest| latest.failed_step);
         match (&waited, awaited) {
             (Waited::Pending, _) => notes.wait = Some(wait),
             (_, Awaited::Event) => *notes.event_counts.entry(name.to_owned()).or_default() += 1,
