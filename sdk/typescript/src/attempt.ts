@@ -50,8 +50,8 @@ export class Attempt {
   #update: Promise<void> | undefined;
   /** The last error of each step. */
   readonly #raised = new Map<string, unknown>();
-  /** The stored errors that are about to be thrown. */
-  readonly #replaying = new Set<{ at: number }>();
+  /** The errors that are about to be thrown. */
+  readonly #throwing = new Set<{ at: number }>();
   #hasReturned = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
@@ -210,7 +210,7 @@ export class Attempt {
     for (;;) {
       const begun = await send('POST', this.hasWorkflows ? '?errors=true' : '');
       if (begun.status === STORED) return this.decode(bodyOf(begun), codec);
-      if (begun.status === FAILED) throw await this.#replay(bodyOf(begun));
+      if (begun.status === FAILED) throw await this.#inOrder(await this.decode(bodyOf(begun), { decode: (stored) => loadError(String(stored)) }));
       if (begun.status === PENDING) {
         await this.#idle();
         continue;
@@ -231,24 +231,25 @@ export class Attempt {
         if (error === ENDED || this.session.controller.signal.aborted || isExcused(error)) this.abort(error);
         if (!this.hasWorkflows) throw error;
         const parameters = policy && reasonToGiveUp(error) === undefined ? `?${policy}` : '';
-        const body = await this.orAbort(() => (error === NOT_YET ? '' : storeError(error)));
+        const at = performance.timeOrigin + performance.now();
+        const body = await this.orAbort(() => (error === NOT_YET ? '' : storeError(error, at)));
         const { status } = await (parameters ? send('PUT', `/error${parameters}`, body) : this.orAbort(() => this.session.report(`/steps/${name}/error`, body)));
         if (status === PENDING) continue;
-        throw error;
+        throw await this.#inOrder({ error, at });
       }
       await send('PUT', '', stored);
       return result;
     }
   }
 
-  /** Returns a stored error after the stored results of other branches, and after their earlier errors. */
-  async #replay(stored: Stored): Promise<unknown> {
-    const replay = await this.decode(stored, { decode: (stored) => loadError(String(stored)) });
-    this.#replaying.add(replay);
+  /** Holds an error back until other branches have got their stored results, and their earlier errors. */
+  async #inOrder(failure: { error: unknown; at: number }): Promise<unknown> {
+    this.#throwing.add(failure);
     do await nextTurn();
-    while ((await this.session.awaitCalls()) || [...this.#replaying].some(({ at }) => at < replay.at));
-    this.#replaying.delete(replay);
-    return replay.error;
+    while ((await this.session.awaitCalls()) || [...this.#throwing].some(({ at }) => at < failure.at));
+    // Only after this error has reached its handler.
+    setImmediate(() => this.#throwing.delete(failure));
+    return failure.error;
   }
 
   /** Discards the open changes. If they may be those of a running step, that step must not store its result either. */

@@ -124,10 +124,10 @@ function unpack(packed: Packed): unknown {
 }
 
 /** A line for operators, and then JSON. */
-export function storeError(error: unknown): Uint8Array {
+export function storeError(error: unknown, at: number): Uint8Array {
   const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error, { depth: 0 });
   const line = text.slice(0, MAX_LINE_CHARACTERS).replace(/\s+/g, ' ');
-  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([performance.timeOrigin + performance.now(), packed])}`);
+  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([at, packed])}`);
   const packed = pack(error, MAX_DEPTH);
   const whole = encode(packed);
   if (whole.length <= MAX_STORED_BYTES) return whole;

@@ -82,9 +82,9 @@ class Attempt:
         self._lost: set[str] = set()
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
-        # When each of the stored errors occurred that are about to be raised.
-        self._replaying: list[float] = []
-        # The steps whose cancellation needs no record: those of a race, and those that replay an error.
+        # When each of the errors occurred that are about to be raised.
+        self._raising: list[float] = []
+        # The steps whose cancellation needs no record: those of a race, and those that have an error.
         self._recorded: set[str] = set()
         self._turns = 0
         self._task: object = None
@@ -284,7 +284,7 @@ class Attempt:
                     raise Suspended
                 data = self.encode(name, model, result)
             except BaseException as error:
-                if name in self._lost or not await self._fail(path, error, policy, others):
+                if name in self._lost or not await self._fail(name, error, policy, others):
                     raise
             else:
                 async with self.turn():
@@ -299,25 +299,29 @@ class Attempt:
         return None if reply["status"] == PENDING else body_of(reply)
 
     async def _replay(self, stored: bytes) -> Exception:
-        """Returns a stored error after the stored results of other branches, and after their earlier errors."""
         with self._or_abort(), self._session.reading():
             error, at = load_error(stored), time_of_error(stored)
         if isinstance(error, CutOff):
             await self.beside(_pause(CUT_OFF_TIME))
-            return error
-        self._replaying.append(at)
-        try:
-            # Other branches cannot run while an update has the turn.
-            while _turn.get() is None:
-                turns = self._turns
-                await self._settle()
-                if turns == self._turns and self._holder is None and at == min(self._replaying):
-                    break
-        finally:
-            self._replaying.remove(at)
+        else:
+            await self._await_earlier(at)
         return error
 
-    async def _fail(self, path: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
+    async def _await_earlier(self, at: float) -> None:
+        """Holds an error back until other branches have got their stored results, and their errors from before this time."""
+        self._raising.append(at)
+        try:
+            # Other branches cannot run while an update has the turn.
+            while _turn.get() is None and self._open > 1:
+                turns = self._turns
+                await self._settle()
+                if turns == self._turns and self._holder is None and at == min(self._raising):
+                    break
+        finally:
+            self._raising.remove(at)
+            self._turns += 1
+
+    async def _fail(self, name: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
         """Discards the changes of an action, and reports its error. Returns whether the policy retries the step."""
         session = self._session
         if session.is_waiting or session.cancelled.is_set() and not isinstance(error, Exception):
@@ -335,7 +339,12 @@ class Attempt:
                 return False
             parameters = query(policy) if policy and not reason_to_give_up(error) else ""
             stored = b"" if isinstance(error, NotYet) else store_error(error)
-            return bool((await self._commit("PUT", f"{path}/error{parameters}", stored, others=others()))["status"] == PENDING)
+            if (await self._commit("PUT", f"/steps/{name}/error{parameters}", stored, others=others()))["status"] == PENDING:
+                return True
+        self._recorded.add(name)
+        self._running.discard(name)
+        await self._await_earlier(time_of_error(stored))
+        return False
 
     async def wait(self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool) -> Reply:
         """`start` is called if the wait is pending. Its result says when to ask again at once."""
