@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::mutants::{Mutant, mutated};
 
 /// How long a branch may take from one step to the next, while another waits.
-const SETTLING_TIME: Duration = Duration::from_millis(1);
+pub(super) const SETTLING_TIME: Duration = Duration::from_millis(1);
 /// How often a wait asks for its outcome while steps keep the attempt running.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -57,6 +57,7 @@ impl<T: EntityState> Jobs<T> {
                 branches: Default::default(),
                 error_types: error_types.clone(),
                 raised: Default::default(),
+                reporting: Default::default(),
                 racing: Default::default(),
             });
             let running = handler(Job {

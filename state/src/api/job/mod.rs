@@ -81,6 +81,7 @@ struct Run {
     branches: Branches,
     /// The steps of the current race, which records their fate itself.
     racing: Mutex<Vec<String>>,
+    reporting: tokio::sync::Mutex<()>,
     error_types: Arc<ErrorTypes>,
     /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
     raised: Mutex<Vec<(String, Option<String>)>>,

@@ -6,7 +6,7 @@ use funk::time::Time;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::branches::OnDrop;
+use super::branches::{OnDrop, SETTLING_TIME};
 use super::errors::{cut_off, cut_off_after, reason_to_give_up};
 use super::{Job, Run, Updated, VERSION, decode};
 use crate::api::collections::to_json;
@@ -209,7 +209,7 @@ enum Update<R> {
 #[error("not yet")]
 pub(super) struct NotYet;
 
-/// Notes that the job has dropped a step which has begun and has no outcome (rule W6).
+/// Notes that the job has dropped a step before its outcome (rule W6).
 struct Unfinished<'a> {
     run: &'a Run,
     name: &'a str,
@@ -261,7 +261,7 @@ impl Run {
         let mut unfinished = Unfinished {
             run: self,
             name,
-            since: None,
+            since: Some(called_at),
         };
         loop {
             let step = Box::pin(self.begin(name)).await;
@@ -340,7 +340,8 @@ impl Run {
         }
         let stored = (!error.is::<NotYet>()).then(|| self.error_types.store(error));
         let policy = policy.filter(|_| reason_to_give_up(error).is_none());
-        // Without an await, so that of two steps that fail together only the one that the job sees is noted.
+        // One at a time, so that the job can drop a second step that fails before its error is noted.
+        let _turn = self.reporting.lock().await;
         if let (Some(stored), None) = (&stored, policy) {
             self.attempt.note_error(name, stored.clone());
             return false;
@@ -364,7 +365,8 @@ impl Run {
             stored.data.clear();
         }
         // The other branches replay their steps first, because this error may cut them off.
-        drop(self.open().await);
+        self.commit(self.open().await, Ok(())).await;
+        self.shell.node.environment().sleep(SETTLING_TIME).await;
         let unreadable = || {
             Error::new(
                 ErrorKind::Unreadable,
