@@ -129,6 +129,7 @@ class Embedded(Cluster):
                 "LISTEN": f"127.0.0.1:{node.peer_port}",
                 "JOIN": ",".join(f"127.0.0.1:{seed.peer_port}" for seed in self.nodes),
                 "BOOTSTRAP_EXPECT": "3",
+                "SHUTDOWN_TIMEOUT": str(TIMEOUT // 2),
                 "HTTP": f"127.0.0.1:{node.port}",
                 "NODE_HTTP": f"127.0.0.1:{node.probe_port}",
                 "DATA_DIR": str(self.folder / node.name),

@@ -96,7 +96,7 @@ impl Head {
 
 #[cfg(test)]
 mod tests {
-    use crate::format::head::Terms;
+    use crate::format::head::{Head, Terms};
     use crate::format::record::Record;
 
     #[test]
