@@ -99,8 +99,9 @@ fn wait(
         "events" => Awaited::Event,
         _ => Awaited::Signal,
     };
+    let is_polled = query.parse("poll")? == Some(true);
     let until = match (query.raw("after"), query.raw("at")) {
-        (None, None) if resource != "sleeps" => Some(Duration::MAX),
+        (None, None) if resource != "sleeps" && query.is_empty() => Some(Duration::MAX),
         (Some(seconds), None) => duration(seconds).and_then(|delay| now.checked_add(delay)),
         (None, Some(seconds)) => duration(seconds),
         _ => None,
@@ -109,7 +110,7 @@ fn wait(
         name: own,
         awaited,
         until: until.ok_or_else(|| Fault::invalid(TIME_USAGE))?,
-        is_polled: query.parse("poll")? == Some(true),
+        is_polled,
     })
 }
 

@@ -6,6 +6,7 @@ const KEYS_INTERVAL = 5000;
 const TIMELINE_ENTRIES = 30;
 /** Begins the name of the map with a job's steps. */
 const STEPS = 'funk.job ';
+const JOBS = 'funk jobs';
 /** The latest time that a `Date` can hold. A wait without a timeout ends after it. */
 const MAX_TIME = 8.64e15;
 
@@ -103,10 +104,15 @@ function table(title, rows, remark = '') {
   return [make('h3', {}, title, note(remark)), make('div', { className: 'rows' }, make('table', {}, ...lines))];
 }
 
+function mapTitle(map) {
+  if (map === JOBS) return 'Unread signals and outcomes of jobs';
+  return map.startsWith(STEPS) ? `Steps of ${map.slice(STEPS.length)}` : `Map ${map}`;
+}
+
 function collection(entity, { map, log, rows }) {
   const cells = rows.map((row) => [row.index ?? row.key ?? `0x${row.key_hex}`, stored(row)]);
   const count = (end, total) => (total > rows.length ? `the ${end} ${rows.length} of ${total}` : rows.length);
-  if (map !== undefined) return table(map.startsWith(STEPS) ? `Steps of ${map.slice(STEPS.length)}` : `Map ${map}`, cells, count('first', entity.maps?.[map]));
+  if (map !== undefined) return table(mapTitle(map), cells, count('first', entity.maps?.[map]));
   const range = entity.logs?.[log];
   return table(`Log ${log}`, cells.reverse(), count('newest', range && range.end - range.start));
 }

@@ -119,12 +119,20 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
         let page =
             &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
         press(page, "#keys", "ann").await;
-        for text in ["for attempt 2", "Steps of fulfil", "signal/payment"] {
+        for text in [
+            "for attempt 2",
+            "Steps of fulfil",
+            "Unread signals",
+            "payment",
+        ] {
             shows(page, "#entity", text).await;
         }
         press(page, "#entity", "cancel").await;
-        page.until("!document.querySelector('#entity').textContent.includes('fulfil')")
+        page.until("!document.querySelector('#entity').textContent.includes('Steps of fulfil')")
             .await;
+        page.until("!document.querySelector('#entity').textContent.includes('for attempt')")
+            .await;
+        shows(page, "#entity", "payment").await;
     });
 }
 
