@@ -298,7 +298,8 @@ fn w9_events_reach_a_job_that_starts_itself_anew_once_and_in_order() {
                 }
             })
             .await;
-        assert_eq!(effects(5).await, ["1", "2", "3", "4", "5"]);
+        let ran = tokio::time::timeout(TIMEOUT, effects(5)).await;
+        assert_eq!(ran.expect("an event is lost"), ["1", "2", "3", "4", "5"]);
         world.await_no_job().await;
         assert_eq!(world.take_unread().await, "item=0");
     });
