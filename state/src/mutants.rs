@@ -133,7 +133,7 @@ funk::declare_mutants! {
     FailureUnreported = "failure-unreported",
     /// The steps of a job stay when it ends (rule W5).
     StepsOutliveJob = "steps-outlive-job",
-    /// A job goes on from the error of a step, which is not stored (rule W6).
+    /// A job continues after the error of a step, which is not stored (rule W6).
     CaughtErrorForgotten = "caught-error-forgotten",
     /// A step that its job has dropped runs again in a later attempt (rule W6).
     CutOffStepRunsAgain = "cut-off-step-runs-again",
@@ -159,7 +159,7 @@ funk::declare_mutants! {
     BegunStepUnmarked = "begun-step-unmarked",
     /// A job that is started again keeps the outcome of its predecessor (rule W10).
     OutcomeOutlivesRestart = "outcome-outlives-restart",
-    /// An entity is left out of an index without a row that says so (rule X5).
+    /// An entity is left out of an index without a row that records the omission (rule X5).
     SkippedEntityUnreported = "skipped-entity-unreported",
     /// The version of an index falls while a program still has the newer one (rule X6).
     IndexVersionFallsEarly = "index-version-falls-early",

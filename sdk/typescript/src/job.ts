@@ -56,7 +56,7 @@ export class Job<T = unknown> extends Entity<T> {
    * Runs `action` and stores its result, unless an earlier attempt has stored one. Then it returns that.
    *
    * An action that fails or is cut off runs again, with the same `id`. Pass that to the outside service as an idempotency key.
-   * If the job catches its error and goes on, later attempts get that error, and do not run the action.
+   * If the job catches its error and continues, later attempts get that error, and do not run the action.
    */
   step<R>(name: string, action: (id: string) => R | Promise<R>, options: Codec<NoInfer<R>> | StepOptions<NoInfer<R>> = {}): Promise<R> {
     const { codec = resultJson as Codec<R>, ...rest } = 'encode' in options ? { codec: options } : options;

@@ -106,7 +106,7 @@ class Job(BaseJob, Entity):
         An action that fails or is cut off runs again with the same id: pass that to the outside service as an idempotency key.
         What it changes in the entity is committed with its result, exactly once.
 
-        If the job catches the action's exception and goes on, later attempts get that exception, and do not run the action.
+        If the job catches the action's exception and continues, later attempts get that exception, and do not run the action.
         With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last attempt.
         """
         result: T = _complete(self._attempt.step(name, action, model, retry_policy(retries)))

@@ -35,11 +35,11 @@ impl<T: EntityState> Job<T> {
     /// An action that fails or is cut off runs again. It gets an id of 32 hexadecimal digits that is the same each time, and belongs to
     /// no other step: pass it to the outside service as an idempotency key.
     ///
-    /// If the job drops the future and goes on, as after a timeout, later attempts do not run the action, and wait to be dropped again.
+    /// If the job drops the future and continues, as after a timeout, later attempts do not run the action, and wait to be dropped again.
     ///
     /// # Errors
     ///
-    /// That of `action`. If the job handles it and goes on, later attempts get it without running `action`: as a [`StepError`](crate::StepError)
+    /// That of `action`. If the job handles it and continues, later attempts get it without running `action`: as a [`StepError`](crate::StepError)
     /// with the same text, unless its type is [registered](crate::Kind::step_error). If the job returns it, the step runs again.
     ///
     /// ```

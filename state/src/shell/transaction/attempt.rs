@@ -45,7 +45,7 @@ pub(crate) struct Notes {
     reason: Option<String>,
     /// How many errors each step has yielded, stored or new.
     pub(super) error_counts: BTreeMap<String, u32>,
-    /// The errors that are stored once the job goes on, by step and number (rule W6).
+    /// The errors that are stored once the job continues, by step and number (rule W6).
     pub(super) unstored: BTreeMap<(String, u32), StoredError>,
     /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
     pub(super) losers: BTreeSet<String>,
@@ -107,7 +107,7 @@ impl Attempt {
         self.progressed.notify_one();
     }
 
-    /// Keeps the error of a step until the job goes on (rule W6).
+    /// Keeps the error of a step until the job continues (rule W6).
     pub(crate) fn note_error(&self, step: &str, error: StoredError) {
         let notes = &mut *lock(&self.notes);
         notes.backoffs.remove(step);

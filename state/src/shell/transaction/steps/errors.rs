@@ -40,7 +40,7 @@ impl Steps<'_> {
             .transpose()
     }
 
-    /// The job goes on, so this stores the errors of all steps but the one that it retries. Call it at most once in a transaction: an
+    /// The job continues, so this stores the errors of all steps but the one that it retries. Call it at most once in a transaction: an
     /// error counts as stored when its row is found.
     pub(crate) async fn store_errors(
         &mut self,
